@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 #[path = "../tests/support/steady.rs"]
 mod steady;
 
-use steady::{Phases, Report, Steady};
+use steady::{Phases, Report, Load};
 
 /// Number of requests per scenario.
 const REQUESTS: usize = 10_000;
@@ -105,7 +105,7 @@ fn print_report(name: &str, (report, phases): (&Report, &Phases), before: &Clien
         "{name:24} {} requests, {} errors, {} wrong; p50 {:.2} p99 {:.2} p99.9 {:.2} max {:.1} ms (due at {:.1} s); {} attempts, {} hedges, {} failovers, {} retries, {} denied",
         report.latencies.len(),
         report.errors.len(),
-        report.wrong.len(),
+        report.mismatches.len(),
         percentile(500),
         percentile(990),
         percentile(999),
@@ -118,7 +118,7 @@ fn print_report(name: &str, (report, phases): (&Report, &Phases), before: &Clien
         after.hedges_denied + after.retries_denied - before.hedges_denied - before.retries_denied,
     );
     println!("{:24} longest: {}", "", report.longest_by_phase(phases));
-    for text in report.errors.iter().chain(&report.wrong).take(3) {
+    for text in report.errors.iter().chain(&report.mismatches).take(3) {
         println!("    {text}");
     }
 }
@@ -126,7 +126,7 @@ fn print_report(name: &str, (report, phases): (&Report, &Phases), before: &Clien
 /// Runs a steady load while `faults` runs, and prints the results.
 async fn run_with_faults(name: &str, client: &Client, per_second: u32, faults: impl AsyncFnOnce(&mut Phases)) {
     let before = client.metrics();
-    let load = Steady { requests: REQUESTS, per_second, keys: 2_000 };
+    let load = Load { requests: REQUESTS, per_second, keys: 2_000 };
     let mut phases = Phases::new();
     let report = {
         let faults = std::pin::pin!(faults(&mut phases));

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 #[path = "../tests/support/steady.rs"]
 mod steady;
 
-use steady::{Phases, Steady};
+use steady::{Phases, Load};
 
 /// Duration of the measurement before and after the change.
 const BEFORE: Duration = Duration::from_secs(20);
@@ -74,7 +74,7 @@ async fn main() {
     }
     let client = client(dir).await;
     let mut phases = Phases::new();
-    let load = Steady { requests: usize::MAX, per_second, keys: 2_000 };
+    let load = Load { requests: usize::MAX, per_second, keys: 2_000 };
     let events = async {
         sleep(BEFORE).await;
         phases.begin("moving");
@@ -84,7 +84,7 @@ async fn main() {
     };
     let report = steady::run_until(&client, load, "moving", events).await;
     let ms = |latency: Duration| latency.as_secs_f64() * 1_000.0;
-    println!("{} requests, {} errors, {} wrong", report.latencies.len(), report.errors.len(), report.wrong.len());
+    println!("{} requests, {} errors, {} wrong", report.latencies.len(), report.errors.len(), report.mismatches.len());
     for (name, latencies) in report.by_phase(&phases) {
         let percentile = |share: usize| ms(latencies[(latencies.len() - 1) * share / 1_000]);
         let seconds = latencies.len() as f64 / f64::from(per_second);

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::exposition::Family;
-use crate::processes::{Cluster, complaint, eventually, run, send};
+use crate::processes::{Cluster, stderr, eventually, run, send_signal};
 use crate::{exposition, inprocess};
 
 /// Has the table of metrics.
@@ -56,7 +56,7 @@ pub(crate) async fn metrics(address: &str) -> BTreeMap<String, Family> {
 }
 
 fn log(cluster: &Cluster, node: usize) -> String {
-    std::fs::read_to_string(cluster.dir().join(cluster.text(node, "id")).join("node.log")).unwrap()
+    std::fs::read_to_string(cluster.dir().join(cluster.field(node, "id")).join("node.log")).unwrap()
 }
 
 /// A line that a node has logged. Its log is written beside its work, so the line may come after the answer.
@@ -81,13 +81,13 @@ fn promtool(text: &str) {
     };
     checker.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let said = checker.wait_with_output().unwrap();
-    assert!(said.status.success() && said.stderr.is_empty(), "promtool: {}", complaint(&said));
+    assert!(said.status.success() && said.stderr.is_empty(), "promtool: {}", stderr(&said));
 }
 
 #[tokio::test]
 async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lacks() {
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
-    let address = cluster.text(0, "admin").to_owned();
+    let address = cluster.field(0, "admin").to_owned();
     assert_eq!(get(&address, "/health/live").await, (200, "{\"live\":true}\n".to_owned()));
     assert_eq!(get(&address, "/health/ready").await, (200, "{\"ready\":true,\"reasons\":[]}\n".to_owned()));
     assert!(get(&address, "/").await.1.contains("/metrics"));
@@ -133,7 +133,7 @@ async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lack
     assert_eq!(get(&address, "/health/live").await.0, 200, "it lives all the same");
     let config = cluster.client_config();
     let put = run(&["put", "--config", &config, "--node", "n1", "k", "v"]).await;
-    assert!(complaint(&put).contains("(request "), "{}", complaint(&put));
+    assert!(stderr(&put).contains("(request "), "{}", stderr(&put));
     let failed = metrics(&address).await;
     assert!(
         failed["dynamomini_requests_total"]
@@ -147,7 +147,7 @@ async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lack
 #[tokio::test]
 async fn alerts_and_dashboard_use_existing_metrics() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
-    let families = metrics(cluster.text(0, "admin")).await;
+    let families = metrics(cluster.field(0, "admin")).await;
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_metric = |word: &&str| word.starts_with("dynamomini_") || word.starts_with("process_");
     for (file, text) in [("alerts.yml", ALERTS), ("grafana.json", BOARD)] {
@@ -171,16 +171,16 @@ async fn a_request_has_one_number_in_the_logs_of_all_nodes_and_the_log_changes_w
     let config = cluster.client_config();
     let put = async |key: &str| {
         let put = run(&["put", "--config", &config, "--node", "n1", key, "v"]).await;
-        assert!(put.status.success(), "{}", complaint(&put));
+        assert!(put.status.success(), "{}", stderr(&put));
     };
     put("before").await;
     assert!(!log(&cluster, 0).contains("request answered"));
     let filters = "info,dynamomini::node=debug";
     let set = run(&["log-level", "--config", &config, "--json", filters]).await;
-    assert!(set.status.success(), "{}", complaint(&set));
+    assert!(set.status.success(), "{}", stderr(&set));
     let answer: Value = serde_json::from_slice(&set.stdout).unwrap();
     assert_eq!(answer["nodes"].as_array().unwrap().len(), 3, "{answer}");
-    assert!(get(cluster.text(2, "admin"), "/log").await.1.contains("dynamomini::node=debug"));
+    assert!(get(cluster.field(2, "admin"), "/log").await.1.contains("dynamomini::node=debug"));
     put("while").await;
     let line = logged(&cluster, 0, &["request answered", "kind=\"put\""]).await;
     let number = &line.split("request=").nth(1).unwrap()[..16];
@@ -188,22 +188,22 @@ async fn a_request_has_one_number_in_the_logs_of_all_nodes_and_the_log_changes_w
         logged(&cluster, replica, &[number, "kind=\"apply\""]).await;
     }
     let set = run(&["log-level", "--config", &config, "--node", "n1", "info"]).await;
-    assert!(set.status.success(), "{}", complaint(&set));
+    assert!(set.status.success(), "{}", stderr(&set));
     put("after").await;
     let set = run(&["log-level", "--config", &config, "--node", "n1", filters]).await;
-    assert!(set.status.success(), "{}", complaint(&set));
+    assert!(set.status.success(), "{}", stderr(&set));
     let read = run(&["get", "--config", &config, "--node", "n1", "after"]).await;
-    assert!(read.status.success(), "{}", complaint(&read));
+    assert!(read.status.success(), "{}", stderr(&read));
     logged(&cluster, 0, &["request answered", "kind=\"get\""]).await;
     let puts = log(&cluster, 0).lines().filter(|line| line.contains("answered") && line.contains("\"put\"")).count();
     assert_eq!(puts, 1, "n1 was told to be quiet when the second came");
     let wrong = run(&["log-level", "--config", &config, "loud"]).await;
-    assert_eq!(wrong.status.code(), Some(2), "{}", complaint(&wrong));
+    assert_eq!(wrong.status.code(), Some(2), "{}", stderr(&wrong));
 
     // Two paused replicas make a put slow.
-    [1, 2].into_iter().for_each(|node| send(cluster.pid(node, "pid"), Signal::STOP));
+    [1, 2].into_iter().for_each(|node| send_signal(cluster.pid(node, "pid"), Signal::STOP));
     let puts = async || {
-        let (_, text) = get(cluster.text(0, "admin"), "/metrics").await;
+        let (_, text) = get(cluster.field(0, "admin"), "/metrics").await;
         text.lines().find(|line| line.starts_with("dynamomini_puts_total ")).unwrap().to_owned()
     };
     let before = puts().await;
@@ -212,7 +212,7 @@ async fn a_request_has_one_number_in_the_logs_of_all_nodes_and_the_log_changes_w
         eventually("the put is under way", async || puts().await != before).await;
         // From 1 ms on, requests are slow here.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        [1, 2].into_iter().for_each(|node| send(cluster.pid(node, "pid"), Signal::CONT));
+        [1, 2].into_iter().for_each(|node| send_signal(cluster.pid(node, "pid"), Signal::CONT));
     };
     tokio::join!(writing, resume);
     let slow = logged(&cluster, 0, &["slow request", "kind=\"put\"", "put_quorum"]).await;
@@ -238,7 +238,7 @@ async fn only_an_administrator_changes_the_log() {
 #[tokio::test]
 async fn slow_and_senseless_http_clients_harm_neither_the_node_nor_the_others() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let address = cluster.text(0, "admin").to_owned();
+    let address = cluster.field(0, "admin").to_owned();
     for garbage in ["\0\u{1}\u{2}\r\n\r\n", "GET\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
         let answer = ask(&address, garbage).await;
         assert!(answer.is_none_or(|(status, _)| status >= 400), "{garbage:?}");
@@ -274,11 +274,11 @@ async fn slow_and_senseless_http_clients_harm_neither_the_node_nor_the_others() 
 async fn an_admin_port_in_use_is_named_and_the_node_does_not_start() {
     let mut cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     cluster.kill(0).await;
-    let address = cluster.text(0, "admin").to_owned();
+    let address = cluster.field(0, "admin").to_owned();
     let taken = TcpListener::bind(&address).unwrap();
-    let node = run(&["node", "--config", cluster.text(0, "config")]).await;
+    let node = run(&["node", "--config", cluster.field(0, "config")]).await;
     assert!(!node.status.success());
-    assert!(complaint(&node).contains(&address) && complaint(&node).contains("in use"), "{}", complaint(&node));
+    assert!(stderr(&node).contains(&address) && stderr(&node).contains("in use"), "{}", stderr(&node));
     drop(taken);
 }
 
@@ -287,7 +287,7 @@ async fn status_is_shown_again_and_again_and_top_shows_rates() {
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
     let config = cluster.client_config();
     let watched = run(&["status", "--config", &config, "--watch", "100ms", "--count", "3", "--json"]).await;
-    assert!(watched.status.success(), "{}", complaint(&watched));
+    assert!(watched.status.success(), "{}", stderr(&watched));
     let lines: Vec<Value> =
         watched.stdout.split(|byte| *byte == b'\n').filter_map(|l| serde_json::from_slice(l).ok()).collect();
     assert_eq!(lines.len(), 3);
@@ -309,7 +309,7 @@ async fn status_is_shown_again_and_again_and_top_shows_rates() {
         shown = run(&top) => shown,
         () = load => unreachable!("it never ends"),
     };
-    assert!(shown.status.success(), "{}", complaint(&shown));
+    assert!(shown.status.success(), "{}", stderr(&shown));
     let last: Value = serde_json::from_slice(shown.stdout.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap();
     let node = |id: &str| last["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).unwrap().clone();
     assert_eq!(last["nodes"][0]["id"], "n1", "the busiest comes first: {last}");

@@ -12,7 +12,7 @@ use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::processes::{Cluster, complaint, eventually, has_redis, output, program};
+use crate::processes::{Cluster, stderr, eventually, has_redis, output, program};
 use crate::redis::{Server, say};
 
 /// Keys that nobody writes while they are saved: more than a block of a file holds.
@@ -33,7 +33,7 @@ async fn ask(cluster: &Cluster, words: &[&str]) -> Output {
 /// The last line of what a verb prints that succeeds, as JSON.
 async fn done(cluster: &Cluster, words: &[&str]) -> Value {
     let done = ask(cluster, &[words, &["--json"]].concat()).await;
-    assert!(done.status.success(), "{words:?}: {}", complaint(&done));
+    assert!(done.status.success(), "{words:?}: {}", stderr(&done));
     let text = String::from_utf8(done.stdout).unwrap();
     serde_json::from_str(text.lines().last().unwrap()).unwrap()
 }
@@ -85,7 +85,7 @@ async fn restore_in_two_parts(other: &Cluster, there: &Client, folder: &Path) {
     fs::write(&file, &bent).unwrap();
     let shown = file.display().to_string();
     let failed = ask(other, &["backup", "restore", place]).await;
-    assert!(!failed.status.success() && complaint(&failed).contains(&shown), "{}", complaint(&failed));
+    assert!(!failed.status.success() && stderr(&failed).contains(&shown), "{}", stderr(&failed));
     let failed = ask(other, &["backup", "verify", place]).await;
     assert!(!failed.status.success() && String::from_utf8_lossy(&failed.stdout).contains(&shown));
     let before = held(there).await.len();
@@ -211,7 +211,7 @@ async fn redis_starts_from_what_is_exported_and_what_it_saves_is_imported() {
 
     let imported = ask(&cluster, &["import", file, "--json"]).await;
     let text = String::from_utf8_lossy(&imported.stdout).into_owned();
-    assert!(text.contains("\"keys\":8") && text.contains("is a stream"), "{text}{}", complaint(&imported));
+    assert!(text.contains("\"keys\":8") && text.contains("is a stream"), "{text}{}", stderr(&imported));
     assert_eq!(client.get("text").await.unwrap().value().unwrap().unwrap(), long);
     assert!(client.get("late").await.unwrap().siblings[0].expires_at.is_some());
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::processes::{Cluster, complaint, run};
+use crate::processes::{Cluster, stderr, run};
 
 /// Runs `bench` with these arguments on a small data set; its exit status and its report.
 async fn bench(cluster: &Cluster, arguments: &str) -> (Option<i32>, Value) {
@@ -11,13 +11,13 @@ async fn bench(cluster: &Cluster, arguments: &str) -> (Option<i32>, Value) {
     all.extend(["--config", &config, "--keys", "300", "--value-size", "uniform:24..900", "--json"]);
     let done = run(&all).await;
     let report = serde_json::from_slice(&done.stdout);
-    (done.status.code(), report.unwrap_or_else(|error| panic!("{arguments}: {error}: {}", complaint(&done))))
+    (done.status.code(), report.unwrap_or_else(|error| panic!("{arguments}: {error}: {}", stderr(&done))))
 }
 
 #[tokio::test]
 async fn a_data_set_is_filled_put_under_load_and_checked_through_every_node() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     let (code, empty) = bench(&cluster, "bench check").await;
     assert_eq!((code, &empty["passes"][0]["missing"]), (Some(1), &Value::from(300)), "{empty}");
 
@@ -62,13 +62,13 @@ async fn a_data_set_is_filled_put_under_load_and_checked_through_every_node() {
 #[tokio::test]
 async fn values_that_are_missing_wrong_or_concurrent_are_found() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     assert_eq!(bench(&cluster, "bench load").await.0, Some(0));
     let config = cluster.client_config();
     for line in ["delete key:000000000001", "put key:000000000002 nonsense", "delete key:000000000003"] {
         let line: Vec<&str> = line.split(' ').chain(["--config", &config, "-w", "all"]).collect();
         let done = run(&line).await;
-        assert!(done.status.success(), "{}", complaint(&done));
+        assert!(done.status.success(), "{}", stderr(&done));
     }
     let (code, check) = bench(&cluster, "bench check").await;
     let pass = &check["passes"][0];
@@ -96,7 +96,7 @@ async fn values_that_are_missing_wrong_or_concurrent_are_found() {
 #[tokio::test]
 async fn a_load_that_fails_says_how_and_exits_with_1() {
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     cluster.kill(1).await;
     cluster.kill(2).await;
     let (code, report) = bench(&cluster, "bench --mix get --count 20 --in-flight 20 --warmup 0s --timeout 2s").await;

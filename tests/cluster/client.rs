@@ -215,7 +215,7 @@ async fn a_batch_reaches_all_owners_and_comes_back_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_with_more_bytes_than_one_request_may_hold_is_split_both_ways() {
     // On a busy machine a replica may take long for so much.
-    let cluster = Cluster::start(Setup { patience: Duration::from_secs(30), ..Setup::default() }).await;
+    let cluster = Cluster::start(Setup { replica_timeout: Duration::from_secs(30), ..Setup::default() }).await;
     let client = cluster.client().await;
     let size = 3 * 1024 * 1024;
     let values: Vec<Bytes> = (0..20_u8).map(|fill| Bytes::from(vec![fill; size])).collect();
@@ -295,7 +295,7 @@ async fn two_nodes_stopped_give_a_clear_error_and_all_is_there_after_their_retur
     assert!(text.starts_with("write quorum not met: needed 2, got 1 from n1; not from n"), "{text}");
     cluster.start_node(1).await;
     cluster.start_node(2).await;
-    cluster.connected().await;
+    cluster.wait_until_connected().await;
     for reader in cluster.pinned_each().await {
         for number in 0..50 {
             let found = reader.get(format!("k{number}")).await.unwrap();

@@ -111,7 +111,7 @@ async fn a_majority_of_the_owners_is_enough_and_less_is_not() {
     cluster.start_node(1).await;
     // What the third missed comes to it by a hint, and counts.
     cluster.start_node(2).await;
-    cluster.connected().await;
+    cluster.wait_until_connected().await;
     for at in 0..3 {
         let error = cluster.pinned(at).await.put("k", "second", PutOptions::if_absent()).await.unwrap_err();
         assert!(is_refused(&error), "{error:?}");

@@ -124,7 +124,7 @@ async fn a_namespace_gets_a_third_copy_under_load_while_a_node_is_killed_and_kee
         cluster.kill(node).await;
     }
     (0..cluster.size()).for_each(|node| cluster.launch(node));
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     assert_eq!(copies(&cluster).await, (3.into(), 3 * 64), "all were killed and started again");
     counters.round(&client).await;
 }

@@ -14,7 +14,7 @@ const VICTIM: usize = 1;
 
 /// The files of the victim's storage.
 fn files(cluster: &Cluster) -> Vec<PathBuf> {
-    let folder = PathBuf::from(cluster.text(VICTIM, "dir")).join("data/store/log");
+    let folder = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log");
     std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
@@ -52,7 +52,7 @@ async fn a_damaged_record_is_told_and_repaired_from_the_other_owners() {
         places.into_iter().for_each(|place| bytes[place] ^= 1);
     })
     .await;
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     converged(&client, &cluster, "after damage").await;
     assert!(counter(&statuses(&client, &cluster).await[VICTIM], "records_damaged") > 0, "nobody was told");
     holds_all(&mut cluster, VICTIM).await;
@@ -68,7 +68,7 @@ async fn a_file_of_which_a_part_is_gone_costs_the_epoch_and_is_filled_by_the_oth
         bytes[end.min(4096)..end].fill(0);
     })
     .await;
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     converged(&client, &cluster, "after damage").await;
     assert!(statuses(&client, &cluster).await[VICTIM].epoch != epoch, "it names versions as before");
     eventually("the node is well", async || statuses(&client, &cluster).await[VICTIM].health == "ok").await;
@@ -79,7 +79,7 @@ async fn a_file_of_which_a_part_is_gone_costs_the_epoch_and_is_filled_by_the_oth
 async fn a_node_that_cannot_open_its_storage_says_what_to_type_and_is_filled_after_that() {
     let (mut cluster, client) = with_data().await;
     damage(&mut cluster, |bytes| bytes.fill(b'x')).await;
-    let log = PathBuf::from(cluster.text(VICTIM, "dir")).join("node.log");
+    let log = PathBuf::from(cluster.field(VICTIM, "dir")).join("node.log");
     let mut said = None;
     eventually("the node says what to type", async || {
         let text = std::fs::read_to_string(&log).unwrap();
@@ -91,9 +91,9 @@ async fn a_node_that_cannot_open_its_storage_says_what_to_type_and_is_filled_aft
     let said = said.unwrap();
     assert!(std::process::Command::new("sh").args(["-c", &said]).status().unwrap().success(), "{said}");
     cluster.launch(VICTIM);
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     converged(&client, &cluster, "moved away").await;
-    let folder = PathBuf::from(cluster.text(VICTIM, "dir")).join("data/store/log.damaged");
+    let folder = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log.damaged");
     assert!(folder.is_dir(), "what was there is gone");
     holds_all(&mut cluster, VICTIM).await;
 }

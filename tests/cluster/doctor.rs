@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::admin::{exchange, get, metrics};
 use crate::inprocess;
-use crate::processes::{Cluster, complaint, eventually, run};
+use crate::processes::{Cluster, stderr, eventually, run};
 
 /// The findings in an answer, but for those about the disk of whoever runs this.
 fn findings(said: &Value) -> Vec<Value> {
@@ -19,7 +19,7 @@ fn findings(said: &Value) -> Vec<Value> {
 /// What `doctor` finds.
 async fn doctor(cluster: &Cluster) -> Vec<Value> {
     let done = run(&["doctor", "--json", "--config", &cluster.client_config()]).await;
-    let said: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{}", complaint(&done)));
+    let said: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{}", stderr(&done)));
     assert_eq!(said["healthy"], done.status.success(), "{said}");
     findings(&said)
 }
@@ -65,9 +65,9 @@ async fn look_at_the_page(address: &str) {
 async fn a_healthy_cluster_has_no_findings_and_what_is_done_to_it_is_found_everywhere() {
     // On disk: a node that lost everything answers no reads until all others have told it what it had.
     let mut cluster = Cluster::start(&[]).await;
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     assert_eq!(doctor(&cluster).await, Vec::<Value>::new());
-    let address = cluster.text(0, "admin").to_owned();
+    let address = cluster.field(0, "admin").to_owned();
     look_at_the_page(&address).await;
 
     let client = cluster.pinned(0).await;
@@ -76,8 +76,8 @@ async fn a_healthy_cluster_has_no_findings_and_what_is_done_to_it_is_found_every
     }
     cluster.kill(1).await;
     let careless = "ulimit -n 1024 && exec \"$0\" \"$@\" --set namespaces.default.r=one";
-    cluster.launch_behind(1, &["sh", "-c", careless]);
-    cluster.whole().await;
+    cluster.launch_wrapped(1, &["sh", "-c", careless]);
+    cluster.wait_until_connected().await;
     let done = [("siblings_pile_up", "n1"), ("few_open_files", "n2"), ("settings_differ", "n2")];
     let found = doctor(&cluster).await;
     for (kind, node) in done {
@@ -101,14 +101,14 @@ async fn a_healthy_cluster_has_no_findings_and_what_is_done_to_it_is_found_every
 async fn look_at_a_key(cluster: &Cluster) {
     let config = cluster.client_config();
     let set = run(&["set", "--config", &config, "k", "v", "--explain", "--json"]).await;
-    assert!(set.status.success(), "{}", complaint(&set));
-    let told = complaint(&set);
+    assert!(set.status.success(), "{}", stderr(&set));
+    let told = stderr(&set);
     let told: Value = serde_json::from_str(told.lines().find(|line| line.starts_with('{')).unwrap()).unwrap();
     let asked = told["asked"].as_array().unwrap();
     assert!(asked.iter().any(|peer| peer["answered_us"].is_u64() && peer["error"].is_null()), "{told}");
     let read = run(&["get", "--config", &config, "k", "--explain"]).await;
     assert_eq!(read.stdout, b"v");
-    assert!(complaint(&read).contains("coordinated by"), "{}", complaint(&read));
+    assert!(stderr(&read).contains("coordinated by"), "{}", stderr(&read));
 
     eventually("two hold it, and one of them knows that the third lacks it", async || {
         let shown = run(&["key", "inspect", "--config", &config, "k", "--json"]).await;

@@ -63,7 +63,7 @@ async fn any_one_node_may_be_killed_and_no_error_reaches_a_client() {
             operate(&client, format!("{victim}/without/{key}")).await;
         }
         cluster.launch(victim);
-        cluster.whole().await;
+        cluster.wait_until_connected().await;
     }
 }
 
@@ -93,7 +93,7 @@ async fn without_a_quorum_the_error_tells_all_and_the_data_comes_back_with_the_n
     }
     cluster.launch(1);
     cluster.launch(2);
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     for key in 1..100 {
         let found = client.get(format!("k{key}")).await.unwrap();
         assert_eq!(found.single().unwrap(), &format!("v{key}"));
@@ -118,7 +118,7 @@ async fn stand_ins_take_a_write_and_hand_it_to_its_owners_when_they_return() {
     let three = owners(&client, "first");
     let alike: Vec<String> =
         (0..).map(|number| format!("key{number}")).filter(|key| owners(&client, key) == three).take(10).collect();
-    let away: Vec<usize> = three[1..].iter().map(|name| cluster.number(name)).collect();
+    let away: Vec<usize> = three[1..].iter().map(|name| cluster.index_of(name)).collect();
     for node in &away {
         cluster.kill(*node).await;
     }
@@ -130,7 +130,7 @@ async fn stand_ins_take_a_write_and_hand_it_to_its_owners_when_they_return() {
     for node in &away {
         cluster.launch(*node);
     }
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     let others: Vec<NodeName> =
         (0..cluster.size()).filter(|node| !away.contains(node)).map(|node| cluster.name(node)).collect();
     let names: Vec<NodeName> = away.iter().map(|node| cluster.name(*node)).collect();

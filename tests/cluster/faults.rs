@@ -17,17 +17,17 @@ use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use crate::inprocess::{ADMIN, Cluster, Setup, Storage, bytes, eventually, material};
-use crate::processes::{Cluster as Processes, send};
-use crate::steady::{Phases, Report, Steady, run};
+use crate::processes::{Cluster as Processes, send_signal};
+use crate::steady::{Phases, Report, Load, run};
 
 fn check(report: &Report, requests: usize) {
     assert_eq!(report.latencies.len(), requests);
     assert!(report.errors.is_empty(), "{:?}", report.errors);
-    assert!(report.wrong.is_empty(), "{:?}", report.wrong);
+    assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
     eprintln!("p99 {:?}, longest {:?}, due at {:?}", report.per_mille(990), report.longest.0, report.longest.1);
 }
 
-const LOAD: Steady = Steady { requests: 1_500, per_second: 200, keys: 300 };
+const LOAD: Load = Load { requests: 1_500, per_second: 200, keys: 300 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_fall_silent_and_are_restarted_cost_neither_an_error_nor_a_wrong_answer() {
@@ -61,7 +61,7 @@ async fn a_node_that_is_killed_is_seen_by_all_soon_after_each_start() {
     for at in [0, 1, 2, 0, 1, 2] {
         cluster.kill(at).await;
         cluster.start_node(at).await;
-        cluster.connected().await;
+        cluster.wait_until_connected().await;
     }
 }
 
@@ -79,10 +79,10 @@ async fn processes_that_are_killed_stopped_and_started_again_cost_neither_an_err
         cluster.launch(0);
         sleep(Duration::from_secs(1)).await;
         phases.begin("stopped");
-        send(cluster.pid(1, "pid"), Signal::STOP);
+        send_signal(cluster.pid(1, "pid"), Signal::STOP);
         sleep(Duration::from_secs(1)).await;
         phases.begin("continued");
-        send(cluster.pid(1, "pid"), Signal::CONT);
+        send_signal(cluster.pid(1, "pid"), Signal::CONT);
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     check(&report, LOAD.requests);

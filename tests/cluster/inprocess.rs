@@ -1,4 +1,4 @@
-//! A cluster of nodes in this process: real QUIC, real or memory storage; nodes are stopped, killed and started again.
+//! An in-process cluster with real QUIC and any storage engine. Tests can stop, kill and restart its nodes.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -33,73 +33,73 @@ use crate::certs::{Authority, Issued};
 use crate::gossip;
 use crate::redis::Server;
 
-/// How long a condition is waited for before a test fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The maximum time to wait for a shutdown or a response.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a cluster is made of.
+/// The parameters of a cluster.
 pub(crate) struct Setup {
     pub(crate) nodes: usize,
     pub(crate) partitions: u32,
     pub(crate) namespaces: Vec<(&'static str, NamespacePolicy)>,
     pub(crate) storage: Storage,
-    /// What all nodes say is their address for gossip; without it, each says where it is.
+    /// Overrides the gossip address that every node advertises.
     pub(crate) gossip: Option<&'static str>,
-    /// When dead records are dropped.
+    /// The grace period after which tombstones are removed.
     pub(crate) reap_after: Option<Duration>,
-    /// How long the answer of one replica is waited for.
-    pub(crate) patience: Duration,
+    /// The timeout of a request to one replica.
+    pub(crate) replica_timeout: Duration,
 }
 
-/// Where nodes keep their data.
+/// The storage engine of the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Storage {
-    /// Gone with the node.
+    /// Data is lost when the node stops.
     Memory,
     Embedded,
-    /// A redis-server for each node, which outlives it.
+    /// Each node has its own redis-server, which outlives the node.
     Redis,
 }
 
 impl Default for Setup {
     fn default() -> Self {
         let namespaces = vec![("default", NamespacePolicy::default())];
-        let (storage, patience) = (Storage::Memory, Timeouts::default().replica);
-        Self { nodes: 3, partitions: 64, namespaces, storage, gossip: None, reap_after: None, patience }
+        let (storage, replica_timeout) = (Storage::Memory, Timeouts::default().replica);
+        Self { nodes: 3, partitions: 64, namespaces, storage, gossip: None, reap_after: None, replica_timeout }
     }
 }
 
-/// A running cluster. Dropped, its nodes are killed.
+/// A running cluster. Dropping it kills its nodes.
 pub(crate) struct Cluster {
     pub(crate) authority: Authority,
     info: ClusterInfo,
     members: Vec<Member>,
-    // Ended before their folders go.
+    // Declared before `dir`, so that the servers stop before their directories are removed.
     servers: BTreeMap<usize, Server>,
     dir: tempfile::TempDir,
     storage: Storage,
     gossip: Option<&'static str>,
     reap_after: Option<Duration>,
-    patience: Duration,
+    replica_timeout: Duration,
 }
 
 struct Member {
     name: NodeName,
-    /// Keeps the port while the node is down.
+    /// Reserves the port while the node is down.
     socket: UdpSocket,
     keys: EndpointKeys,
     running: Option<(Node, Env)>,
-    line: Arc<Line>,
+    faults: Arc<SocketFaults>,
 }
 
-/// What can be done to the socket of one life of a node.
+/// Fault switches for the socket of one incarnation of a node.
 #[derive(Debug, Default)]
-struct Line {
-    /// Whether what it sends is lost.
+struct SocketFaults {
+    /// Outgoing packets are dropped.
     mute: AtomicBool,
-    /// Whether this life is over. The port stays with the test, so what is left of the endpoint, which outlives its
-    /// node until its connections have drained, would go on taking packets that are the next life's, and answer them
-    /// with resets.
-    over: AtomicBool,
+    /// The incarnation has ended. Its endpoint outlives the node until the connections have drained, and the test keeps
+    /// the port open. Without this flag, the old endpoint would receive packets meant for the next incarnation and
+    /// reply with resets.
+    closed: AtomicBool,
 }
 
 impl Member {
@@ -109,7 +109,7 @@ impl Member {
             socket: UdpSocket::bind("127.0.0.1:0").unwrap(),
             keys: EndpointKeys::generate(env),
             running: None,
-            line: Arc::default(),
+            faults: Arc::default(),
         }
     }
 
@@ -119,20 +119,20 @@ impl Member {
     }
 }
 
-/// A socket that receives, but whose packets are lost while it is mute; when its life is over it does neither.
+/// A socket that obeys [`SocketFaults`].
 #[derive(Debug)]
-struct Mutable {
+struct FaultySocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    line: Arc<Line>,
+    faults: Arc<SocketFaults>,
 }
 
-impl AsyncUdpSocket for Mutable {
+impl AsyncUdpSocket for FaultySocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.inner.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let lost = self.line.mute.load(Ordering::Relaxed) || self.line.over.load(Ordering::Relaxed);
+        let lost = self.faults.mute.load(Ordering::Relaxed) || self.faults.closed.load(Ordering::Relaxed);
         if lost { Ok(()) } else { self.inner.try_send(transmit) }
     }
 
@@ -142,7 +142,7 @@ impl AsyncUdpSocket for Mutable {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        if self.line.over.load(Ordering::Relaxed) { Poll::Pending } else { self.inner.poll_recv(cx, buffers, meta) }
+        if self.faults.closed.load(Ordering::Relaxed) { Poll::Pending } else { self.inner.poll_recv(cx, buffers, meta) }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -171,7 +171,7 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// Starts all nodes and waits until each has connections to all others.
+    /// Starts all nodes and waits until they are connected to each other.
     pub(crate) async fn start(setup: Setup) -> Self {
         let env = Env::real();
         let members: Vec<Member> = (1..=setup.nodes).map(|number| Member::new(number, &env)).collect();
@@ -195,39 +195,39 @@ impl Cluster {
             storage: setup.storage,
             gossip: setup.gossip,
             reap_after: setup.reap_after,
-            patience: setup.patience,
+            replica_timeout: setup.replica_timeout,
         };
-        for at in 0..cluster.members.len() {
-            cluster.start_node(at).await;
+        for index in 0..cluster.members.len() {
+            cluster.start_node(index).await;
         }
-        cluster.connected().await;
+        cluster.wait_until_connected().await;
         cluster
     }
 
     /// Starts a node that is down.
-    pub(crate) async fn start_node(&mut self, at: usize) {
+    pub(crate) async fn start_node(&mut self, index: usize) {
         let env = Env::real();
-        let name = self.members[at].name.clone();
+        let name = self.members[index].name.clone();
         let identity =
             StoreIdentity { cluster: self.info.cluster.clone(), node: name.clone(), buckets: self.info.partitions };
-        let config = self.engine(at);
-        // A node that was killed may hold its files for a moment longer.
+        let config = self.store_config(index);
+        // A killed node may hold its file locks for a moment.
         let engine =
-            eventually("the storage opens", async || Engine::open(&config, &identity, &env).await.ok()).await.0;
-        let member = &mut self.members[at];
+            eventually("the storage engine opens", async || Engine::open(&config, &identity, &env).await.ok()).await.0;
+        let member = &mut self.members[index];
         let issued = self.authority.issue(&[&format!("dynamomini://node/{name}")]);
-        member.line = Arc::default();
+        member.faults = Arc::default();
         let inner = TokioRuntime.wrap_udp_socket(member.socket.try_clone().unwrap()).unwrap();
         let bind = BindConfig {
-            socket: Socket::Abstract(Arc::new(Mutable { inner, line: member.line.clone() })),
+            socket: Socket::Abstract(Arc::new(FaultySocket { inner, faults: member.faults.clone() })),
             material: material(&issued, &self.authority.root),
             provider: tls::ring_provider(),
             keys: member.keys.clone(),
             settings: TransportSettings::default(),
         };
-        let own = material(&issued, &self.authority.root);
-        // On a busy machine nobody is to be held dead who is only slow.
-        let mut gossip = gossip::on_loopback(swim::Config::wan(), &member.info(), own);
+        let gossip_material = material(&issued, &self.authority.root);
+        // The WAN timeouts keep a slow node on a busy machine from being declared dead.
+        let mut gossip = gossip::on_loopback(swim::Config::wan(), &member.info(), gossip_material);
         if let Some(address) = self.gossip {
             gossip.gossip = address.to_owned();
         }
@@ -236,7 +236,7 @@ impl Cluster {
             engine,
             endpoint: Endpoint::bind(bind, &env).unwrap(),
             links: links(),
-            timeouts: Timeouts { reap_after: self.reap_after, replica: self.patience, ..Timeouts::default() },
+            timeouts: Timeouts { reap_after: self.reap_after, replica: self.replica_timeout, ..Timeouts::default() },
             bounds: Bounds::CLIENTS,
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
@@ -248,59 +248,59 @@ impl Cluster {
         member.running = Some((Node::start(parts, &env).await.unwrap(), env));
     }
 
-    fn engine(&mut self, at: usize) -> StoreConfig {
-        let path = self.folder(at);
+    fn store_config(&mut self, index: usize) -> StoreConfig {
+        let path = self.data_dir(index);
         match self.storage {
             Storage::Memory => StoreConfig::Memory,
             Storage::Embedded => {
                 StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: 4 << 20 }
             }
             Storage::Redis => {
-                let server = self.servers.entry(at).or_insert_with(|| Server::start(path.join("redis")));
+                let server = self.servers.entry(index).or_insert_with(|| Server::start(path.join("redis")));
                 StoreConfig::Redis(RedisConfig::new(format!("unix://{}", server.socket().display()), path.join("memo")))
             }
         }
     }
 
-    /// The redis-server of a node.
-    pub(crate) fn redis(&mut self, at: usize) -> &mut Server {
-        self.servers.get_mut(&at).unwrap()
+    /// Returns a node's redis-server.
+    pub(crate) fn redis(&mut self, index: usize) -> &mut Server {
+        self.servers.get_mut(&index).unwrap()
     }
 
-    /// Where a node keeps its data.
-    pub(crate) fn folder(&self, at: usize) -> PathBuf {
-        self.dir.path().join(self.members[at].name.as_str())
+    /// Returns a node's data directory.
+    pub(crate) fn data_dir(&self, index: usize) -> PathBuf {
+        self.dir.path().join(self.members[index].name.as_str())
     }
 
-    /// Starts one more node, of which all others are told.
+    /// Adds a node and updates the membership of all other nodes.
     pub(crate) async fn add(&mut self) {
         let member = Member::new(self.members.len() + 1, &Env::real());
         self.info.members.push(member.info());
         self.members.push(member);
-        self.tell();
+        self.update_membership();
         self.start_node(self.members.len() - 1).await;
-        self.connected().await;
+        self.wait_until_connected().await;
     }
 
-    /// Ends the last node in order, and tells the others that it is a member no more.
+    /// Shuts down the last node and removes it from the membership of the other nodes.
     pub(crate) async fn remove_last(&mut self) {
         self.stop(self.members.len() - 1).await;
         self.info.members.pop();
         self.members.pop();
-        self.tell();
+        self.update_membership();
     }
 
-    /// Ends a node and starts it again at another address, of which all others are told.
-    pub(crate) async fn relocate(&mut self, at: usize) {
-        self.stop(at).await;
-        self.members[at].socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        self.info.members[at] = self.members[at].info();
-        self.tell();
-        self.start_node(at).await;
+    /// Restarts a node at a new address and updates the membership of all other nodes.
+    pub(crate) async fn relocate(&mut self, index: usize) {
+        self.stop(index).await;
+        self.members[index].socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        self.info.members[index] = self.members[index].info();
+        self.update_membership();
+        self.start_node(index).await;
     }
 
-    /// Tells all running nodes who the members are.
-    fn tell(&self) {
+    /// Gives the current membership to all running nodes.
+    fn update_membership(&self) {
         let info = self.info.clone().with_initial_layout();
         for member in &self.members {
             if let Some((node, _)) = &member.running {
@@ -309,29 +309,29 @@ impl Cluster {
         }
     }
 
-    /// Ends a node in order.
-    pub(crate) async fn stop(&mut self, at: usize) {
-        let (node, env) = self.members[at].running.take().unwrap();
+    /// Shuts a node down gracefully.
+    pub(crate) async fn stop(&mut self, index: usize) {
+        let (node, env) = self.members[index].running.take().unwrap();
         node.shutdown().await.unwrap();
-        env.shutdown(PATIENCE).await;
-        self.members[at].line.over.store(true, Ordering::Relaxed);
+        env.shutdown(TIMEOUT).await;
+        self.members[index].faults.closed.store(true, Ordering::Relaxed);
     }
 
-    /// From now on a node's packets are lost, or not any more. It still receives: what it is asked to do, it does.
-    pub(crate) fn mute(&self, at: usize, mute: bool) {
-        self.members[at].line.mute.store(mute, Ordering::Relaxed);
+    /// Starts or stops dropping a node's outgoing packets. A muted node still receives and executes requests.
+    pub(crate) fn mute(&self, index: usize, mute: bool) {
+        self.members[index].faults.mute.store(mute, Ordering::Relaxed);
     }
 
-    /// Drops a node's tasks where they stand: nobody is told.
-    pub(crate) async fn kill(&mut self, at: usize) {
-        self.members[at].line.over.store(true, Ordering::Relaxed);
-        let (node, env) = self.members[at].running.take().unwrap();
+    /// Aborts a node's tasks without notifying its peers.
+    pub(crate) async fn kill(&mut self, index: usize) {
+        self.members[index].faults.closed.store(true, Ordering::Relaxed);
+        let (node, env) = self.members[index].running.take().unwrap();
         env.shutdown(Duration::ZERO).await;
         drop(node);
     }
 
-    /// Waits until each running node has connections to all other running ones.
-    pub(crate) async fn connected(&self) {
+    /// Waits until all running nodes are connected to each other.
+    pub(crate) async fn wait_until_connected(&self) {
         let client = self.client().await;
         let running = self.members.iter().filter(|member| member.running.is_some());
         let names: Vec<NodeName> = running.map(|member| member.name.clone()).collect();
@@ -346,40 +346,40 @@ impl Cluster {
         client.close().await;
     }
 
-    pub(crate) fn name(&self, at: usize) -> NodeName {
-        self.members[at].name.clone()
+    pub(crate) fn name(&self, index: usize) -> NodeName {
+        self.members[index].name.clone()
     }
 
-    pub(crate) fn address(&self, at: usize) -> String {
-        self.info.members[at].quic.clone()
+    pub(crate) fn address(&self, index: usize) -> String {
+        self.info.members[index].quic.clone()
     }
 
-    /// Settings of a client with these URI names in its certificate, which knows all nodes.
+    /// Returns a builder for a client that knows all nodes and has these URIs in its certificate.
     pub(crate) fn builder(&self, uris: &[&str]) -> ClientBuilder {
         let builder = Client::builder(material(&self.authority.issue(uris), &self.authority.root))
             .links(links())
-            // A busy machine is no reason to fail; tests of deadlines set their own.
+            // The timeout is generous for busy machines. Tests of deadlines set their own.
             .timeout(Duration::from_secs(30));
-        (0..self.members.len()).fold(builder, |builder, at| builder.node(self.address(at)))
+        (0..self.members.len()).fold(builder, |builder, index| builder.node(self.address(index)))
     }
 
-    /// A client that may do everything.
+    /// Connects a client with admin permissions.
     pub(crate) async fn client(&self) -> Client {
         self.builder(&[ADMIN]).connect().await.unwrap()
     }
 
-    /// A client that sends everything to one node.
-    pub(crate) async fn pinned(&self, at: usize) -> Client {
-        self.builder(&[ADMIN]).pin(self.name(at)).connect().await.unwrap()
+    /// Connects a client that sends all requests to one node.
+    pub(crate) async fn pinned(&self, index: usize) -> Client {
+        self.builder(&[ADMIN]).pin(self.name(index)).connect().await.unwrap()
     }
 
-    /// One pinned client for each node.
+    /// Connects one pinned client per node.
     pub(crate) async fn pinned_each(&self) -> Vec<Client> {
-        futures_util::future::join_all((0..self.members.len()).map(|at| self.pinned(at))).await
+        futures_util::future::join_all((0..self.members.len()).map(|index| self.pinned(index))).await
     }
 
-    /// Links to all nodes, for requests of one's own making.
-    pub(crate) fn wires(&self) -> Vec<Wire> {
+    /// Opens a raw link to each node.
+    pub(crate) fn raw_links(&self) -> Vec<RawLink> {
         let env = Env::real();
         let issued = self.authority.issue(&[ADMIN]);
         let bind = BindConfig {
@@ -390,31 +390,31 @@ impl Cluster {
             settings: TransportSettings::default(),
         };
         let endpoint = Endpoint::bind(bind, &env).unwrap();
-        let link = |at| {
-            let expect = Expect::Node(self.name(at));
-            Wire(Link::new(&endpoint, expect, vec![self.address(at)], links(), &env))
+        let link = |index| {
+            let expect = Expect::Node(self.name(index));
+            RawLink(Link::new(&endpoint, expect, vec![self.address(index)], links(), &env))
         };
         (0..self.members.len()).map(link).collect()
     }
 }
 
-/// A certificate that may do everything.
+/// The certificate URI that grants admin permissions.
 pub(crate) const ADMIN: &str = "dynamomini://admin/tests";
 
-/// A link to one node, with messages of the data plane.
-pub(crate) struct Wire(Link);
+/// A link to one node that sends hand-built requests, bypassing the client library.
+pub(crate) struct RawLink(Link);
 
-impl Wire {
-    pub(crate) async fn ask(&self, request: &Request) -> Reply {
+impl RawLink {
+    pub(crate) async fn request(&self, request: &Request) -> Reply {
         let traced = Traced { trace: TraceId::NONE, layout: None, request };
         let encode = |frame: &mut BytesMut| {
             postcard::to_io(&traced, frame.writer()).unwrap();
         };
-        blob::decode(&self.0.request(PATIENCE, encode).await.unwrap()).unwrap()
+        blob::decode(&self.0.request(TIMEOUT, encode).await.unwrap()).unwrap()
     }
 }
 
-/// What a process needs to be who its certificate says.
+/// Builds the TLS material for an issued certificate.
 pub(crate) fn material(issued: &Issued, root: &str) -> TlsMaterial {
     let chain = PemFile { name: "chain", bytes: issued.chain.as_bytes() };
     let key = PemFile { name: "key", bytes: issued.key.as_bytes() };
@@ -440,10 +440,9 @@ pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, ask
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("waited in vain until {what}"))
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("waited in vain until {what}"))
 }
 
-/// The bytes of a literal.
 pub(crate) fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }

@@ -10,7 +10,7 @@ use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
 
-use crate::inprocess::{Cluster, Setup, Wire, eventually, namespace};
+use crate::inprocess::{Cluster, Setup, RawLink, eventually, namespace};
 
 fn item(key: &[u8], value: usize, sequence: u64) -> PutItem {
     PutItem {
@@ -41,8 +41,8 @@ fn error(reply: Reply) -> ServeError {
     }
 }
 
-async fn refusal(wire: &Wire, request: Request) -> String {
-    error(wire.ask(&request).await).to_string()
+async fn refusal(wire: &RawLink, request: Request) -> String {
+    error(wire.request(&request).await).to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,7 +71,7 @@ async fn the_client_refuses_what_breaks_a_limit_before_it_is_sent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_refuses_what_a_client_should_not_have_sent() {
     let cluster = Cluster::start(Setup::default()).await;
-    let wire = &cluster.wires()[0];
+    let wire = &cluster.raw_links()[0];
     let long = [b'k'; limits::KEY_MAX + 1];
     assert_eq!(refusal(wire, put(vec![item(b"", 1, 1)])).await, "the key is empty; keys must have at least 1 byte");
     assert_eq!(refusal(wire, put(vec![item(&long, 1, 2)])).await, "the key has 4097 bytes, the limit is 4096");
@@ -176,12 +176,12 @@ async fn a_scan_of_many_partitions_comes_through_under_a_short_deadline() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_gossip_name_does_not_resolve_still_tells_its_status() {
     let cluster = Cluster::start(Setup { gossip: Some("nowhere.invalid:7"), ..Setup::default() }).await;
-    let wire = &cluster.wires()[0];
+    let wire = &cluster.raw_links()[0];
     let patience = Duration::from_secs(10);
-    let asked = tokio::time::timeout(patience, wire.ask(&Request::Status)).await;
+    let asked = tokio::time::timeout(patience, wire.request(&Request::Status)).await;
     let Reply::Status(status) = asked.expect("the status hangs") else { panic!("no status") };
     assert!(status.gossip.contains("has not started"), "{}", status.gossip);
-    let asked = tokio::time::timeout(patience, wire.ask(&Request::Members)).await;
+    let asked = tokio::time::timeout(patience, wire.request(&Request::Members)).await;
     assert!(error(asked.expect("the members hang")).to_string().contains("has not started"));
     let client = cluster.client().await;
     client.put("k", "v", PutOptions::default()).await.unwrap();

@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep};
 
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Servers, Workload};
-use crate::processes::{Cluster, eventually, has_redis, send, unshared};
+use crate::processes::{Cluster, eventually, has_redis, send_signal, unshared};
 use crate::redis::Server;
 use crate::resp_client::Connection;
 
@@ -146,7 +146,7 @@ impl Injector<'_> {
         let others: Vec<usize> = all.into_iter().filter(|node| !victims.contains(node)).collect();
         // The range includes the timeouts for replicas and for idle connections.
         let duration = Duration::from_millis(self.rng.random_range(600..2_500));
-        let names: Vec<&str> = victims.iter().map(|node| self.cluster.text(*node, "id")).collect();
+        let names: Vec<&str> = victims.iter().map(|node| self.cluster.field(*node, "id")).collect();
         self.log.push(format!("{:9.3}  {fault:?} at {names:?} for {duration:?}", self.start.elapsed().as_secs_f64()));
 
         match fault {
@@ -155,9 +155,9 @@ impl Injector<'_> {
                     Fault::Pause => self.pids[*node],
                     _ => self.cluster.pid(*node, "redis_pid"),
                 };
-                victims.iter().for_each(|node| send(pid(node), Signal::STOP));
+                victims.iter().for_each(|node| send_signal(pid(node), Signal::STOP));
                 sleep(duration).await;
-                victims.iter().for_each(|node| send(pid(node), Signal::CONT));
+                victims.iter().for_each(|node| send_signal(pid(node), Signal::CONT));
             }
             Fault::Kill => {
                 for node in &victims {
@@ -166,7 +166,7 @@ impl Injector<'_> {
                 sleep(duration).await;
                 for node in victims {
                     self.cluster.launch(node);
-                    self.pids[node] = self.cluster.launched(node);
+                    self.pids[node] = self.cluster.launched_pid(node);
                 }
             }
             Fault::Partition | Fault::CutOutbound | Fault::CutInbound => {
@@ -187,7 +187,7 @@ impl Injector<'_> {
 
     fn drop_rule(&self, from: &[usize], to: &[usize]) -> String {
         let ports = |nodes: &[usize]| {
-            let addresses = nodes.iter().flat_map(|node| ["quic", "gossip"].map(|kind| self.cluster.text(*node, kind)));
+            let addresses = nodes.iter().flat_map(|node| ["quic", "gossip"].map(|kind| self.cluster.field(*node, kind)));
             addresses.map(|address| address.rsplit(':').next().unwrap()).collect::<Vec<_>>().join(",")
         };
         format!("add rule inet cut packets udp sport {{ {} }} udp dport {{ {} }} drop\n", ports(from), ports(to))
@@ -236,7 +236,7 @@ async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) 
          --set namespaces.default.conflict={conflict}"
     );
     let mut cluster = Cluster::start(&arguments.split(' ').collect::<Vec<_>>()).await;
-    let listeners = Listeners((0..nodes).map(|node| cluster.text(node, "redis").to_owned()).collect());
+    let listeners = Listeners((0..nodes).map(|node| cluster.field(node, "redis").to_owned()).collect());
     let clients = [("native1", cluster.client().await), ("native2@n1", cluster.pinned(0).await)];
 
     let default_seed = nodes as u64 + u64::from(on_redis);

@@ -1,4 +1,6 @@
-//! Whole clusters over real QUIC on loopback: in this process, and as processes of their own.
+//! Tests of whole clusters over real QUIC on loopback.
+//!
+//! There are two harnesses: `inprocess` runs the nodes inside the test process, and `processes` runs the real binary.
 
 #![allow(clippy::unwrap_used, reason = "this crate is tests only")]
 

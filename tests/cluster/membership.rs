@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::processes::{Cluster, complaint, eventually, has_redis, is_there, program, run, send};
+use crate::processes::{Cluster, stderr, eventually, has_redis, is_running, program, run, send_signal};
 
 /// What one node holds of a member.
 pub(crate) async fn held(client: &Client, name: &str) -> Option<MemberStatus> {
@@ -39,7 +39,7 @@ async fn all_alive(cluster: &Cluster) {
 }
 
 fn log(cluster: &Cluster, node: usize) -> String {
-    std::fs::read_to_string(PathBuf::from(cluster.text(node, "dir")).join("node.log")).unwrap()
+    std::fs::read_to_string(PathBuf::from(cluster.field(node, "dir")).join("node.log")).unwrap()
 }
 
 /// Runs a verb as the administrator, and returns what it printed.
@@ -47,7 +47,7 @@ async fn ask(cluster: &Cluster, arguments: &[&str]) -> Result<Value, String> {
     let config = cluster.client_config();
     let output = run(&[arguments, &["--json", "--config", &config]].concat()).await;
     if !output.status.success() {
-        return Err(format!("{}{}", complaint(&output), String::from_utf8_lossy(&output.stdout)));
+        return Err(format!("{}{}", stderr(&output), String::from_utf8_lossy(&output.stdout)));
     }
     Ok(serde_json::from_slice(&output.stdout).unwrap())
 }
@@ -65,7 +65,7 @@ async fn a_killed_node_is_failed_soon_and_alive_again_with_an_empty_disk() {
     for node in [0, 2] {
         eventually("it is in the log", async || log(&cluster, node).contains("member n2 failed\n")).await;
     }
-    let data = PathBuf::from(cluster.text(1, "dir")).join("data");
+    let data = PathBuf::from(cluster.field(1, "dir")).join("data");
     std::fs::remove_dir_all(data).unwrap();
     cluster.launch(1);
     all_alive(&cluster).await;
@@ -98,13 +98,13 @@ async fn all_nodes_started_again_find_each_other_at_other_addresses() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
     all_alive(&cluster).await;
     let keys = ask(&cluster, &["cluster", "keys", "list"]).await.unwrap()["keys"].clone();
-    let before = cluster.text(0, "quic").to_owned();
+    let before = cluster.field(0, "quic").to_owned();
     assert!(cluster.terminate().await.success());
     let base: u16 = before.rsplit(':').next().unwrap().parse().unwrap();
     // Beyond those that another `dev` finds when it looks for free ones.
     let other = (base + 12_000).to_string();
-    cluster.start_again(&["--base-port", &other]).await;
-    assert_ne!(cluster.text(0, "quic"), before);
+    cluster.restart_dev(&["--base-port", &other]).await;
+    assert_ne!(cluster.field(0, "quic"), before);
     all_alive(&cluster).await;
     let after = ask(&cluster, &["cluster", "keys", "list"]).await.unwrap()["keys"].clone();
     let ids = |keys: &Value| -> Vec<String> {
@@ -191,8 +191,8 @@ fn start_with_seeds(cluster: &Cluster, name: &str, settings: &[&str]) -> (Guard,
     let issued = authority.issue(&Env::real(), &subject, 10).unwrap();
     let (cert, key) = (dir.join("node.crt"), dir.join("node.key"));
     store::write_pair((&cert, &issued.cert_pem), (&key, &issued.key_pem), true).unwrap();
-    let seed = cluster.text(1, "quic");
-    let ca = cluster.admin().ca;
+    let seed = cluster.field(1, "quic");
+    let ca = cluster.admin_tls_files().ca;
     let text = format!(
         "[cluster]\nname = \"dev\"\nseeds = [\"{seed}\"]\n[node]\nname = \"{name}\"\ndata_dir = \"data\"\n[gossip]\n\
          preset = \"local\"\n[listen]\nquic = \"127.0.0.1:0\"\ngossip = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\n\
@@ -217,14 +217,14 @@ async fn a_node_that_knows_only_a_seed_and_waits_for_approval_becomes_a_member_w
     assert_eq!((member.ownership.as_str(), member.storage.as_str()), ("joining", "ok"));
     assert!(client.view().members().len() == 2, "it owns nothing");
     // It serves like any other.
-    let through = Client::builder(dynamomini::net::TlsMaterial::load(&cluster.admin()).unwrap())
+    let through = Client::builder(dynamomini::net::TlsMaterial::load(&cluster.admin_tls_files()).unwrap())
         .node(member.quic.clone())
         .connect()
         .await
         .unwrap();
     let report = through.members().await;
     assert!(report.is_ok_and(|report| report.members.len() == 3));
-    send(node.0.id(), Signal::TERM);
+    send_signal(node.0.id(), Signal::TERM);
     all_hold(&cluster, &[0, 1], "n9", MemberState::Left).await;
     assert!(node.0.wait().unwrap().success(), "{}", std::fs::read_to_string(log).unwrap());
 }
@@ -244,7 +244,7 @@ async fn a_node_that_starts_before_its_seed_waits_for_it() {
     all_hold(&cluster, &[0, 1, 2], "n9", MemberState::Alive).await;
     // What it has learnt it keeps, so that next time the seed need not be there.
     cluster.kill(1).await;
-    send(node.0.id(), Signal::TERM);
+    send_signal(node.0.id(), Signal::TERM);
     assert!(node.0.wait().unwrap().success(), "{}", said());
     let config = log.with_file_name("node.toml");
     let mut again = program(&["node", "--config", config.to_str().unwrap()]);
@@ -285,7 +285,7 @@ async fn clusters_never_merge_whatever_they_have_in_common() -> Result<(), Clien
     })
     .await;
     // The same name and another authority: no connection at all.
-    let seed = beside.text(0, "quic");
+    let seed = beside.field(0, "quic");
     let (_node, log) = start_with_seeds(&cluster, "n6", &["--cluster-seeds", seed]);
     eventually("the seed does not take it in", async || {
         std::fs::read_to_string(&log).unwrap().contains("waiting for a seed to provide the cluster description")
@@ -312,10 +312,10 @@ async fn a_node_that_is_restarted_remembers_where_another_one_has_moved() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--storage", "memory"]).await;
     all_alive(&cluster).await;
     cluster.kill(1).await;
-    let before = cluster.text(1, "quic").to_owned();
+    let before = cluster.field(1, "quic").to_owned();
     let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     // Only its own configuration tells where it is now.
-    let path = PathBuf::from(cluster.text(1, "config"));
+    let path = PathBuf::from(cluster.field(1, "config"));
     let config = std::fs::read_to_string(&path).unwrap();
     assert!(config.contains(&before), "{config}");
     std::fs::write(&path, config.replace(&before, &free)).unwrap();
@@ -323,8 +323,8 @@ async fn a_node_that_is_restarted_remembers_where_another_one_has_moved() {
     eventually("the first node reaches it", async || reaches(&cluster, 0, "n2", &free).await).await;
     // What it has heard is on its disk within a moment; here it ends in order.
     let pid = cluster.pid(0, "pid");
-    send(pid, Signal::TERM);
-    eventually("it has ended", async || !is_there(pid)).await;
+    send_signal(pid, Signal::TERM);
+    eventually("it has ended", async || !is_running(pid)).await;
     cluster.launch(0);
     all_hold(&cluster, &[2], "n1", MemberState::Alive).await;
     eventually("it still does after its restart", async || reaches(&cluster, 0, "n2", &free).await).await;

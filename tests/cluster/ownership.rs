@@ -7,8 +7,8 @@ use dynamomini::wire::layout::Despite;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::processes::{Cluster, complaint, eventually, run, send};
-use crate::steady::{self, Steady};
+use crate::processes::{Cluster, stderr, eventually, run, send_signal};
+use crate::steady::{self, Load};
 
 /// Keys of the data set.
 const KEYS: usize = 300;
@@ -17,7 +17,7 @@ const SETTINGS: [&str; 3] = ["--", "--set", "cluster.partitions=64"];
 
 /// What goes on meanwhile, each answer of which is checked: 20 s of it, longer than the changes take on a quiet
 /// machine.
-const LOAD: Steady = Steady { requests: 600, per_second: 30, keys: 60 };
+const LOAD: Load = Load { requests: 600, per_second: 30, keys: 60 };
 
 fn value_of(key: usize) -> String {
     format!("value {key} {}", "x".repeat(200))
@@ -43,7 +43,7 @@ pub(crate) async fn ask(cluster: &Cluster, words: &str) -> (Option<i32>, Value) 
     let config = cluster.client_config();
     let words: Vec<&str> = words.split(' ').collect();
     let output = run(&[words.as_slice(), &["--json", "--config", &config]].concat()).await;
-    let printed = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Value::String(complaint(&output)));
+    let printed = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Value::String(stderr(&output)));
     (output.status.code(), printed)
 }
 
@@ -58,7 +58,7 @@ pub(crate) async fn done(cluster: &Cluster, words: &str) -> Value {
 pub(crate) async fn add(cluster: &mut Cluster, words: &[&str]) -> Value {
     let dir = cluster.dir().display().to_string();
     let output = run(&[&["dev", "add", "--json", "--dir", &dir], words].concat()).await;
-    assert!(output.status.success(), "{}", complaint(&output));
+    assert!(output.status.success(), "{}", stderr(&output));
     let added: Value = serde_json::from_slice(&output.stdout).unwrap();
     cluster.nodes.push(added["node"].clone());
     let text = std::fs::read_to_string(cluster.dir().join("cluster.json")).unwrap();
@@ -97,12 +97,12 @@ async fn a_cluster_grows_to_five_and_shrinks_again_and_dev_starts_it_again_as_it
     let client = cluster.client().await;
     fill(&client).await;
     let (report, ()) = tokio::join!(steady::run(&client, LOAD, "steady"), grow_and_shrink(&mut cluster, &client));
-    assert!(report.wrong.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.wrong, report.errors);
+    assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
     assert_eq!(report.latencies.len(), LOAD.requests);
 
     client.close().await;
     assert!(cluster.terminate().await.success());
-    cluster.start_again(&[]).await;
+    cluster.restart_dev(&[]).await;
     assert_eq!(cluster.size(), 5, "nodes that were added are started again, and one that left");
     assert_eq!(names(&owners(&cluster).await), ["n1", "n3", "n4", "n5"]);
     check(&cluster.client().await, "after a restart").await;
@@ -180,9 +180,9 @@ async fn two_nodes_join_at_once_and_two_leave_and_data_is_spread_evenly_each_tim
         ended.send(()).unwrap();
     };
     let end = async { end.await.unwrap() };
-    let load = Steady { requests: usize::MAX, ..LOAD };
+    let load = Load { requests: usize::MAX, ..LOAD };
     let (report, ()) = tokio::join!(steady::run_until(&client, load, "steady", end), changes);
-    assert!(report.wrong.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.wrong, report.errors);
+    assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
     check(&client, "two have joined and two have left").await;
 }
 
@@ -256,13 +256,13 @@ async fn a_change_is_held_over_a_restart_then_resumed_and_another_one_cancelled_
     let asked = cluster.pinned(0).await;
     // A member that is stopped keeps the change from getting anywhere before it is held.
     let held = cluster.pid(2, "pid");
-    send(held, Signal::STOP);
-    let quic = cluster.text(3, "quic").to_owned();
+    send_signal(held, Signal::STOP);
+    let quic = cluster.field(3, "quic").to_owned();
     let join = Change::Join { name: "n4".parse().unwrap(), quic, zone: "default".parse().unwrap(), weight: 100 };
     // Not by the command, whose plan asks the stopped member too: it must not be given up before.
     let id = format!("layout-{}", asked.change_layout(join, Despite::Nothing).await.unwrap().version);
     assert_eq!(done(&cluster, &format!("tasks pause {id}")).await["id"], *id);
-    send(held, Signal::CONT);
+    send_signal(held, Signal::CONT);
     let copy = id.replace("layout", "copy") + "-n4";
     held_copy(&cluster, &copy).await;
     cluster.kill(3).await;
@@ -281,13 +281,13 @@ async fn a_change_is_held_over_a_restart_then_resumed_and_another_one_cancelled_
     assert_eq!(done(&cluster, &format!("tasks wait {id}")).await["state"], "done");
     assert_eq!(names(&owners(&cluster).await), ["n1", "n2", "n3", "n4"]);
 
-    send(held, Signal::STOP);
+    send_signal(held, Signal::STOP);
     let leave = Change::Leave { name: "n4".parse().unwrap() };
     let id = format!("layout-{}", asked.change_layout(leave, Despite::Nothing).await.unwrap().version);
     let (status, refused) = ask(&cluster, &format!("tasks cancel {id}")).await;
     assert!(status == Some(2) && refused.to_string().contains("--yes"), "nobody can be asked here: {refused}");
     done(&cluster, &format!("tasks cancel {id} --yes")).await;
-    send(held, Signal::CONT);
+    send_signal(held, Signal::CONT);
     let is_cancelled = async || task(&cluster, &id).await.is_some_and(|task| task["state"] == "cancelled");
     eventually("the change is cancelled", is_cancelled).await;
     assert_eq!(names(&owners(&cluster).await), ["n1", "n2", "n3", "n4"]);

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::{PROGRAM, complaint, output};
+use crate::processes::{PROGRAM, stderr, output};
 
 #[tokio::test]
 async fn the_debian_package_has_all_that_a_service_needs() {
@@ -21,7 +21,7 @@ async fn the_debian_package_has_all_that_a_service_needs() {
     let mut build = Command::new("bash");
     build.arg(script).arg(&program).env("CARGO_TARGET_DIR", dir.path());
     let built = output(build).await;
-    assert!(built.status.success(), "{}", complaint(&built));
+    assert!(built.status.success(), "{}", stderr(&built));
 
     let mut list = Command::new("dpkg-deb");
     list.arg("--contents").arg(dir.path().join("debian/dynamomini.deb"));

@@ -116,14 +116,14 @@ async fn redis_keeps_tombstones_while_a_node_is_away_and_drops_them_when_it_has_
         );
     }
     cluster.start_node(VICTIM).await;
-    cluster.connected().await;
+    cluster.wait_until_connected().await;
     dropped(&cluster, &client).await;
     nothing_returned(&cluster).await;
     // Away once more, now past the proof, with nothing left to bring back.
     cluster.stop(VICTIM).await;
     tokio::time::sleep(AFTER).await;
     cluster.start_node(VICTIM).await;
-    cluster.connected().await;
+    cluster.wait_until_connected().await;
     nothing_returned(&cluster).await;
 }
 
@@ -134,7 +134,7 @@ async fn an_older_dump(running: bool) {
         return;
     }
     let (mut cluster, client) = filled().await;
-    let memo = cluster.folder(VICTIM).join("memo");
+    let memo = cluster.data_dir(VICTIM).join("memo");
     let older = (cluster.redis(VICTIM).dump(), std::fs::read(&memo).unwrap());
     delete(&client).await;
     dropped(&cluster, &client).await;
@@ -146,7 +146,7 @@ async fn an_older_dump(running: bool) {
         cluster.redis(VICTIM).put_back(&older.0);
         std::fs::write(&memo, &older.1).unwrap();
         cluster.start_node(VICTIM).await;
-        cluster.connected().await;
+        cluster.wait_until_connected().await;
     }
     eventually("the node notices and has caught up", async || {
         let status = client.status(&cluster.name(VICTIM)).await;

@@ -56,9 +56,9 @@ async fn what_was_dropped_does_not_return_with_an_older_copy_of_a_folder() {
     }
     cluster.stop(2).await;
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(&cluster.folder(2), copy.path());
+    copy_folder(&cluster.data_dir(2), copy.path());
     cluster.start_node(2).await;
-    cluster.connected().await;
+    cluster.wait_until_connected().await;
     for number in (0..KEYS).filter(|number| number % 3 == 1) {
         let (values, context) = read_all(&client, key(number)).await;
         assert_eq!(values, 1);
@@ -81,8 +81,8 @@ async fn what_was_dropped_does_not_return_with_an_older_copy_of_a_folder() {
     })
     .await;
     cluster.stop(2).await;
-    std::fs::remove_dir_all(cluster.folder(2)).unwrap();
-    copy_folder(copy.path(), &cluster.folder(2));
+    std::fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+    copy_folder(copy.path(), &cluster.data_dir(2));
     cluster.start_node(2).await;
     eventually("the node notices and has caught up", async || {
         let status = status(&cluster, &client, 2).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
-use crate::processes::{Cluster, complaint, has_redis, output};
+use crate::processes::{Cluster, stderr, has_redis, output};
 
 /// The scripts with the sessions.
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");
@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 /// Whether a script had its client. What is not installed is said loudly, unless it has to be there.
 fn had_its_client(script: &str, done: &Output) -> bool {
     const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS_CLIENTS";
-    let said = String::from_utf8_lossy(&done.stdout).into_owned() + &complaint(done);
+    let said = String::from_utf8_lossy(&done.stdout).into_owned() + &stderr(done);
     // The first is what scripts say themselves, the other is of the shell, which did not find their language.
     if ![Some(77), Some(127)].contains(&done.status.code()) {
         assert!(done.status.success(), "{script}: {said}");
@@ -29,7 +29,7 @@ fn had_its_client(script: &str, done: &Output) -> bool {
 
 /// A script for the first node of a cluster.
 fn session(cluster: &Cluster, language: &str, script: &str) -> Command {
-    let port = cluster.text(0, "redis").rsplit(':').next().unwrap();
+    let port = cluster.field(0, "redis").rsplit(':').next().unwrap();
     let mut command = Command::new("sh");
     command.args(["-c", "exec \"$@\"", "sh", language, &format!("{FOLDER}/{script}"), port]);
     command
@@ -73,7 +73,7 @@ async fn the_line_that_dev_prints_reaches_the_first_node() {
         let mut command = Command::new("sh");
         command.args(["-c", &line]);
         let done = output(command).await;
-        assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), "PONG", "{line}: {}", complaint(&done));
+        assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), "PONG", "{line}: {}", stderr(&done));
     }
 }
 
@@ -83,7 +83,7 @@ async fn redis_rs_has_its_session() {
     use ::redis::{Commands, cmd, pipe};
 
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let client = ::redis::Client::open(format!("redis://{}", cluster.text(0, "redis"))).unwrap();
+    let client = ::redis::Client::open(format!("redis://{}", cluster.field(0, "redis"))).unwrap();
     let mut connection = client.get_connection().unwrap();
     let () = connection.set_ex("k", "v", 100).unwrap();
     assert_eq!(connection.get::<_, String>("k").unwrap(), "v");

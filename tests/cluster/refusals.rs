@@ -9,7 +9,7 @@ use dynamomini::common::env::{Env, RealWorld, World};
 use dynamomini::net::certs::{Authority, Subject};
 use dynamomini::types::NodeName;
 
-use crate::processes::{Cluster, PROGRAM, complaint, output, run, unshared};
+use crate::processes::{Cluster, PROGRAM, stderr, output, run, unshared};
 
 /// The real world as it was some time ago.
 struct Past(Duration);
@@ -69,9 +69,9 @@ impl Home {
         let config = self.path("node.toml");
         std::fs::write(&config, text).unwrap();
         let output = run(&["node", "--config", config.to_str().unwrap()]).await;
-        assert_eq!(output.status.code(), Some(status), "{}", complaint(&output));
+        assert_eq!(output.status.code(), Some(status), "{}", stderr(&output));
         assert!(output.stdout.is_empty());
-        complaint(&output)
+        stderr(&output)
     }
 }
 
@@ -95,7 +95,7 @@ async fn a_malformed_configuration_is_refused_with_its_line() {
     says(&home.refusal(2, "[net]\nlane = 1\n").await, &["node.toml:2", "net.lane", "did you mean"]);
     let missing = run(&["node", "--config", home.path("none.toml").to_str().unwrap()]).await;
     assert_eq!(missing.status.code(), Some(2));
-    says(&complaint(&missing), &["none.toml", "file not found"]);
+    says(&stderr(&missing), &["none.toml", "file not found"]);
 }
 
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn nobody_is_told_to_change_a_key_that_is_mounted_to_be_read_only() {
     let mount = "mount --bind \"$0\" \"$0\" && mount -o remount,bind,ro \"$0\"";
     let Some(mut check) = unshared('m', mount, "exec \"$@\"", home.dir.path()) else { return };
     check.args([PROGRAM, "config", "check", "--config"]).arg(home.path("node.toml"));
-    let text = complaint(&output(check).await);
+    let text = stderr(&output(check).await);
     says(&text, &["n1.key", "defaultMode of a Kubernetes secret"]);
     assert!(!text.contains("chmod"), "{text}");
 
@@ -131,51 +131,51 @@ async fn nobody_is_told_to_change_a_key_that_is_mounted_to_be_read_only() {
     let data = tempfile::tempdir().unwrap();
     check.arg("--node-data-dir").arg(data.path());
     let checked = output(check).await;
-    assert!(checked.status.success(), "{}", complaint(&checked));
+    assert!(checked.status.success(), "{}", stderr(&checked));
 }
 
 #[tokio::test]
 async fn a_port_in_use_and_the_data_of_another_node_are_refused() {
     let mut cluster = Cluster::start(&["--nodes", "2"]).await;
-    let config = cluster.text(0, "config").to_owned();
+    let config = cluster.field(0, "config").to_owned();
     let output = run(&["node", "--config", &config]).await;
-    assert_eq!(output.status.code(), Some(2), "{}", complaint(&output));
-    says(&complaint(&output), &["listen.quic", cluster.text(0, "quic"), "is in use"]);
+    assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
+    says(&stderr(&output), &["listen.quic", cluster.field(0, "quic"), "is in use"]);
 
     // As another process on the same data, apart from the ports.
     let listen: Vec<String> =
         ["quic", "gossip", "admin", "redis"].iter().map(|port| format!("--listen-{port}=127.0.0.1:0")).collect();
     let listen: Vec<&str> = listen.iter().map(String::as_str).collect();
     let twin = run(&[&["node", "--config", &config][..], &listen].concat()).await;
-    assert_eq!(twin.status.code(), Some(1), "{}", complaint(&twin));
-    says(&complaint(&twin), &["n1/data"]);
+    assert_eq!(twin.status.code(), Some(1), "{}", stderr(&twin));
+    says(&stderr(&twin), &["n1/data"]);
 
     assert!(cluster.terminate().await.success());
-    let data = format!("--node-data-dir={}/data", cluster.text(1, "dir"));
+    let data = format!("--node-data-dir={}/data", cluster.field(1, "dir"));
     let foreign = run(&["node", "--config", &config, &data]).await;
-    assert_eq!(foreign.status.code(), Some(1), "{}", complaint(&foreign));
-    says(&complaint(&foreign), &["n2/data", "n1", "n2"]);
+    assert_eq!(foreign.status.code(), Some(1), "{}", stderr(&foreign));
+    says(&stderr(&foreign), &["n2/data", "n1", "n2"]);
 }
 
 #[tokio::test]
 async fn clients_and_nodes_of_another_authority_are_refused_on_both_sides() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let other = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let stranger = other.builder().node(cluster.text(0, "quic"));
+    let stranger = other.builder().node(cluster.field(0, "quic"));
     // The stranger's own cluster comes first and would answer, so it is asked for the other one alone.
     stranger.connect().await.unwrap().close().await;
-    let files = other.admin();
+    let files = other.admin_tls_files();
     let material = dynamomini::net::TlsMaterial::load(&files).unwrap();
     let error =
-        dynamomini::client::Client::builder(material).node(cluster.text(0, "quic")).connect().await.unwrap_err();
+        dynamomini::client::Client::builder(material).node(cluster.field(0, "quic")).connect().await.unwrap_err();
     assert!(matches!(error, ClientError::Refused(_)), "{error:?}");
     says(&error.to_string(), &["authority"]);
 
     let text = std::fs::read_to_string(other.client_config()).unwrap();
-    let mixed = text.replace(other.text(0, "quic"), cluster.text(0, "quic"));
+    let mixed = text.replace(other.field(0, "quic"), cluster.field(0, "quic"));
     let config = other.dir().join("mixed.toml");
     std::fs::write(&config, mixed).unwrap();
     let output = run(&["get", "--config", config.to_str().unwrap(), "k"]).await;
-    assert_eq!(output.status.code(), Some(1), "{}", complaint(&output));
-    says(&complaint(&output), &["authority"]);
+    assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
+    says(&stderr(&output), &["authority"]);
 }

@@ -7,10 +7,10 @@ use dynamomini::client::{Client, PutOptions};
 use dynamomini::net::TlsMaterial;
 use rustix::process::Signal;
 
-use crate::processes::{Cluster, complaint, eventually, run, send};
+use crate::processes::{Cluster, stderr, eventually, run, send_signal};
 
 fn log(cluster: &Cluster, node: usize) -> String {
-    std::fs::read_to_string(PathBuf::from(cluster.text(node, "dir")).join("node.log")).unwrap()
+    std::fs::read_to_string(PathBuf::from(cluster.field(node, "dir")).join("node.log")).unwrap()
 }
 
 fn file(cluster: &Cluster, name: &str) -> PathBuf {
@@ -28,7 +28,7 @@ async fn renew(cert: &Path) {
         "30",
     ])
     .await;
-    assert!(output.status.success(), "{}", complaint(&output));
+    assert!(output.status.success(), "{}", stderr(&output));
 }
 
 /// When a member's certificate expires, as another node has heard.
@@ -50,7 +50,7 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     eventually("all have met", async || expiry(&seen, "n2").await.is_some()).await;
     let before = expiry(&seen, "n2").await.unwrap();
     renew(&cert).await;
-    send(pid, Signal::HUP);
+    send_signal(pid, Signal::HUP);
     said(cluster, 1, "reloaded certificates", 1).await;
     eventually("others know the new one", async || expiry(&seen, "n2").await.is_some_and(|now| now < before)).await;
     let renewed = expiry(&seen, "n2").await;
@@ -62,15 +62,15 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     let own_key = std::fs::read(&key).unwrap();
     std::fs::write(&cert, &other[0]).unwrap();
     std::fs::write(&key, &other[1]).unwrap();
-    send(pid, Signal::HUP);
+    send_signal(pid, Signal::HUP);
     said(cluster, 1, "this is node n2", 1).await;
     std::fs::write(&key, &own_key).unwrap();
     std::fs::write(&cert, "no certificate").unwrap();
-    send(pid, Signal::HUP);
+    send_signal(pid, Signal::HUP);
     said(cluster, 1, "failed to reload certificates", 2).await;
     assert_eq!(expiry(&seen, "n2").await, renewed, "the one in use stays in use");
     std::fs::write(&cert, &good).unwrap();
-    send(pid, Signal::HUP);
+    send_signal(pid, Signal::HUP);
     said(cluster, 1, "reloaded certificates", 2).await;
     renewed
 }
@@ -78,9 +78,9 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
 #[tokio::test]
 async fn certificates_are_renewed_while_the_cluster_runs_and_no_request_fails() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--storage", "memory"]).await;
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     let client = cluster.client().await;
-    let (done, client_files) = (AtomicBool::new(false), cluster.admin());
+    let (done, client_files) = (AtomicBool::new(false), cluster.admin_tls_files());
     let load = async {
         let mut puts = 0_u32;
         // Some puts come after the last change, too, however soon that was made.
@@ -105,7 +105,7 @@ async fn certificates_are_renewed_while_the_cluster_runs_and_no_request_fails() 
     // Somebody who starts now has nothing but new connections to it.
     cluster.kill(2).await;
     cluster.launch(2);
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     let fresh = cluster.pinned(2).await;
     eventually("the restarted node accepts it, too", async || expiry(&fresh, "n2").await == renewed).await;
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
-use crate::processes::{Cluster, eventually, has_redis, send};
+use crate::processes::{Cluster, eventually, has_redis, send_signal};
 use crate::redis::Server;
 
 /// Commands with the same answers here and there.
@@ -83,7 +83,7 @@ impl Answer {
 }
 
 fn connect(cluster: &Cluster, node: usize) -> std::io::Result<Connection<TcpStream>> {
-    let stream = TcpStream::connect(cluster.text(node, "redis"))?;
+    let stream = TcpStream::connect(cluster.field(node, "redis"))?;
     stream.set_read_timeout(Some(Duration::from_secs(20)))?;
     Ok(Connection(BufReader::new(stream)))
 }
@@ -272,7 +272,7 @@ async fn a_counter_is_exact_while_nodes_are_killed_and_paused() {
     const CLIENTS: usize = 6;
     const TIMES: usize = 150;
     let mut cluster = Cluster::start(&[]).await;
-    let nodes: Vec<String> = (0..cluster.size()).map(|node| cluster.text(node, "redis").to_owned()).collect();
+    let nodes: Vec<String> = (0..cluster.size()).map(|node| cluster.field(node, "redis").to_owned()).collect();
     let counting: Vec<_> = (0..CLIENTS)
         .map(|client| {
             let nodes = nodes.clone();
@@ -286,10 +286,10 @@ async fn a_counter_is_exact_while_nodes_are_killed_and_paused() {
     cluster.kill(0).await;
     pause().await;
     cluster.launch(0);
-    cluster.whole().await;
-    send(cluster.pid(1, "pid"), Signal::STOP);
+    cluster.wait_until_connected().await;
+    send_signal(cluster.pid(1, "pid"), Signal::STOP);
     pause().await;
-    send(cluster.pid(1, "pid"), Signal::CONT);
+    send_signal(cluster.pid(1, "pid"), Signal::CONT);
 
     let counted: Vec<_> = counting.into_iter().map(|counting| counting.join().unwrap()).collect();
     let unknown: usize = counted.iter().map(|(_, unknown)| unknown).sum();
@@ -329,7 +329,7 @@ async fn http_requests_run_no_commands() {
         assert_eq!(observer.ask(command).unwrap().text(), "+OK", "{command}");
     }
 
-    let log = std::path::Path::new(cluster.text(0, "dir")).join("node.log");
+    let log = std::path::Path::new(cluster.field(0, "dir")).join("node.log");
     let warnings = || std::fs::read_to_string(&log).unwrap().matches("HTTP request on the Redis port").count();
     eventually("the node logs a warning", async || warnings() > 0).await;
 }
@@ -395,7 +395,7 @@ async fn large_answers_that_nobody_reads_stay_within_limits() {
 #[tokio::test]
 async fn bytes_of_strangers_and_many_idle_connections_do_no_harm() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let idle: Vec<_> = (0..allowed(10_000)).map(|_| TcpStream::connect(cluster.text(0, "redis")).unwrap()).collect();
+    let idle: Vec<_> = (0..allowed(10_000)).map(|_| TcpStream::connect(cluster.field(0, "redis")).unwrap()).collect();
     let pieces: [&[u8]; 12] = [
         b"*",
         b"$",
@@ -412,7 +412,7 @@ async fn bytes_of_strangers_and_many_idle_connections_do_no_harm() {
     ];
     let mut dice = Dice(7);
     for _ in 0..400 {
-        let mut stream = TcpStream::connect(cluster.text(0, "redis")).unwrap();
+        let mut stream = TcpStream::connect(cluster.field(0, "redis")).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         for _ in 0..dice.below(12) {
             // It may have been told by now that this is no protocol.

@@ -74,8 +74,8 @@ async fn every_key_is_read_through_every_node_also_after_a_restart(storage: &str
     let clients = join_all((0..4).map(|_| cluster.client())).await;
     fill(&clients).await;
     check(&cluster).await;
-    assert!(cluster.terminate().await.success(), "{}", cluster.said());
-    cluster.start_again(&[]).await;
+    assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
+    cluster.restart_dev(&[]).await;
     check(&cluster).await;
 }
 
@@ -126,8 +126,8 @@ async fn ending_in_order_under_load_loses_no_acknowledged_write() {
         assert!(cluster.terminate().await.success());
     };
     tokio::join!(write_on(&client, &acknowledged), end);
-    assert!(cluster.events().iter().filter(|event| event["how"] == "exit status 0").count() == 3, "{}", cluster.said());
-    cluster.start_again(&[]).await;
+    assert!(cluster.events().iter().filter(|event| event["how"] == "exit status 0").count() == 3, "{}", cluster.dev_output());
+    cluster.restart_dev(&[]).await;
     all_are_there(&cluster, &acknowledged.into_inner()).await;
 }
 
@@ -146,13 +146,13 @@ async fn killing_all_nodes_loses_no_acknowledged_write() {
     for node in 0..cluster.size() {
         cluster.launch(node);
     }
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     all_are_there(&cluster, &acknowledged.into_inner()).await;
 }
 
 /// Sends a line to a redis-server and returns its answer.
 pub(crate) fn say(cluster: &Cluster, node: usize, line: &str) -> std::io::Result<String> {
-    redis::say(&Path::new(cluster.text(node, "dir")).join("redis/socket"), line)
+    redis::say(&Path::new(cluster.field(node, "dir")).join("redis/socket"), line)
 }
 
 async fn epoch(client: &Client, cluster: &Cluster, node: usize) -> Epoch {

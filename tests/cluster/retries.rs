@@ -7,7 +7,7 @@ use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request};
 use futures_util::{StreamExt, stream};
 
-use crate::inprocess::{Cluster, Setup, Wire, namespace};
+use crate::inprocess::{Cluster, Setup, RawLink, namespace};
 
 /// How many puts are sent twice: 1 000, or what `DYNAMOMINI_RETRIED_PUTS` says.
 fn puts() -> u64 {
@@ -27,16 +27,16 @@ fn put(key: &str, value: String, context: KeyContext, sequence: u64, retry: bool
     Request::Put(PutRequest { namespace: namespace("default"), items: vec![item], w: None, sloppy: None, retry })
 }
 
-async fn done(wire: &Wire, request: &Request) -> PutAck {
-    match wire.ask(request).await {
+async fn done(wire: &RawLink, request: &Request) -> PutAck {
+    match wire.request(request).await {
         Reply::Put(mut outcomes) => outcomes.remove(0).unwrap(),
         other => panic!("{other:?}"),
     }
 }
 
-async fn get(wire: &Wire, key: &str) -> KeyRead {
+async fn get(wire: &RawLink, key: &str) -> KeyRead {
     let keys = vec![Blob::copy(key.as_bytes())];
-    match wire.ask(&Request::Get(GetRequest { namespace: namespace("default"), keys, r: None, strict: false })).await {
+    match wire.request(&Request::Get(GetRequest { namespace: namespace("default"), keys, r: None, strict: false })).await {
         Reply::Get(mut outcomes) => outcomes.remove(0).unwrap(),
         other => panic!("{other:?}"),
     }
@@ -44,7 +44,7 @@ async fn get(wire: &Wire, key: &str) -> KeyRead {
 
 /// Writes one key again and again, each time under the context that was acknowledged last, and each put twice through
 /// two owners; `at_once` sends the second without waiting for the first to end.
-async fn write_twice(wires: &[Wire], chain: u64, length: u64, at_once: bool) {
+async fn write_twice(wires: &[RawLink], chain: u64, length: u64, at_once: bool) {
     let key = format!("key {chain}");
     let mut context = KeyContext::default();
     for step in 0..length {
@@ -72,7 +72,7 @@ async fn write_twice(wires: &[Wire], chain: u64, length: u64, at_once: bool) {
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_puts_with_lost_replies_make_no_sibling() {
     let cluster = Cluster::start(Setup::default()).await;
-    let wires = cluster.wires();
+    let wires = cluster.raw_links();
     let chains = puts() / 20;
     stream::iter((0..chains).map(|chain| write_twice(&wires, chain, 20, false)))
         .buffer_unordered(16)
@@ -83,7 +83,7 @@ async fn retried_puts_with_lost_replies_make_no_sibling() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_put_and_its_retry_that_meet_count_once() {
     let cluster = Cluster::start(Setup::default()).await;
-    let wires = cluster.wires();
+    let wires = cluster.raw_links();
     // A writer that goes on under the context of one of the two does not know of the other.
     let chains = (0..puts() / 50).map(|chain| write_twice(&wires, chain, 10, true));
     stream::iter(chains).buffer_unordered(16).collect::<()>().await;
@@ -104,7 +104,7 @@ async fn a_client_that_hears_no_reply_tries_elsewhere_and_leaves_no_sibling() {
         written.unwrap();
     }
     cluster.mute(1, false);
-    cluster.connected().await;
+    cluster.wait_until_connected().await;
     for reader in cluster.pinned_each().await {
         for number in 0..30 {
             let found = reader.get(format!("k{number}")).await.unwrap();

@@ -5,11 +5,11 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::ownership::{ask, check, done, fill, task};
-use crate::processes::{Cluster, eventually, has_redis, send};
-use crate::steady::{self, Steady};
+use crate::processes::{Cluster, eventually, has_redis, send_signal};
+use crate::steady::{self, Load};
 
 /// What goes on meanwhile, each answer of which is checked.
-const LOAD: Steady = Steady { requests: 500, per_second: 25, keys: 60 };
+const LOAD: Load = Load { requests: 500, per_second: 25, keys: 60 };
 
 #[tokio::test]
 async fn partitions_are_cut_while_a_node_is_killed() {
@@ -45,7 +45,7 @@ async fn cut(storage: &[&str]) {
     assert_eq!(partitions(&cluster).await, 64, "a plan changes nothing");
 
     let (report, id) = tokio::join!(steady::run(&client, LOAD, "steady"), split(&mut cluster));
-    assert!(report.wrong.is_empty(), "{:?}", report.wrong);
+    assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
     // A request that the killed node had taken may fail; most are tried at another.
     assert!(report.errors.len() <= 3, "{:?}", report.errors);
     assert_eq!(task(&cluster, &id).await.unwrap()["state"], "done");
@@ -57,7 +57,7 @@ async fn cut(storage: &[&str]) {
     // It was started by hand, so it does not end with the others.
     cluster.kill(1).await;
     assert!(cluster.terminate().await.success());
-    cluster.start_again(&[]).await;
+    cluster.restart_dev(&[]).await;
     assert_eq!(partitions(&cluster).await, 128, "it outlives a restart of all");
     check(&cluster.client().await, "after a restart").await;
     let (status, refused) = ask(&cluster, "repair --partition 128").await;
@@ -68,11 +68,11 @@ async fn cut(storage: &[&str]) {
 async fn split(cluster: &mut Cluster) -> String {
     // A member that is stopped keeps it from getting anywhere before another one is killed.
     let stopped = cluster.pid(3, "pid");
-    send(stopped, Signal::STOP);
+    send_signal(stopped, Signal::STOP);
     let begun = done(cluster, "cluster split --yes --force").await;
     let id = begun["task"].as_str().unwrap().to_owned();
     cluster.kill(1).await;
-    send(stopped, Signal::CONT);
+    send_signal(stopped, Signal::CONT);
     cluster.launch(1);
     let is_done = async || task(cluster, &id).await.is_some_and(|task| task["state"] == "done");
     eventually("the partitions are cut", is_done).await;

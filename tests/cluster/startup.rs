@@ -14,7 +14,7 @@ use dynamomini::types::NodeName;
 use rustix::process::Signal;
 
 use crate::admin;
-use crate::processes::{Cluster, PROGRAM, command, eventually, has_redis, program, send, unshared};
+use crate::processes::{Cluster, PROGRAM, command, eventually, has_redis, program, send_signal, unshared};
 use crate::restart::say;
 
 /// Waits until a node says that it is not ready for a reason with these words.
@@ -44,8 +44,8 @@ async fn a_node_waits_for_its_redis_and_takes_as_many_files_as_it_may() {
     client.close().await;
     assert!(cluster.terminate().await.success());
 
-    cluster.launch_behind(0, &["sh", "-c", "ulimit -Sn 64 && exec \"$0\" \"$@\""]);
-    let address = cluster.text(0, "admin").to_owned();
+    cluster.launch_wrapped(0, &["sh", "-c", "ulimit -Sn 64 && exec \"$0\" \"$@\""]);
+    let address = cluster.field(0, "admin").to_owned();
     waits_for(&address, &["the node is starting", "Redis at"]).await;
     cluster.launch_redis(0);
     serves(&address).await;
@@ -76,12 +76,12 @@ async fn a_node_waits_until_its_redis_has_loaded_its_data() {
     eventually("the data is in one file", is_rewritten).await;
     assert!(cluster.terminate().await.success());
 
-    let config = Path::new(cluster.text(0, "dir")).join("redis/redis.conf");
+    let config = Path::new(cluster.field(0, "dir")).join("redis/redis.conf");
     let slow = std::fs::read_to_string(&config).unwrap() + "key-load-delay 300000\n";
     std::fs::write(&config, slow).unwrap();
     cluster.launch_redis(0);
     cluster.launch(0);
-    let address = cluster.text(0, "admin").to_owned();
+    let address = cluster.field(0, "admin").to_owned();
     waits_for(&address, &["Redis at", "the server is loading its data"]).await;
     serves(&address).await;
 }
@@ -181,12 +181,12 @@ fn write_private(path: &Path, text: &str) {
 #[tokio::test]
 async fn a_node_says_why_its_seeds_refuse_it_and_ends_when_it_is_told_to() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let mut node = Alone::new(&format!("seeds = [\"{}\"]", cluster.text(0, "quic")));
+    let mut node = Alone::new(&format!("seeds = [\"{}\"]", cluster.field(0, "quic")));
     node.issue(&Env::real(), 30);
     node.start();
     waits_for(&node.admin, &["waiting for a seed to provide the cluster description", "authority"]).await;
     let mut process = node.process.take().unwrap();
-    send(process.id(), Signal::TERM);
+    send_signal(process.id(), Signal::TERM);
     assert!(process.wait().unwrap().success());
 }
 
@@ -250,7 +250,7 @@ async fn a_node_that_may_open_few_files_warns_and_serves() {
 async fn a_node_says_why_the_other_members_refuse_it_also_to_systemd() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let member = |name: &str, quic: &str| format!("[[members]]\nname = \"{name}\"\nquic = \"{quic}\"\n");
-    let mut node = Alone::new(&(member("n1", cluster.text(0, "quic")) + &member("n9", "127.0.0.1:7400")));
+    let mut node = Alone::new(&(member("n1", cluster.field(0, "quic")) + &member("n9", "127.0.0.1:7400")));
     node.issue(&Env::real(), 30);
     let socket = node.dir.path().join("notify");
     let mut systemd = Systemd::at(&socket);
@@ -336,7 +336,7 @@ async fn a_service_of_systemd_tells_it_how_it_is_and_logs_as_its_journal_reads()
     systemd.hears("READY=1\nSTATUS=waiting: ").await;
     node.issue(&Env::real(), 30);
     systemd.hears("READY=1\nSTATUS=ready\n").await;
-    send(node.process.as_ref().unwrap().id(), Signal::TERM);
+    send_signal(node.process.as_ref().unwrap().id(), Signal::TERM);
     systemd.hears("STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n").await;
     let log = ended(&mut node).await;
     // It has neither members nor seeds, which it warns of first.
@@ -360,7 +360,7 @@ async fn a_node_whose_log_nobody_reads_serves_and_ends_when_it_is_told_to() {
     node.process = Some(command.arg(node.dir.path().join("node.toml")).stderr(log).spawn().unwrap());
     serves(&node.admin).await;
     let process = node.process.as_mut().unwrap();
-    send(process.id(), Signal::TERM);
+    send_signal(process.id(), Signal::TERM);
     eventually("it ends", async || process.try_wait().unwrap().is_some()).await;
     drop(reader);
 }
@@ -375,7 +375,7 @@ async fn a_dev_whose_output_nobody_reads_runs_its_nodes_and_ends_when_it_is_told
     command.arg(dir.path().join("c")).stdout(output);
     let mut dev = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
     eventually("its node is ready", async || dir.path().join("c/cluster.json").exists()).await;
-    send(dev.id().unwrap(), Signal::TERM);
+    send_signal(dev.id().unwrap(), Signal::TERM);
     eventually("it ends", async || dev.try_wait().unwrap().is_some()).await;
     drop(reader);
 }

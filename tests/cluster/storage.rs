@@ -16,18 +16,18 @@ use crate::membership::held;
 use crate::processes::{Cluster, eventually, has_redis, unshared};
 use crate::restart::say;
 use crate::startup::{serves, waits_for};
-use crate::steady::{Report, Steady, run};
+use crate::steady::{Report, Load, run};
 
 /// The node whose storage fails, by number from 0, and its name.
 const SICK: usize = 1;
 const SICK_NAME: &str = "n2";
-const LOAD: Steady = Steady { requests: 1_500, per_second: 150, keys: 200 };
+const LOAD: Load = Load { requests: 1_500, per_second: 150, keys: 200 };
 
 /// No error, no wrong answer.
 fn check(report: &Report) {
     assert_eq!(report.latencies.len(), LOAD.requests);
     assert!(report.errors.is_empty(), "{:?}", report.errors);
-    assert!(report.wrong.is_empty(), "{:?}", report.wrong);
+    assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
     eprintln!("p99 {:?}, longest {:?}, due at {:?}", report.per_mille(990), report.longest.0, report.longest.1);
 }
 
@@ -37,7 +37,7 @@ async fn shown(cluster: &Cluster, client: &Client, grade: &str, ready: bool) -> 
     let told = member.is_some_and(|member| member.storage == grade && member.state == MemberState::Alive);
     let status = client.status(&cluster.name(SICK)).await;
     let said = status.is_ok_and(|status| status.health.starts_with(grade));
-    let (code, text) = admin::get(cluster.text(SICK, "admin"), "/health/ready").await;
+    let (code, text) = admin::get(cluster.field(SICK, "admin"), "/health/ready").await;
     told && said && (code == 200) == ready && (ready || text.contains("storage takes no writes"))
 }
 
@@ -122,15 +122,15 @@ fn fill(file: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_costs_a_client_nothing_and_is_over_when_there_is_room() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    let data = PathBuf::from(cluster.text(SICK, "dir")).join("data");
+    let data = PathBuf::from(cluster.field(SICK, "dir")).join("data");
     let Some(wrapper) = small_disk(&data) else { return };
     cluster.kill(SICK).await;
     let wrapper: Vec<&str> = wrapper.iter().map(String::as_str).collect();
-    cluster.launch_behind(SICK, &wrapper);
-    cluster.whole().await;
+    cluster.launch_wrapped(SICK, &wrapper);
+    cluster.wait_until_connected().await;
     let (client, watcher) = (cluster.client().await, cluster.pinned(0).await);
     client.put("before", "value", PutOptions { w: Some(Consistency::All), ..PutOptions::default() }).await.unwrap();
-    let inside = format!("/proc/{}/root{}", cluster.launched(SICK), data.join("filler").display());
+    let inside = format!("/proc/{}/root{}", cluster.launched_pid(SICK), data.join("filler").display());
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         fill(Path::new(&inside));
@@ -146,16 +146,16 @@ async fn a_full_disk_costs_a_client_nothing_and_is_over_when_there_is_room() {
 #[tokio::test]
 async fn a_node_that_starts_on_a_full_disk_waits_and_serves_once_there_is_room() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    let data = PathBuf::from(cluster.text(SICK, "dir")).join("data");
+    let data = PathBuf::from(cluster.field(SICK, "dir")).join("data");
     let Some(mut wrapper) = small_disk(&data) else { return };
     let filler = data.join("filler").display().to_string();
     wrapper.extend(["sh", "-c", "cat /dev/zero >\"$0\"; exec \"$@\"", &filler].map(str::to_owned));
     cluster.kill(SICK).await;
-    cluster.launch_behind(SICK, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.launch_wrapped(SICK, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
 
-    waits_for(cluster.text(SICK, "admin"), &["No space left"]).await;
-    std::fs::remove_file(format!("/proc/{}/root{filler}", cluster.launched(SICK))).unwrap();
-    serves(cluster.text(SICK, "admin")).await;
+    waits_for(cluster.field(SICK, "admin"), &["No space left"]).await;
+    std::fs::remove_file(format!("/proc/{}/root{filler}", cluster.launched_pid(SICK))).unwrap();
+    serves(cluster.field(SICK, "admin")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

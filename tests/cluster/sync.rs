@@ -133,7 +133,7 @@ async fn a_node_that_was_away_gets_all_it_missed(storage: &str) {
     cluster.kill(2).await;
     fill(&client).await;
     cluster.launch(2);
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     converged(&client, &cluster, &format!("{storage}, away")).await;
     holds_all(&mut cluster, 2).await;
 }
@@ -174,9 +174,9 @@ async fn a_node_whose_data_directory_was_removed_is_filled_again() {
     fill(&client).await;
     converged(&client, &cluster, "embedded, before").await;
     cluster.kill(1).await;
-    std::fs::remove_dir_all(PathBuf::from(cluster.text(1, "dir")).join("data")).unwrap();
+    std::fs::remove_dir_all(PathBuf::from(cluster.field(1, "dir")).join("data")).unwrap();
     cluster.launch(1);
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     converged(&client, &cluster, "embedded, data removed").await;
     holds_all(&mut cluster, 1).await;
 }
@@ -188,10 +188,10 @@ async fn trees_are_kept_over_an_orderly_restart_only() {
     let client = cluster.client().await;
     fill(&client).await;
     converged(&client, &cluster, "before a restart").await;
-    assert!(cluster.terminate().await.success(), "{}", cluster.said());
-    let kept = |cluster: &Cluster| PathBuf::from(cluster.text(0, "dir")).join("data/trees");
+    assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
+    let kept = |cluster: &Cluster| PathBuf::from(cluster.field(0, "dir")).join("data/trees");
     assert!(kept(&cluster).exists());
-    cluster.start_again(&[]).await;
+    cluster.restart_dev(&[]).await;
     let client = cluster.client().await;
     assert!(!kept(&cluster).exists(), "a crash from now on would leave trees that are too old");
     converged(&client, &cluster, "after a restart in order").await;
@@ -199,7 +199,7 @@ async fn trees_are_kept_over_an_orderly_restart_only() {
     assert!(statuses(&client, &cluster).await.iter().all(|status| built(status) == 0), "the storage was read again");
     cluster.kill(0).await;
     cluster.launch(0);
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     converged(&client, &cluster, "after a crash").await;
     assert!(built(&statuses(&client, &cluster).await[0]) > 0);
 }

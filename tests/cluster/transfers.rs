@@ -19,13 +19,13 @@ use dynamomini::wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
 
 use crate::ownership::{add, done};
 use crate::processes::{Cluster, eventually};
-use crate::steady::{self, Steady};
+use crate::steady::{self, Load};
 use crate::sync::converged;
 
 /// Keys that are written once, before the change.
 const KEYS: usize = 400;
 /// Keys of the load, which lasts as long as the change.
-const LOAD: Steady = Steady { requests: usize::MAX, per_second: 40, keys: 40 };
+const LOAD: Load = Load { requests: usize::MAX, per_second: 40, keys: 40 };
 /// The node that joins, by number from 0.
 const TARGET: usize = 3;
 /// One of those that it fetches from.
@@ -68,20 +68,20 @@ async fn midst(client: &Client) -> Task {
 /// Has a fourth node join, and kills a node in the midst of that. Returns how far it was then, and what was fetched by
 /// the end.
 async fn join_and_kill(cluster: &mut Cluster, client: &Client, victim: usize) -> (Task, Task) {
-    let quic = cluster.text(TARGET, "quic").to_owned();
+    let quic = cluster.field(TARGET, "quic").to_owned();
     let join = Change::Join { name: cluster.name(TARGET), quic, zone: "default".parse().unwrap(), weight: 100 };
     let id = format!("layout-{}", client.change_layout(join, Despite::Nothing).await.unwrap().version);
     let midst = midst(client).await;
     cluster.kill(victim).await;
     cluster.launch(victim);
     assert_eq!(done(cluster, &format!("tasks wait {id}")).await["state"], "done");
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
     (midst, copying(client).await.expect("what has ended is remembered"))
 }
 
 /// What lies in the storage of a node that is stopped.
 async fn stored(cluster: &Cluster, node: usize) -> BTreeMap<Bytes, Bytes> {
-    let path = PathBuf::from(cluster.text(node, "dir")).join("data/store");
+    let path = PathBuf::from(cluster.field(node, "dir")).join("data/store");
     let config = StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: 1 << 20 };
     let buckets = Partitions::new(PARTITIONS).unwrap();
     let identity = StoreIdentity { cluster: "dev".parse().unwrap(), node: cluster.name(node), buckets };
@@ -131,7 +131,7 @@ async fn interrupted(victim: usize) -> (Task, Task) {
     };
     let end = async { end.await.unwrap() };
     let (report, told) = tokio::join!(steady::run_until(&client, LOAD, "steady", end), course);
-    assert!(report.wrong.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.wrong, report.errors);
+    assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
     assert!(report.latencies.len() > 20, "{} answers are no load", report.latencies.len());
 
     for key in 0..KEYS {

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use dynamomini::client::{Client, ClientBuilder, ErrorKind};
 use serde_json::Value;
 
-use crate::processes::{Cluster, complaint, program, run};
+use crate::processes::{Cluster, stderr, program, run};
 
 /// Runs a verb against the cluster, with this on its standard input.
 fn ask(cluster: &Cluster, words: &[&str], input: &str) -> Output {
@@ -20,7 +20,7 @@ fn ask(cluster: &Cluster, words: &[&str], input: &str) -> Output {
 /// What a verb that succeeds prints.
 fn said(cluster: &Cluster, words: &[&str], input: &str) -> String {
     let done = ask(cluster, words, input);
-    assert!(done.status.success(), "{words:?}: {}", complaint(&done));
+    assert!(done.status.success(), "{words:?}: {}", stderr(&done));
     String::from_utf8(done.stdout).unwrap()
 }
 
@@ -47,14 +47,14 @@ async fn a_set_replaces_and_a_script_never_takes_a_list_for_a_value() {
     let got = ask(&cluster, &["get", "k"], "");
     assert_eq!((got.stdout.len(), got.status.code()), (0, Some(1)));
     for part in ["k has 2 values", "1  ", "--sibling NUMBER", "set k VALUE"] {
-        assert!(complaint(&got).contains(part), "{part}: {}", complaint(&got));
+        assert!(stderr(&got).contains(part), "{part}: {}", stderr(&got));
     }
     assert_eq!(said(&cluster, &["get", "k", "--sibling", "2"], "").len(), "three".len());
 
     said(&cluster, &["set", "k", "-"], "four");
     assert_eq!(values(&cluster, "k"), ["four"]);
     let taken = ask(&cluster, &["set", "k", "five", "--if-absent"], "");
-    assert_eq!(taken.status.code(), Some(1), "{}", complaint(&taken));
+    assert_eq!(taken.status.code(), Some(1), "{}", stderr(&taken));
     assert_eq!(said(&cluster, &["rm", "k", "absent"], "").lines().count(), 2);
     assert_eq!(ask(&cluster, &["get", "k"], "").status.code(), Some(1));
 }
@@ -116,13 +116,13 @@ fn a_result_that_cannot_be_written_is_a_failure() {
     for words in [&["config", "keys"][..], &["--help"], &["get", "--help"], &["help"], &["--version"]] {
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let output = program(words).stdout(full).output().unwrap();
-        let text = complaint(&output);
+        let text = stderr(&output);
         assert_eq!(output.status.code(), Some(1), "{words:?}: {text}");
         assert!(text.contains("failed to write to standard output: No space left"), "{words:?}: {text}");
 
         let (reader, gone) = std::io::pipe().unwrap();
         drop(reader);
         let output = program(words).stdout(gone).output().unwrap();
-        assert!(output.status.success() && output.stderr.is_empty(), "{words:?}: {}", complaint(&output));
+        assert!(output.status.success() && output.stderr.is_empty(), "{words:?}: {}", stderr(&output));
     }
 }

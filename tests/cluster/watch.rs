@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout};
 use tokio::time::timeout;
 
-use crate::processes::{Cluster, complaint, has_redis, program, run, send};
+use crate::processes::{Cluster, stderr, has_redis, program, run, send_signal};
 
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 const FEW: [&str; 3] = ["--", "--set", "cluster.partitions=16"];
@@ -97,7 +97,7 @@ async fn nothing_is_missed(mut cluster: Cluster) {
         let options = WatchOptions { resume: Some(resume.to_string().parse().unwrap()), ..WatchOptions::default() };
         watch = client.watch("users/", options);
         resume = until(&client, &mut watch, &mut told, &expected).await;
-        cluster.whole().await;
+        cluster.wait_until_connected().await;
     }
 
     // What was told before is not told again, though nodes have brought each other what they missed.
@@ -149,10 +149,10 @@ impl Printed {
 
     /// Ends it as ^C does. What it says.
     async fn interrupt(self) -> String {
-        send(self.child.id().unwrap(), Signal::INT);
+        send_signal(self.child.id().unwrap(), Signal::INT);
         let done = timeout(PATIENCE, self.child.wait_with_output()).await.unwrap().unwrap();
         assert!(done.status.success());
-        complaint(&done)
+        stderr(&done)
     }
 }
 
@@ -194,8 +194,8 @@ async fn the_command_prints_changes_as_they_come_and_goes_on_where_it_was() {
     printed.interrupt().await;
 
     let refused = run(&["watch", "--config", &config, "--from", "junk"]).await;
-    assert!(refused.status.code() == Some(2) && complaint(&refused).contains("place to resume from"));
+    assert!(refused.status.code() == Some(2) && stderr(&refused).contains("place to resume from"));
     let refused = run(&["watch", "--config", &config, "--node", "n1"]).await;
-    assert!(complaint(&refused).contains("asks all nodes"), "{}", complaint(&refused));
+    assert!(stderr(&refused).contains("asks all nodes"), "{}", stderr(&refused));
     client.close().await;
 }

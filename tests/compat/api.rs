@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::cargo::{cargo, target};
+use crate::cargo::{cargo, target_dir};
 use crate::lists;
 
 /// The stable API: `Client` and the types that its methods take and return, under their released paths. Everything else
@@ -69,7 +69,7 @@ fn rustdoc_json() -> PathBuf {
     let package = ["rustdoc", "--locked", "--quiet", "--no-default-features", "--features", "client", "--lib", "--"];
     let format = ["-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow"];
     cargo(&[&package[..], &format].concat(), &[("RUSTDOC", &rustdoc)]);
-    target().join("doc/dynamomini.json")
+    target_dir().join("doc/dynamomini.json")
 }
 
 /// Returns the released path of an item. The releases had no `common`, `model` and `placement` modules, and lib.rs

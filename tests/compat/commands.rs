@@ -6,7 +6,7 @@ use std::process::Output;
 use serde_json::Value;
 
 use crate::lists;
-use crate::processes::{complaint, program};
+use crate::processes::{stderr, program};
 
 /// What the program says; it only reads its arguments here.
 fn run(words: &[&str]) -> Output {
@@ -75,7 +75,7 @@ fn still_understood(missing: &str) -> bool {
     words.push("--help");
     let said = run(&words);
     // A flag that is known wants its value, or lets help be shown.
-    said.status.success() || !(complaint(&said).contains("unexpected") || complaint(&said).contains("unrecognized"))
+    said.status.success() || !(stderr(&said).contains("unexpected") || stderr(&said).contains("unrecognized"))
 }
 
 #[test]
@@ -93,13 +93,13 @@ fn every_verb_flag_and_value_is_still_taken() {
 /// Whether a setting that is not listed any more is taken all the same.
 fn still_set(key: &str) -> bool {
     let shown = run(&["config", "show", "--set", &format!("{key}=x")]);
-    !complaint(&shown).contains("is not a setting")
+    !stderr(&shown).contains("is not a setting")
 }
 
 #[test]
 fn every_setting_is_still_taken() {
     let listed = run(&["config", "keys", "--json"]);
-    assert!(listed.status.success(), "{}", complaint(&listed));
+    assert!(listed.status.success(), "{}", stderr(&listed));
     let listed: Value = serde_json::from_slice(&listed.stdout).unwrap();
     let mut offered = BTreeSet::new();
     for (whose, rows) in listed.as_object().unwrap() {

@@ -181,14 +181,14 @@ async fn hints_arrive(cluster: &Cluster) {
 
 async fn write_redis_values(cluster: &Cluster) {
     for command in REDIS_WRITES {
-        resp::call(cluster.text(0, "redis"), command).await.unwrap_or_else(|error| panic!("{command}: {error}"));
+        resp::call(cluster.field(0, "redis"), command).await.unwrap_or_else(|error| panic!("{command}: {error}"));
     }
 }
 
 async fn check_redis_values(cluster: &Cluster) {
     for node in 0..cluster.size() {
         for (command, expected) in REDIS_CHECKS {
-            let response = resp::call(cluster.text(node, "redis"), command).await.map_err(|error| error.to_string());
+            let response = resp::call(cluster.field(node, "redis"), command).await.map_err(|error| error.to_string());
             assert_eq!(response.as_deref(), Ok(*expected), "node {node}: {command}");
         }
     }
@@ -209,10 +209,10 @@ async fn store_is_readable(release: &Release, storage: &str) {
     stored.fill(&client, KEYS..KEYS + 30).await;
     stored.note(&client).await;
     client.close().await;
-    assert!(cluster.terminate().await.success(), "{}", cluster.said());
+    assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
 
     PROGRAM.clone_into(&mut cluster.program);
-    cluster.start_again(&[]).await;
+    cluster.restart_dev(&[]).await;
     stored.check(&cluster, "after the upgrade").await;
     if release.serves_redis {
         check_redis_values(&cluster).await;
@@ -225,8 +225,8 @@ async fn store_is_readable(release: &Release, storage: &str) {
     stored.go_on(&client).await;
     client.close().await;
 
-    assert!(cluster.terminate().await.success(), "{}", cluster.said());
-    cluster.start_again(&[]).await;
+    assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
+    cluster.restart_dev(&[]).await;
     stored.check(&cluster, "after a restart").await;
     if release.serves_redis {
         check_redis_values(&cluster).await;

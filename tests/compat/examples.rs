@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::process::Command;
 
-use crate::cargo::{cargo, target};
-use crate::processes::{Cluster, complaint, output};
+use crate::cargo::{cargo, target_dir};
+use crate::processes::{Cluster, stderr, output};
 use crate::released::{D87AF99, RELEASES, Release};
 
 /// The name of each example, and text that its output must contain.
@@ -18,8 +18,8 @@ const EXAMPLES: [(&str, &str); 4] = [
 fn arguments(release: &Release, example: &str, cluster: &Cluster) -> Vec<OsString> {
     let key_count = (example == "bulk_load").then(|| "2000".into());
     if release.name == D87AF99.name {
-        let files = cluster.admin();
-        let connection = [cluster.text(0, "quic").into(), files.ca.into(), files.cert.into(), files.key.into()];
+        let files = cluster.admin_tls_files();
+        let connection = [cluster.field(0, "quic").into(), files.ca.into(), files.cert.into(), files.key.into()];
         connection.into_iter().chain(key_count).collect()
     } else {
         key_count.into_iter().chain([cluster.client_config().into()]).collect()
@@ -42,11 +42,11 @@ async fn released_examples_run_against_todays_library_and_nodes() {
         let cluster = Cluster::start(&["--storage", "memory"]).await;
         for (example, expected) in EXAMPLES {
             let name = target_name(release, example);
-            let mut command = Command::new(target().join("debug/examples").join(&name));
+            let mut command = Command::new(target_dir().join("debug/examples").join(&name));
             command.args(arguments(release, example, &cluster));
             let done = output(command).await;
             let stdout = String::from_utf8_lossy(&done.stdout);
-            assert!(done.status.success() && stdout.contains(expected), "{name}: {stdout}{}", complaint(&done));
+            assert!(done.status.success() && stdout.contains(expected), "{name}: {stdout}{}", stderr(&done));
         }
     }
 }

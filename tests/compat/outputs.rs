@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::lists;
-use crate::processes::{Cluster, PROGRAM, eventually, program, send};
+use crate::processes::{Cluster, PROGRAM, eventually, program, send_signal};
 use crate::released::run;
 
 /// What is asked, in this order; `DIR` stands for the cluster's folder, `TASK` for its latest task, and what follows
@@ -213,7 +213,7 @@ async fn scripts_find_every_key_status_route_and_metric() {
     watch(&cluster, &mut found).await;
     // Each tells of the kinds of requests that it was asked, and some were perhaps asked of n3 alone.
     ask(&cluster, "status --json", &mut found);
-    (0..cluster.size()).for_each(|node| visit(cluster.text(node, "admin"), &mut found));
+    (0..cluster.size()).for_each(|node| visit(cluster.field(node, "admin"), &mut found));
     cluster.kill(2).await;
     eventually("n3 is held failed", async || {
         let members = program(&["members", "--config", &cluster.client_config()]).output().unwrap();
@@ -227,11 +227,11 @@ async fn scripts_find_every_key_status_route_and_metric() {
     keys(&serde_json::from_slice(&file).unwrap(), "cluster.json", &mut found);
     // `dev` says what it waits for only if a node is slow to end.
     let slow = cluster.pid(1, "pid");
-    send(slow, Signal::STOP);
-    send(cluster.dev_pid(), Signal::TERM);
+    send_signal(slow, Signal::STOP);
+    send_signal(cluster.dev_pid(), Signal::TERM);
     eventually("dev waits", async || cluster.events().iter().any(|event| event["event"] == "waiting")).await;
-    send(slow, Signal::CONT);
-    assert!(cluster.dev_ended().await.success(), "{}", cluster.said());
+    send_signal(slow, Signal::CONT);
+    assert!(cluster.wait_for_dev_exit().await.success(), "{}", cluster.dev_output());
     for event in cluster.events() {
         keys(&event, &format!("dev --json: {}", event["event"].as_str().unwrap()), &mut found);
     }

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::cargo::target;
-use crate::processes::{command, complaint, output};
+use crate::cargo::target_dir;
+use crate::processes::{command, stderr, output};
 
 /// A release, and the properties in which it differs from other releases.
 pub(crate) struct Release {
@@ -61,7 +61,7 @@ impl Release {
     pub(crate) fn program(&self) -> &str {
         self.program.get_or_init(|| {
             let mut script = Command::new(compat_dir().join("released"));
-            let built = script.arg(self.name).env("CARGO_TARGET_DIR", target()).output().unwrap();
+            let built = script.arg(self.name).env("CARGO_TARGET_DIR", target_dir()).output().unwrap();
             assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
             String::from_utf8(built.stdout).unwrap().trim_end().to_owned()
         })
@@ -73,6 +73,6 @@ pub(crate) async fn run(program: &str, client_config: &str, arguments: &[&str]) 
     let mut client = command(program, arguments);
     client.env("DYNAMOMINI_CLIENT_CONFIG", client_config);
     let done = output(client).await;
-    assert!(done.status.success(), "{program} {arguments:?}: {}", complaint(&done));
+    assert!(done.status.success(), "{program} {arguments:?}: {}", stderr(&done));
     String::from_utf8(done.stdout).unwrap()
 }

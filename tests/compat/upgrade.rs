@@ -11,12 +11,12 @@ use dynamomini::types::NodeName;
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
-use crate::processes::{Cluster, PROGRAM, command, complaint, eventually, output};
+use crate::processes::{Cluster, PROGRAM, command, stderr, eventually, output};
 use crate::released::{D87AF99, Release, run, test_each_release};
-use crate::steady::{Steady, run_until};
+use crate::steady::{Load, run_until};
 use crate::workload::Workload;
 
-const LOAD: Steady = Steady { requests: usize::MAX, per_second: 50, keys: 40 };
+const LOAD: Load = Load { requests: usize::MAX, per_second: 50, keys: 40 };
 const SETTINGS: [&str; 6] = [
     "--",
     // Sloppy quorums would allow a read to miss a write.
@@ -48,7 +48,7 @@ async fn released_clients(release: &Release, config: &str, workload: &Workload) 
 async fn launch(cluster: &mut Cluster, node: usize, program: &str) {
     program.clone_into(&mut cluster.program);
     cluster.launch(node);
-    cluster.whole().await;
+    cluster.wait_until_connected().await;
 }
 
 async fn upgrade(cluster: &mut Cluster, node: usize) {
@@ -65,7 +65,7 @@ async fn crash(cluster: &mut Cluster, node: usize) {
 async fn roll_back(cluster: &mut Cluster, node: usize, release: &Release) {
     cluster.stop(node).await;
     if !release.opens_current_store {
-        let store = Path::new(cluster.text(node, "dir")).join("data/store");
+        let store = Path::new(cluster.field(node, "dir")).join("data/store");
         std::fs::rename(&store, store.with_extension("newer")).unwrap();
     }
     launch(cluster, node, release.program()).await;
@@ -106,7 +106,7 @@ async fn rolling_upgrade(release: &Release) {
     let load = run_until(&client, LOAD, "steady", async { ended.await.unwrap() });
     let (report, released, (), ()) =
         tokio::join!(load, released_clients(release, &config, &workload), workload.run(), steps);
-    assert!(report.wrong.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.wrong, report.errors);
+    assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
     assert!(report.latencies.len() > 100 && released > 2, "{} {released}", report.latencies.len());
     workload.check().await;
 
@@ -122,7 +122,7 @@ async fn rolling_upgrade(release: &Release) {
     // Conditional writes from a released client also work on the upgraded cluster.
     run(old, &config, &["put", "lock", "first", "--if-absent"]).await;
     let second = output(command(old, &["put", "lock", "second", "--if-absent", "--config", &config])).await;
-    assert_eq!(second.status.code(), Some(1), "{}", complaint(&second));
+    assert_eq!(second.status.code(), Some(1), "{}", stderr(&second));
     assert_eq!(run(old, &config, &["get", "lock"]).await, "first");
 }
 
@@ -155,6 +155,6 @@ async fn a_watch_says_which_nodes_are_too_old_for_it() {
     assert_eq!(refused.status.code(), Some(1));
     for node in 0..cluster.size() {
         let why = format!("{}: it speaks protocol 1, and this takes 2: upgrade it", cluster.name(node));
-        assert!(complaint(&refused).contains(&why), "{}", complaint(&refused));
+        assert!(stderr(&refused).contains(&why), "{}", stderr(&refused));
     }
 }

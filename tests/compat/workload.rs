@@ -115,7 +115,7 @@ impl Workload {
         for node in 0..cluster.size() {
             nodes.push(Node {
                 client: cluster.pinned(node).await,
-                redis_address: with_redis.then(|| cluster.text(node, "redis").to_owned()),
+                redis_address: with_redis.then(|| cluster.field(node, "redis").to_owned()),
                 generation: Cell::new(0),
                 plain_successes: Cell::new(0),
             });

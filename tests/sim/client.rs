@@ -1,5 +1,4 @@
-//! The client library under faults of the network, in virtual time: nothing is wrong, nothing fails, and little is
-//! late.
+//! Failover and hedging of the client library under network faults, in virtual time.
 
 use std::time::Duration;
 
@@ -10,10 +9,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, address};
 use crate::network::Conditions;
-use crate::steady::{Phases, Report, Steady, run};
+use crate::steady::{Phases, Report, Load, run};
 use crate::world::{Simulation, seeds, simulate};
 
-/// Where the client is.
+/// The host number of the client.
 const CLIENT: usize = 101;
 
 const CONDITIONS: Conditions = Conditions {
@@ -23,11 +22,11 @@ const CONDITIONS: Conditions = Conditions {
     duplication: 0.0,
     reordering: 0.0,
     blocked: false,
-    police: None,
+    rate_limit: None,
 };
 
-/// Loses every packet from and to a node, or no longer.
-fn silence(cluster: &Cluster, number: usize, blocked: bool) {
+/// Blocks or unblocks all traffic to and from a node.
+fn blackhole(cluster: &Cluster, number: usize, blocked: bool) {
     for other in [1, 2, 3, CLIENT].into_iter().filter(|other| *other != number) {
         let (one, other) = (address(number).ip(), address(other).ip());
         cluster.network.set_both(one, other, |link| link.blocked = blocked);
@@ -36,13 +35,13 @@ fn silence(cluster: &Cluster, number: usize, blocked: bool) {
 
 fn check(report: &Report, longest: Duration) {
     assert!(report.errors.is_empty(), "{:?}", report.errors);
-    assert!(report.wrong.is_empty(), "{:?}", report.wrong);
-    assert!(report.longest.0 <= longest, "the longest took {:?}, due at {:?}", report.longest.0, report.longest.1);
+    assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
+    assert!(report.longest.0 <= longest, "the slowest request took {:?} and was due at {:?}", report.longest.0, report.longest.1);
 }
 
-/// `SIM_SEEDS` sets how many seeds.
+/// A node that stops responding causes no errors and delays no request by more than 100 ms.
 #[test]
-fn a_node_that_falls_silent_delays_nothing_by_more_than_100_ms_and_nothing_fails() {
+fn unresponsive_node_causes_no_errors_or_long_delays() {
     for seed in seeds(1, 1) {
         simulate(seed, 0.1, move |simulation: Simulation| async move {
             let cluster = Cluster::start(simulation.clone(), CONDITIONS, 3).await;
@@ -51,13 +50,13 @@ fn a_node_that_falls_silent_delays_nothing_by_more_than_100_ms_and_nothing_fails
             let faults = async {
                 for (number, seconds) in [(1, 1), (2, 4)] {
                     tokio::time::sleep(Duration::from_millis(1_500)).await;
-                    phases.begin(format!("n{number} silent for {seconds} s and back"));
-                    silence(&cluster, number, true);
+                    phases.begin(format!("n{number} blackholed for {seconds} s"));
+                    blackhole(&cluster, number, true);
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
-                    silence(&cluster, number, false);
+                    blackhole(&cluster, number, false);
                 }
             };
-            let load = Steady { requests: 1_600, per_second: 200, keys: 200 };
+            let load = Load { requests: 1_600, per_second: 200, keys: 200 };
             let (report, ()) = tokio::join!(run(&client, load, "key"), faults);
             println!("seed {seed}: p99 {:?}, longest: {}", report.per_mille(990), report.longest_by_phase(&phases));
             check(&report, Duration::from_millis(100));
@@ -67,7 +66,7 @@ fn a_node_that_falls_silent_delays_nothing_by_more_than_100_ms_and_nothing_fails
     }
 }
 
-/// A get every 5 ms at so many replicas, whatever became of those before; latencies in order of length.
+/// Starts a get with read quorum `r` every 5 ms (open loop). Returns the sorted latencies.
 async fn reads(client: &Client, r: Consistency, requests: u32) -> Vec<Duration> {
     let start = Instant::now();
     let read = |number: u32| async move {
@@ -83,24 +82,24 @@ async fn reads(client: &Client, r: Consistency, requests: u32) -> Vec<Duration> 
     latencies
 }
 
-/// How a node is slow by 50 ms.
+/// The pattern in which nodes are slowed down by 50 ms.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Slow {
-    /// Node 3, always.
-    Steadily,
-    /// Each in turn, for 20 ms of 750.
-    NowAndThen,
+enum Slowdown {
+    /// Node 3 is always slow.
+    Constant,
+    /// Each node in turn is slow for 20 ms out of every 750 ms.
+    Intermittent,
 }
 
-/// Sets how long packets from and to a node take.
+/// Sets the latency of all links to and from a node.
 fn delay(cluster: &Cluster, number: usize, latency: Duration) {
     for other in [1, 2, 3, CLIENT].into_iter().filter(|other| *other != number) {
         cluster.network.set_both(address(number).ip(), address(other).ip(), |link| link.latency = latency);
     }
 }
 
-async fn slowness(cluster: &Cluster, slow: Slow) {
-    if slow == Slow::Steadily {
+async fn inject_slowdown(cluster: &Cluster, slow: Slowdown) {
+    if slow == Slowdown::Constant {
         delay(cluster, 3, CONDITIONS.latency + Duration::from_millis(25));
         std::future::pending::<()>().await;
     }
@@ -112,9 +111,8 @@ async fn slowness(cluster: &Cluster, slow: Slow) {
     }
 }
 
-/// What 4000 gets under slowness took, at the median, the 99th percentile and in the worst case, and what the client
-/// did.
-fn under(seed: u64, slow: Slow, r: u8, hedging: Option<Hedging>) -> ([Duration; 3], ClientMetrics) {
+/// Runs 4,000 gets while nodes are slow. Returns the median, p99 and maximum latency, and the client's metrics.
+fn measure(seed: u64, slow: Slowdown, r: u8, hedging: Option<Hedging>) -> ([Duration; 3], ClientMetrics) {
     simulate(seed, 0.1, move |simulation: Simulation| async move {
         const REQUESTS: u32 = 4_000;
         let cluster = Cluster::start(simulation.clone(), CONDITIONS, 3).await;
@@ -123,70 +121,70 @@ fn under(seed: u64, slow: Slow, r: u8, hedging: Option<Hedging>) -> ([Duration; 
             let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
             client.put(format!("read/{number}"), "value", all).await.unwrap();
         }
-        // So that all know what answers take when nothing is slow.
+        // Warm up the latency estimates while no node is slow.
         reads(&client, Consistency::Count(r), 500).await;
         let before = client.metrics();
         let measured = async {
             let latencies = reads(&client, Consistency::Count(r), REQUESTS).await;
             let at = |share: usize| latencies[(latencies.len() - 1) * share / 1_000];
             let after = client.metrics();
-            let did = ClientMetrics {
+            let metrics = ClientMetrics {
                 hedges: after.hedges - before.hedges,
                 failovers: after.failovers - before.failovers,
                 attempts: after.attempts - before.attempts,
                 ..after
             };
-            ([at(500), at(990), at(1_000)], did)
+            ([at(500), at(990), at(1_000)], metrics)
         };
         tokio::select! {
             biased;
             measured = measured => measured,
-            () = slowness(&cluster, slow) => unreachable!("it goes on for ever"),
+            () = inject_slowdown(&cluster, slow) => unreachable!("the slowdown never ends"),
         }
     })
 }
 
-/// One course with hedging and one without. Returns both 99th percentiles.
-fn compared(seed: u64, slow: Slow, r: u8) -> [Duration; 2] {
-    let (with, did) = under(seed, slow, r, Some(Hedging::default()));
-    let (without, alone) = under(seed, slow, r, None);
+/// Runs the scenario with and without hedging, and returns both p99 latencies.
+fn compare_hedging(seed: u64, slow: Slowdown, r: u8) -> [Duration; 2] {
+    let (with, metrics) = measure(seed, slow, r, Some(Hedging::default()));
+    let (without, unhedged_metrics) = measure(seed, slow, r, None);
     let [p50, p99, longest] = with;
     println!(
         "seed {seed}, R={r} {slow:?}: p50 {p50:?}, p99 {p99:?}, longest {longest:?}, {} hedges, {} failovers, {} attempts; without hedging {without:?}",
-        did.hedges, did.failovers, did.attempts
+        metrics.hedges, metrics.failovers, metrics.attempts
     );
-    let extra = did.hedges + did.failovers;
-    assert_eq!((alone.hedges, alone.failovers), (0, 0));
-    assert!(extra <= 450, "more than a tenth and the burst: {extra}");
-    assert!(slow != Slow::Steadily || extra < 100, "{extra}");
+    let extra = metrics.hedges + metrics.failovers;
+    assert_eq!((unhedged_metrics.hedges, unhedged_metrics.failovers), (0, 0));
+    assert!(extra <= 450, "hedges exceed the budget of 10% plus the burst: {extra}");
+    assert!(slow != Slowdown::Constant || extra < 100, "{extra}");
     [p99, without[1]]
 }
 
-fn is_hedged(seeds: std::ops::RangeInclusive<u64>, r: u8) {
+fn assert_hedging_helps(seeds: std::ops::RangeInclusive<u64>, r: u8) {
     for seed in seeds {
-        let [with, without] = compared(seed, Slow::NowAndThen, r);
+        let [with, without] = compare_hedging(seed, Slowdown::Intermittent, r);
         assert!(without > Duration::from_millis(50) && with * 4 < without * 3, "seed {seed}: {with:?} {without:?}");
     }
 }
 
 #[test]
-fn a_node_that_is_always_slow_is_avoided() {
+fn constantly_slow_node_is_avoided() {
     for r in [1, 2] {
-        assert!(compared(4, Slow::Steadily, r)[0] < Duration::from_millis(25));
+        assert!(compare_hedging(4, Slowdown::Constant, r)[0] < Duration::from_millis(25));
     }
 }
 
 #[test]
-fn a_node_that_is_slow_now_and_then_is_hedged() {
-    is_hedged(1..=2, 1);
-    is_hedged(1..=2, 2);
+fn intermittently_slow_node_is_hedged() {
+    assert_hedging_helps(1..=2, 1);
+    assert_hedging_helps(1..=2, 2);
 }
 
-/// What is measured is virtual time, so the figures are the same on every machine.
+/// The figures are in virtual time, so they are the same on every machine.
 #[test]
-#[ignore = "measures; benches/README.md has the figures"]
-fn figures_of_slow_nodes() {
-    a_node_that_is_always_slow_is_avoided();
-    is_hedged(1..=8, 1);
-    is_hedged(1..=8, 2);
+#[ignore = "prints figures for benches/README.md"]
+fn measure_slow_nodes() {
+    constantly_slow_node_is_avoided();
+    assert_hedging_helps(1..=8, 1);
+    assert_hedging_helps(1..=8, 2);
 }

@@ -1,5 +1,5 @@
-//! Whole clusters: real nodes and real clients over the simulated network, on memory or on simulated disks, and what
-//! can be done to them. Judges nothing.
+//! A cluster of real nodes and clients on the simulated network, with memory storage or simulated disks, and the
+//! operations that inject faults into it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ use crate::network::{Conditions, Network};
 use crate::provider::provider;
 use crate::world::{SimWorld, Simulation};
 
-/// The highest number of a node.
+/// The highest node number.
 pub(crate) const NODES_MAX: usize = 9;
 
 fn settings() -> TransportSettings {
@@ -45,81 +45,81 @@ fn settings() -> TransportSettings {
     }
 }
 
-/// What a cluster is made of.
+/// The parameters of a cluster.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Setup {
-    /// Its founding members.
+    /// The number of founding members.
     pub(crate) nodes: usize,
-    /// When nodes drop what has been dead for so long, if ever.
+    /// The grace period after which tombstones are removed. `None` keeps them forever.
     pub(crate) reap_after: Option<Duration>,
-    /// When storage on simulated disks is synced; without it, nodes keep their records in memory.
+    /// The sync policy of the simulated disks. `None` selects the memory engine.
     pub(crate) durability: Option<Durability>,
-    /// Memory that nodes on simulated disks have for values.
+    /// The size of the value cache of nodes on simulated disks.
     pub(crate) cache_bytes: usize,
-    /// How much clients may have each node do, where it is not the usual.
+    /// Overrides the admission limits of all nodes.
     pub(crate) bounds: Option<Bounds>,
-    /// The same for some nodes.
-    pub(crate) bounds_of: BTreeMap<usize, Bounds>,
-    /// How many hints nodes keep one by one for each other, where it is not the usual.
+    /// Overrides the admission limits of individual nodes.
+    pub(crate) node_bounds: BTreeMap<usize, Bounds>,
+    /// Overrides the maximum number of individual hints per target node.
     pub(crate) hints_max: Option<u64>,
-    /// Whether what nodes have in memory, their layout and their votes outlive a crash.
-    pub(crate) keeps: bool,
-    /// Whether nobody stands in for an owner.
+    /// Whether a node's memory engine, layout and votes survive a crash.
+    pub(crate) survives_crash: bool,
+    /// Disables sloppy quorums.
     pub(crate) strict: bool,
-    /// Whether one owner is enough for a read and for a write.
-    pub(crate) loose: bool,
-    /// Whether the last write wins.
-    pub(crate) last_wins: bool,
-    /// Copies of each key where they are not three. There is a second namespace then, with three.
+    /// Sets R = W = 1.
+    pub(crate) quorum_of_one: bool,
+    /// Selects last-write-wins conflict resolution.
+    pub(crate) last_write_wins: bool,
+    /// Overrides the replication factor of the default namespace, and adds a second namespace with three replicas.
     pub(crate) copies: Option<u8>,
 }
 
-/// What outlives a crash of a node that keeps its records in memory.
-struct Kept {
+/// The state that survives a crash if [`Setup::survives_crash`] is set.
+struct SurvivingState {
     directory: TempDir,
     engine: Option<Engine>,
 }
 
-impl Kept {
-    fn nothing() -> Self {
+impl SurvivingState {
+    fn empty() -> Self {
         Self { directory: TempDir::new().unwrap(), engine: None }
     }
 }
 
-/// What is left of a node when its process ends.
+/// The machine of a node with a simulated disk. It outlives the node's process.
 pub(crate) struct Host {
     pub(crate) disk: Disk,
-    /// What the node notes beside its storage: real files, of which nothing depends on where they are.
+    /// The node's files outside the storage engine. They are real files, but their path does not affect the run.
     files: TempDir,
     skew_ms: i64,
 }
 
-/// A simulated cluster: its members and what they need to be started again.
+/// A simulated cluster, with the state that is needed to restart its nodes.
 pub(crate) struct Cluster {
     pub(crate) simulation: Simulation,
     pub(crate) network: Network,
     pub(crate) listeners: Listeners,
     authority: Authority,
     pub(crate) info: ClusterInfo,
-    running: BTreeMap<usize, Running>,
-    lives: u32,
+    running: BTreeMap<usize, RunningNode>,
+    incarnations: u32,
     setup: Setup,
     hosts: BTreeMap<usize, Host>,
-    kept: BTreeMap<usize, Kept>,
-    /// Connections made so far for one question each.
-    asked: Cell<usize>,
+    surviving: BTreeMap<usize, SurvivingState>,
+    /// The number of single-request connections made so far.
+    one_off_connections: Cell<usize>,
 }
 
-/// One life of a node.
-struct Running {
+/// One incarnation of a node.
+struct RunningNode {
     world: Arc<SimWorld>,
     address: SocketAddr,
     engine: Engine,
     node: Node,
 }
 
-/// The namespace that there is beside the default one where that has other than three copies.
-pub(crate) fn second() -> Namespace {
+/// Returns the additional namespace that exists if [`Setup::copies`] is set.
+pub(crate) fn second_namespace() -> Namespace {
     Namespace::new("second").unwrap()
 }
 
@@ -132,7 +132,7 @@ fn gossip_address(number: usize) -> SocketAddr {
 }
 
 impl Cluster {
-    /// Starts a cluster whose founding members these are, with records in memory.
+    /// Starts a cluster of `nodes` founding members with memory storage.
     pub(crate) async fn start(simulation: Simulation, conditions: Conditions, nodes: usize) -> Self {
         Self::start_with(simulation, conditions, Setup { nodes, ..Setup::default() }).await
     }
@@ -140,8 +140,8 @@ impl Cluster {
     /// Starts a cluster.
     pub(crate) async fn start_with(simulation: Simulation, conditions: Conditions, setup: Setup) -> Self {
         let nodes = setup.nodes;
-        let quorum = if setup.loose { Consistency::One } else { Consistency::Quorum };
-        let conflict = if setup.last_wins { ConflictPolicy::LastWriteWins } else { ConflictPolicy::default() };
+        let quorum = if setup.quorum_of_one { Consistency::One } else { Consistency::Quorum };
+        let conflict = if setup.last_write_wins { ConflictPolicy::LastWriteWins } else { ConflictPolicy::default() };
         let policy =
             NamespacePolicy { sloppy: !setup.strict, r: quorum, w: quorum, conflict, ..NamespacePolicy::default() };
         let network = Network::new(&simulation, conditions);
@@ -156,7 +156,7 @@ impl Cluster {
             partitions: Partitions::new(64).unwrap(),
             members: (1..=nodes).map(member).collect(),
             namespaces: match setup.copies {
-                Some(n) => vec![(Namespace::default(), policy.with_copies(n)), (second(), policy)],
+                Some(n) => vec![(Namespace::default(), policy.with_copies(n)), (second_namespace(), policy)],
                 None => vec![(Namespace::default(), policy)],
             },
             node: "n1".parse().unwrap(),
@@ -165,107 +165,107 @@ impl Cluster {
         .with_initial_layout();
         let authority = Authority::new("simulated");
         let running = BTreeMap::new();
-        let (hosts, kept, asked) = (BTreeMap::new(), BTreeMap::new(), Cell::new(0));
+        let (hosts, surviving, one_off_connections) = (BTreeMap::new(), BTreeMap::new(), Cell::new(0));
         let listeners = Listeners::default();
         let mut cluster =
-            Self { simulation, network, listeners, authority, info, running, lives: 0, setup, hosts, kept, asked };
+            Self { simulation, network, listeners, authority, info, running, incarnations: 0, setup, hosts, surviving, one_off_connections };
         for number in 1..=nodes {
             cluster.start_node(number).await;
         }
         cluster
     }
 
-    /// Starts a node, on its disk if it has one; one in memory has nothing, as after the loss of its disk.
+    /// Starts a node on its disk. A node with memory storage starts empty, as if it had lost its disk.
     pub(crate) async fn start_node(&mut self, number: usize) {
         self.start_node_on(number, None).await;
     }
 
-    /// What a node's storage holds now.
-    pub(crate) fn copy(&self, number: usize) -> MemoryCopy {
-        let Engine::Memory(memory) = &self.running[&number].engine else { panic!("it is not in memory") };
+    /// Takes a snapshot of a node's memory storage.
+    pub(crate) fn snapshot(&self, number: usize) -> MemoryCopy {
+        let Engine::Memory(memory) = &self.running[&number].engine else { panic!("the node does not use memory storage") };
         memory.copy()
     }
 
-    /// A storage goes back to what it held at some time, while its node runs.
-    pub(crate) fn go_back(&self, number: usize, copy: MemoryCopy) {
-        let Engine::Memory(memory) = &self.running[&number].engine else { panic!("it is not in memory") };
-        memory.go_back(copy);
+    /// Rolls the storage of a running node back to a snapshot.
+    pub(crate) fn roll_back(&self, number: usize, snapshot: MemoryCopy) {
+        let Engine::Memory(memory) = &self.running[&number].engine else { panic!("the node does not use memory storage") };
+        memory.go_back(snapshot);
     }
 
-    /// A node's status, in the view of a client.
+    /// Fetches a node's status through a client.
     pub(crate) async fn status(&self, client: &Client, number: usize) -> NodeStatus {
         let name = NodeName::new(format!("n{number}")).unwrap();
         for _ in 0..30 {
-            // A node that was only just started is connected to after a pause.
+            // The client reconnects to a restarted node only after a backoff.
             if let Ok(status) = client.status(&name).await {
                 return status;
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        panic!("{name} does not say how it is")
+        panic!("failed to get the status of {name}")
     }
 
-    /// Starts a node on what a storage held at some time, with whatever could tell that it was then; or with an empty
-    /// one.
-    pub(crate) async fn start_node_on(&mut self, number: usize, copy: Option<MemoryCopy>) {
-        self.kept.remove(&number);
-        self.run_node(number, copy, false).await;
+    /// Starts a node on a restored snapshot, including the metadata that could reveal the rollback, or on empty
+    /// storage.
+    pub(crate) async fn start_node_on(&mut self, number: usize, snapshot: Option<MemoryCopy>) {
+        self.surviving.remove(&number);
+        self.run_node(number, snapshot, false).await;
     }
 
-    /// Starts a new node that asks for a share by itself.
+    /// Starts a new node that requests ownership automatically.
     pub(crate) async fn start_joining(&mut self, number: usize) {
-        self.kept.remove(&number);
+        self.surviving.remove(&number);
         self.run_node(number, None, true).await;
     }
 
-    /// Starts a process with name and certificate of a node, on another host, whose number it goes by here.
-    pub(crate) async fn start_twin(&mut self, of: usize, number: usize) {
+    /// Starts a process with the name and certificate of node `of` on another host. Tests refer to it as `number`.
+    pub(crate) async fn start_duplicate(&mut self, of: usize, number: usize) {
         self.run_as(of, number, None, false).await;
     }
 
-    /// Whether a process has found out that another one has its name, and is to end.
-    pub(crate) async fn yields_within(&self, number: usize, patience: Duration) -> bool {
-        tokio::time::timeout(patience, self.running[&number].node.yielded()).await.is_ok()
+    /// Checks whether a node detects within `timeout` that another process has its name, and decides to exit.
+    pub(crate) async fn yields_within(&self, number: usize, timeout: Duration) -> bool {
+        tokio::time::timeout(timeout, self.running[&number].node.yielded()).await.is_ok()
     }
 
-    /// Starts a node that crashed, with what it keeps.
+    /// Restarts a crashed node with its surviving state.
     pub(crate) async fn restart_node(&mut self, number: usize) {
         self.run_node(number, None, false).await;
     }
 
-    /// A node that is down loses its layout and its votes.
+    /// Deletes the layout and votes of a node that is down.
     pub(crate) fn lose_directory(&mut self, number: usize) {
-        self.kept.get_mut(&number).unwrap().directory = TempDir::new().unwrap();
+        self.surviving.get_mut(&number).unwrap().directory = TempDir::new().unwrap();
     }
 
-    async fn run_node(&mut self, number: usize, copy: Option<MemoryCopy>, joins: bool) {
-        self.run_as(number, number, copy, joins).await;
+    async fn run_node(&mut self, number: usize, snapshot: Option<MemoryCopy>, joins: bool) {
+        self.run_as(number, number, snapshot, joins).await;
     }
 
-    async fn run_as(&mut self, named: usize, number: usize, copy: Option<MemoryCopy>, joins: bool) {
-        self.lives += 1;
-        let kept = self.setup.keeps.then(|| self.kept.entry(number).or_insert_with(Kept::nothing));
-        let (kept, data_dir) = kept.map(|kept| (kept.engine.clone(), kept.directory.path().to_owned())).unzip();
+    async fn run_as(&mut self, name_number: usize, number: usize, snapshot: Option<MemoryCopy>, joins: bool) {
+        self.incarnations += 1;
+        let surviving = self.setup.survives_crash.then(|| self.surviving.entry(number).or_insert_with(SurvivingState::empty));
+        let (surviving, data_dir) = surviving.map(|surviving| (surviving.engine.clone(), surviving.directory.path().to_owned())).unzip();
         let zone = "default".parse().unwrap();
         let joining = joins.then(|| Joining { quic: address(number).to_string(), zone, weight: 100 });
-        let name = format!("n{named}");
-        let world = self.simulation.world(&name, self.lives);
+        let name = format!("n{name_number}");
+        let world = self.simulation.world(&name, self.incarnations);
         let endpoint = self.endpoint(&world.env(), &format!("dynamomini://node/{name}"), address(number));
         let cluster = ClusterInfo { node: name.parse().unwrap(), ..self.info.clone() };
         let identity =
             StoreIdentity { cluster: cluster.cluster.clone(), node: cluster.node.clone(), buckets: cluster.partitions };
-        let engine = match (copy, kept.flatten()) {
-            (Some(copy), _) => Engine::Memory(Memory::put_back(copy, &identity, &world.env())),
-            (None, Some(kept)) => kept,
+        let engine = match (snapshot, surviving.flatten()) {
+            (Some(snapshot), _) => Engine::Memory(Memory::put_back(snapshot, &identity, &world.env())),
+            (None, Some(surviving)) => surviving,
             (None, None) => self.open(number, &identity, &world).await,
         };
         // An engine on a simulated disk is reopened after a crash.
-        if let Some(kept) = self.kept.get_mut(&number).filter(|_| self.setup.durability.is_none()) {
-            kept.engine = Some(engine.clone());
+        if let Some(surviving) = self.surviving.get_mut(&number).filter(|_| self.setup.durability.is_none()) {
+            surviving.engine = Some(engine.clone());
         }
         let parts = Parts {
             ownership: OwnershipParts { data_dir, joining },
-            gossip: self.gossip(named, number),
+            gossip: self.gossip(name_number, number),
             cluster,
             engine: engine.clone(),
             endpoint,
@@ -275,7 +275,7 @@ impl Cluster {
                 reap_after: self.setup.reap_after,
                 ..Timeouts::default()
             },
-            bounds: self.setup.bounds_of.get(&number).copied().or(self.setup.bounds).unwrap_or(Bounds::CLIENTS),
+            bounds: self.setup.node_bounds.get(&number).copied().or(self.setup.bounds).unwrap_or(Bounds::CLIENTS),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
             clock_drift: Duration::from_secs(60),
             oversight: ProcessHost::default(),
@@ -283,7 +283,7 @@ impl Cluster {
         };
         let node = Node::start(parts, &world.env()).await.unwrap();
         self.listeners.open(number, &node, &world.env());
-        self.running.insert(number, Running { world, address: address(number), engine, node });
+        self.running.insert(number, RunningNode { world, address: address(number), engine, node });
     }
 
     async fn open(&mut self, number: usize, identity: &StoreIdentity, world: &Arc<SimWorld>) -> Engine {
@@ -300,26 +300,26 @@ impl Cluster {
         Engine::Embedded(host.disk.open(durability, identity, &world.env()).unwrap().0)
     }
 
-    /// The host of a node on a simulated disk.
+    /// Returns the host of a node with a simulated disk.
     pub(crate) fn host(&self, number: usize) -> &Host {
         &self.hosts[&number]
     }
 
     /// Replaces the Redis listener of a running node with one that has other settings.
     pub(crate) fn configure_listener(&self, number: usize, settings: dynamomini::resp::Settings) {
-        let Running { node, world, .. } = &self.running[&number];
+        let RunningNode { node, world, .. } = &self.running[&number];
         self.listeners.open_with(number, node, settings, &world.env());
     }
 
-    /// Empties everything that a node keeps. It must be down.
+    /// Erases all data of a node, which must be down.
     pub(crate) fn lose_disk(&mut self, number: usize) {
-        assert!(!self.running.contains_key(&number), "n{number} runs");
+        assert!(!self.running.contains_key(&number), "n{number} is running");
         let host = self.hosts.get_mut(&number).unwrap();
         host.disk.lose();
         host.files = TempDir::new().unwrap();
     }
 
-    /// Sets the wall clock of a node wrong by this much, also for its next lives.
+    /// Sets the offset of a node's wall clock. The offset survives restarts.
     pub(crate) fn skew(&mut self, number: usize, milliseconds: i64) {
         if let Some(host) = self.hosts.get_mut(&number) {
             host.skew_ms = milliseconds;
@@ -329,12 +329,12 @@ impl Cluster {
         }
     }
 
-    fn gossip(&self, named: usize, number: usize) -> GossipParts {
-        let uri = format!("dynamomini://node/n{named}");
+    fn gossip(&self, name_number: usize, number: usize) -> GossipParts {
+        let uri = format!("dynamomini://node/n{name_number}");
         GossipParts {
             config: Config::lan(),
-            // The founding members know each other; whoever comes later is told of the first two.
-            seeds: if named > self.info.members.len() {
+            // Founding members know each other. Later nodes use the first two as seeds.
+            seeds: if name_number > self.info.members.len() {
                 vec![address(1).to_string(), address(2).to_string()]
             } else {
                 Vec::new()
@@ -346,39 +346,39 @@ impl Cluster {
             zone: "default".parse().unwrap(),
             weight: 100,
             material: self.material(&uri),
-            provider: provider(self.simulation.derive(&format!("{uri}/{}/gossip", self.lives))),
+            provider: provider(self.simulation.derive(&format!("{uri}/{}/gossip", self.incarnations))),
             data_dir: self.hosts.get(&number).map(|host| host.files.path().to_owned()),
         }
     }
 
-    /// The states of the members in the view of a node, by name.
-    pub(crate) async fn view_of(&self, number: usize) -> BTreeMap<String, MemberState> {
+    /// Returns the gossip state of each member, as a node sees it.
+    pub(crate) async fn member_states(&self, number: usize) -> BTreeMap<String, MemberState> {
         let report = self.running[&number].node.members().await.unwrap();
         report.members.into_iter().map(|member| (member.name.to_string(), member.state)).collect()
     }
 
-    /// The layout as a node knows it.
+    /// Returns a node's view of the layout.
     pub(crate) fn layout_of(&self, number: usize) -> Shown {
         self.running[&number].node.layout()
     }
 
-    /// Has a node see to a change of who owns data, safe or not.
-    pub(crate) async fn order(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.order_with(number, ChangeRequest { change, despite: Despite::Danger }).await
+    /// Requests an ownership change through a node, overriding the safety checks.
+    pub(crate) async fn change_layout(&self, number: usize, change: Change) -> Result<Layout, String> {
+        self.request_change(number, ChangeRequest { change, despite: Despite::Danger }).await
     }
 
-    /// The same as an administrator would who does not force it.
-    pub(crate) async fn order_safely(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.order_with(number, ChangeRequest { change, despite: Despite::Nothing }).await
+    /// Like [`Self::change_layout`], but subject to the safety checks.
+    pub(crate) async fn change_layout_safely(&self, number: usize, change: Change) -> Result<Layout, String> {
+        self.request_change(number, ChangeRequest { change, despite: Despite::Nothing }).await
     }
 
-    /// The same by one node alone.
-    pub(crate) async fn order_alone(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.order_with(number, ChangeRequest { change, despite: Despite::NoMajority }).await
+    /// Like [`Self::change_layout`], but without requiring a majority.
+    pub(crate) async fn change_layout_without_majority(&self, number: usize, change: Change) -> Result<Layout, String> {
+        self.request_change(number, ChangeRequest { change, despite: Despite::NoMajority }).await
     }
 
-    async fn order_with(&self, number: usize, order: ChangeRequest) -> Result<Layout, String> {
-        match self.ask_as("admin/orders", number, Request::Layout(LayoutRequest::Change(order))).await? {
+    async fn request_change(&self, number: usize, order: ChangeRequest) -> Result<Layout, String> {
+        match self.request_as("admin/orders", number, Request::Layout(LayoutRequest::Change(order))).await? {
             Reply::Layout(LayoutReply::Changed(layout)) => Ok(*layout),
             Reply::Layout(LayoutReply::Impossible(error)) => Err(error.to_string()),
             Reply::Error(error) => Err(error.to_string()),
@@ -386,11 +386,11 @@ impl Cluster {
         }
     }
 
-    /// Asks a node something with a certificate for this name, over a connection for this only.
-    pub(crate) async fn ask_as(&self, name: &str, number: usize, request: Request) -> Result<Reply, String> {
-        self.asked.set(self.asked.get() + 1);
-        let (uri, from) = (format!("dynamomini://{name}"), address(150 + self.asked.get()));
-        let world = self.simulation.world(&format!("{uri}/asks"), u32::try_from(self.asked.get()).unwrap());
+    /// Sends one request to a node on a new connection, with a certificate for `name`.
+    pub(crate) async fn request_as(&self, name: &str, number: usize, request: Request) -> Result<Reply, String> {
+        self.one_off_connections.set(self.one_off_connections.get() + 1);
+        let (uri, from) = (format!("dynamomini://{name}"), address(150 + self.one_off_connections.get()));
+        let world = self.simulation.world(&format!("{uri}/asks"), u32::try_from(self.one_off_connections.get()).unwrap());
         let endpoint = self.endpoint(&world.env(), &uri, from);
         let expect = Expect::Node(NodeName::new(format!("n{number}")).unwrap());
         let addresses = vec![address(number).to_string()];
@@ -398,47 +398,47 @@ impl Cluster {
         let encode = |frame: &mut BytesMut| {
             postcard::to_io(&Traced::untraced(request), frame.writer()).unwrap();
         };
-        let answer = link.request(Duration::from_secs(12), encode).await.map_err(|error| error.to_string());
+        let response = link.request(Duration::from_secs(12), encode).await.map_err(|error| error.to_string());
         self.network.close(from);
         world.crash();
-        Ok(blob::decode(&answer?).unwrap())
+        Ok(blob::decode(&response?).unwrap())
     }
 
-    /// Counts of a node's gossip.
-    pub(crate) async fn count_of(&self, number: usize, name: &str) -> u64 {
+    /// Returns one of a node's gossip counters.
+    pub(crate) async fn gossip_counter(&self, number: usize, name: &str) -> u64 {
         let report = self.running[&number].node.members().await.unwrap();
         report.counters.iter().find(|(counted, _)| counted == name).unwrap_or_else(|| panic!("no {name}")).1
     }
 
-    /// Numbers of the nodes that run.
+    /// Returns the numbers of the running nodes.
     pub(crate) fn running(&self) -> Vec<usize> {
         self.running.keys().copied().collect()
     }
 
-    /// The storage of each running node.
+    /// Returns the storage engine of each running node.
     pub(crate) fn engines(&self) -> BTreeMap<usize, Engine> {
         self.running.iter().map(|(number, running)| (*number, running.engine.clone())).collect()
     }
 
-    /// The end of a process: first nothing can be sent any more, then everything is gone. What is on a disk stays.
+    /// Kills a node's process. Its sockets close first, so it sends nothing more. Data written to its disk survives.
     pub(crate) fn crash(&mut self, number: usize) {
-        self.end(number, Disk::kill);
+        self.terminate(number, Disk::kill);
     }
 
-    /// The end of a machine: what its disk had not synced may be gone. Returns how many batches are.
+    /// Cuts a node's power, which may lose unsynced data. Returns the number of lost batches.
     pub(crate) fn power_cut(&mut self, number: usize) -> usize {
-        let mut gone = 0;
-        self.end(number, |disk| gone = disk.power_cut());
-        gone
+        let mut lost_batches = 0;
+        self.terminate(number, |disk| lost_batches = disk.power_cut());
+        lost_batches
     }
 
-    fn end(&mut self, number: usize, how: impl FnOnce(&Disk)) {
+    fn terminate(&mut self, number: usize, disk_fault: impl FnOnce(&Disk)) {
         let running = self.running.remove(&number).unwrap();
         self.listeners.close(number);
         self.network.close(running.address);
         self.network.close(gossip_address(number));
         if let Some(host) = self.hosts.get(&number) {
-            how(&host.disk);
+            disk_fault(&host.disk);
         }
         running.world.crash();
     }
@@ -464,7 +464,7 @@ impl Cluster {
         status.counters.iter().find(|(counter, _)| counter == name).unwrap_or_else(|| panic!("no {name}")).1
     }
 
-    /// Ends a node in order.
+    /// Shuts a node down gracefully.
     pub(crate) async fn stop(&mut self, number: usize) {
         let running = self.running.remove(&number).unwrap();
         self.listeners.close(number);
@@ -475,8 +475,8 @@ impl Cluster {
     }
 
     fn endpoint(&self, env: &Env, uri: &str, address: SocketAddr) -> Endpoint {
-        let provider = provider(self.simulation.derive(&format!("{uri}/{}/tls", self.lives)));
-        // Kept on disk by a real node: the same in every life.
+        let provider = provider(self.simulation.derive(&format!("{uri}/{}/tls", self.incarnations)));
+        // A real node stores these keys on disk, so they are the same in every incarnation.
         let keys = EndpointKeys::generate(&self.simulation.world(uri, 0).env());
         let socket = Socket::Abstract(self.network.socket(address));
         let material = self.material(uri);
@@ -499,7 +499,7 @@ impl Cluster {
         self.builder(number).hedging(hedging).connect().await.unwrap()
     }
 
-    /// A client that sends everything to one node.
+    /// Connects a client that sends all requests to one node.
     pub(crate) async fn pinned(&self, number: usize, node: usize) -> Client {
         self.builder(number).pin(format!("n{node}").parse().unwrap()).connect().await.unwrap()
     }
@@ -512,12 +512,12 @@ impl Cluster {
         (1..=self.info.members.len()).fold(builder, |builder, number| builder.node(address(number).to_string()))
     }
 
-    /// Requests that a node works on or that wait there.
+    /// Returns the number of requests that are running or queued on a node.
     pub(crate) async fn in_flight(&self, number: usize) -> u64 {
         self.running[&number].node.observer().status().await.in_flight
     }
 
-    /// A gauge or counter without labels among the metrics of a node.
+    /// Returns the value of a node's unlabelled gauge or counter.
     pub(crate) async fn metric(&self, number: usize, name: &str) -> f64 {
         let families = self.running[&number].node.observer().metrics().await;
         match families.iter().find(|family| family.name == name).map(|family| &family.samples[0].value) {
@@ -526,14 +526,14 @@ impl Cluster {
         }
     }
 
-    /// Cuts a node off from all others, or no longer.
-    pub(crate) fn cut(&self, number: usize, blocked: bool) {
+    /// Blocks or unblocks the links between a node and all other nodes.
+    pub(crate) fn isolate(&self, number: usize, blocked: bool) {
         let others: Vec<usize> = (1..=NODES_MAX).filter(|other| *other != number).collect();
-        self.part(&[number], &others, blocked);
+        self.partition(&[number], &others, blocked);
     }
 
-    /// Cuts all ways between two groups of nodes, or no longer.
-    pub(crate) fn part(&self, one: &[usize], other: &[usize], blocked: bool) {
+    /// Blocks or unblocks all links between two groups of nodes.
+    pub(crate) fn partition(&self, one: &[usize], other: &[usize], blocked: bool) {
         for (one, other) in one.iter().flat_map(|one| other.iter().map(move |other| (*one, *other))) {
             self.network.set_both(address(one).ip(), address(other).ip(), |link| link.blocked = blocked);
         }

@@ -188,8 +188,8 @@ fn stalled_increment_does_not_undo_later_increments() {
 }
 
 /// The first writer's node loses its outgoing packets, a second writer succeeds elsewhere, and the first one retries.
-async fn race_conditional_puts(simulation: Simulation, last_wins: bool, if_current: bool) {
-    let cluster = &start(simulation, Setup { last_wins, ..three_nodes() }).await;
+async fn race_conditional_puts(simulation: Simulation, last_write_wins: bool, if_current: bool) {
+    let cluster = &start(simulation, Setup { last_write_wins, ..three_nodes() }).await;
     let (first, second) = (cluster.pinned(1, 1).await, cluster.pinned(2, 2).await);
     if if_current {
         fill(cluster, STAGGERED, "0").await;
@@ -221,7 +221,7 @@ async fn race_conditional_puts(simulation: Simulation, last_wins: bool, if_curre
     };
     let (firsts, seconds) = tokio::join!(firsts, seconds);
 
-    let case = format!("last write wins: {last_wins}, if-current: {if_current}");
+    let case = format!("last write wins: {last_write_wins}, if-current: {if_current}");
     let both = firsts.iter().zip(&seconds).filter(|(first, second)| first.is_ok() && second.is_ok()).count();
     assert_eq!(both, 0, "both conditional puts of a key succeeded ({case})");
     assert!(firsts.iter().any(Result::is_ok) && seconds.iter().any(Result::is_ok), "the puts did not race ({case})");
@@ -232,8 +232,8 @@ async fn race_conditional_puts(simulation: Simulation, last_wins: bool, if_curre
 
 #[test]
 fn only_one_conditional_put_succeeds() {
-    for (last_wins, if_current) in [(false, false), (false, true), (true, false), (true, true)] {
-        simulate(1, 0.0, move |simulation| race_conditional_puts(simulation, last_wins, if_current));
+    for (last_write_wins, if_current) in [(false, false), (false, true), (true, false), (true, true)] {
+        simulate(1, 0.0, move |simulation| race_conditional_puts(simulation, last_write_wins, if_current));
     }
 }
 
@@ -243,10 +243,10 @@ fn stale_owner_does_not_deny_free_lock() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, three_nodes()).await;
         fill(&cluster, STAGGERED, "held").await;
-        cluster.cut(3, true);
+        cluster.isolate(3, true);
         staggered(async |key| until_definite(&mut cluster.listeners.connection(1), &format!("DEL k{key}")).await).await;
         cluster.crash(1);
-        cluster.cut(3, false);
+        cluster.isolate(3, false);
         until_definite(&mut cluster.listeners.connection(2), "GET other").await;
 
         let replies = staggered(async |key| {
@@ -260,11 +260,11 @@ fn stale_owner_does_not_deny_free_lock() {
 /// A `SET` arrives at every step of an `EXPIRE` or `INCR` on another node. All nodes are healthy.
 #[test]
 fn set_survives_concurrent_read_modify_write() {
-    for (template, last_wins) in
+    for (template, last_write_wins) in
         [("EXPIRE $k 1000", false), ("INCR $k", false), ("EXPIRE $k 1000", true), ("INCR $k", true)]
     {
         simulate(1, 0.0, move |simulation| async move {
-            let cluster = &start(simulation, Setup { last_wins, ..three_nodes() }).await;
+            let cluster = &start(simulation, Setup { last_write_wins, ..three_nodes() }).await;
             fill(cluster, STAGGERED, "5").await;
             let changes = join_all((0..STAGGERED).map(async |key| {
                 sleep(2 * LATENCY).await;
@@ -336,7 +336,7 @@ fn empty_fallback_nodes_do_not_prove_absence() {
             .await
         };
 
-        cluster.part(&[4, 5], &[1, 2, 3], true);
+        cluster.partition(&[4, 5], &[1, 2, 3], true);
         for _ in 0..6 {
             sleep(millis(3_000)).await;
             let replies = on_all_keys("GET").await;
@@ -371,9 +371,9 @@ fn invalid_key_rejects_whole_command() {
 /// Two `SET` commands race, and the one that wins has a TTL.
 #[test]
 fn replaced_value_stays_replaced_after_winner_expires() {
-    for last_wins in [false, true] {
+    for last_write_wins in [false, true] {
         simulate(1, 0.0, move |simulation| async move {
-            let cluster = &start(simulation, Setup { last_wins, ..three_nodes() }).await;
+            let cluster = &start(simulation, Setup { last_write_wins, ..three_nodes() }).await;
             let lasting = join_all((0..STAGGERED).map(async |key| {
                 sleep(millis(STAGGERED / 2)).await;
                 cluster.listeners.connection(1).call(&format!("SET k{key} lasting")).await
@@ -405,14 +405,14 @@ fn session_recovers_when_version_is_lost() {
         let session = reader.session();
         writer.set_with("key", "old", SetOptions::default().w(Consistency::All)).await.unwrap();
 
-        cluster.part(&[1, 102], &[2, 3], true);
+        cluster.partition(&[1, 102], &[2, 3], true);
         let patient = Duration::from_secs(20);
         writer.set_with("key", "lost", SetOptions::default().w(Consistency::One).timeout(patient)).await.unwrap();
         let options = GetOptions { r: Some(Consistency::One), timeout: Some(patient), strict: false };
         assert_eq!(session.get_with("key", options).await.unwrap().single().unwrap(), "lost");
         cluster.crash(1);
         cluster.lose_disk(1);
-        cluster.part(&[1, 102], &[2, 3], false);
+        cluster.partition(&[1, 102], &[2, 3], false);
         cluster.start_node(1).await;
         until_definite(&mut cluster.listeners.connection(2), "SET key new").await;
 

@@ -1,4 +1,4 @@
-//! Two nodes whose links share one connection.
+//! Tests of duplex links, where two nodes share one connection for requests in both directions.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::network::{Conditions, Network};
 use crate::transport::{Echo, Process, crash, start_at};
 use crate::world::{Simulation, simulate};
 
-/// One way.
+/// The one-way latency.
 const LATENCY: Duration = Duration::from_millis(10);
-/// Long enough for a connection that is closed to be gone.
-const SETTLED: Duration = Duration::from_secs(5);
+/// Enough time for a closed connection to drain.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 struct Pair {
     simulation: Simulation,
@@ -29,13 +29,13 @@ impl Pair {
         Self { simulation, network }
     }
 
-    /// A life of a node that serves nobody yet.
-    fn bind(&self, number: usize, life: u32, at: SocketAddr) -> Process {
-        start_at(&self.simulation, &self.network, (&format!("dynamomini://node/n{number}"), life), at)
+    /// Starts an incarnation of a node without a request handler.
+    fn bind(&self, number: usize, incarnation: u32, at: SocketAddr) -> Process {
+        start_at(&self.simulation, &self.network, (&format!("dynamomini://node/n{number}"), incarnation), at)
     }
 
-    fn echoing(&self, number: usize, life: u32) -> Process {
-        let process = self.bind(number, life, address(number));
+    fn start_echo(&self, number: usize, incarnation: u32) -> Process {
+        let process = self.bind(number, incarnation, address(number));
         process.endpoint.serve(Echo);
         process
     }
@@ -48,12 +48,12 @@ fn link(from: &Process, to: usize) -> Link {
     link
 }
 
-async fn echoes(link: &Link, bytes: usize) -> Result<(), NetError> {
+async fn echo(link: &Link, bytes: usize) -> Result<(), NetError> {
     let body = Bytes::from(vec![7; bytes]);
     link.request_bytes(Duration::from_secs(30), body.clone()).await.map(|reply| assert!(reply == body))
 }
 
-/// Answers after a while with this many bytes.
+/// Replies with this many bytes after a delay.
 #[derive(Clone)]
 struct Slow(usize);
 
@@ -64,39 +64,39 @@ impl Handler for Slow {
     }
 }
 
-/// Passes a request on after a while, which is long where it says `slow`.
+/// Forwards a request after a delay, which is long if the body is `slow`.
 #[derive(Clone)]
 struct Relay(Link);
 
 impl Handler for Relay {
     async fn handle(&self, request: Incoming) -> Bytes {
         sleep(LATENCY * if request.body == "slow" { 100 } else { 5 }).await;
-        self.0.request_bytes(SETTLED, request.body).await.unwrap_or_else(|error| error.to_string().into())
+        self.0.request_bytes(SETTLE_TIME, request.body).await.unwrap_or_else(|error| error.to_string().into())
     }
 }
 
 #[test]
-fn whoever_begins_and_however_much_sooner_one_connection_stays_and_no_request_fails() {
+fn simultaneous_connects_settle_on_one_connection() {
     for (first, second) in [(1, 2), (2, 1)] {
-        for sooner in [0, 5, 15, 25, 35, 1_000].map(Duration::from_millis) {
+        for head_start in [0, 5, 15, 25, 35, 1_000].map(Duration::from_millis) {
             simulate(1, 0.0, move |simulation| async move {
                 let pair = Pair::new(simulation);
-                let nodes = [pair.echoing(first, 1), pair.echoing(second, 1)];
-                let asks = async |from: &Process, to: usize, after: Duration| {
+                let nodes = [pair.start_echo(first, 1), pair.start_echo(second, 1)];
+                let requests = async |from: &Process, to: usize, after: Duration| {
                     sleep(after).await;
                     let link = link(from, to);
                     for bytes in [1, 1, 200_000, 1] {
-                        echoes(&link, bytes).await.unwrap();
+                        echo(&link, bytes).await.unwrap();
                     }
                     link
                 };
 
-                let _links = join(asks(&nodes[0], second, Duration::ZERO), asks(&nodes[1], first, sooner)).await;
-                sleep(SETTLED).await;
+                let _links = join(requests(&nodes[0], second, Duration::ZERO), requests(&nodes[1], first, head_start)).await;
+                sleep(SETTLE_TIME).await;
                 for node in &nodes {
-                    assert_eq!(node.endpoint.open_connections(), 1, "n{first} began {sooner:?} sooner");
-                    // Unless their first packets have crossed.
-                    assert!(sooner < LATENCY || node.endpoint.counters().handshakes_ok.get() == 1, "{sooner:?}");
+                    assert_eq!(node.endpoint.open_connections(), 1, "n{first} connected {head_start:?} earlier");
+                    // There is only one handshake, unless the initial packets crossed.
+                    assert!(head_start < LATENCY || node.endpoint.counters().handshakes_ok.get() == 1, "{head_start:?}");
                 }
             });
         }
@@ -104,7 +104,7 @@ fn whoever_begins_and_however_much_sooner_one_connection_stays_and_no_request_fa
 }
 
 #[test]
-fn it_outlasts_a_long_silence_and_large_replies_reach_both_sides() {
+fn connection_survives_idling_and_carries_large_replies() {
     simulate(1, 0.0, |simulation| async move {
         let pair = Pair::new(simulation);
         let [one, other] = [1, 2].map(|number| pair.bind(number, 1, address(number)));
@@ -114,109 +114,109 @@ fn it_outlasts_a_long_silence_and_large_replies_reach_both_sides() {
         sleep(2 * dynamomini::common::limits::IDLE_CONNECTION_TIMEOUT).await;
         assert_eq!([&one, &other].map(|node| node.endpoint.counters().reconnects.get()), [0, 0]);
         for link in &links {
-            assert_eq!(link.request_bytes(SETTLED, "small".into()).await.unwrap().len(), 200_000);
+            assert_eq!(link.request_bytes(SETTLE_TIME, "small".into()).await.unwrap().len(), 200_000);
         }
     });
 }
 
 #[test]
-fn a_node_with_the_name_but_at_another_address_is_served_and_never_asked() {
+fn connection_from_unexpected_address_is_served_but_not_reused() {
     simulate(1, 0.0, |simulation| async move {
         let pair = Pair::new(simulation);
-        let (node, namesake) = (pair.echoing(2, 1), pair.bind(1, 1, address(9)));
-        namesake.endpoint.serve(Echo);
+        let (node, impostor) = (pair.start_echo(2, 1), pair.bind(1, 1, address(9)));
+        impostor.endpoint.serve(Echo);
 
-        let from_namesake = link(&namesake, 2);
-        echoes(&from_namesake, 1).await.unwrap();
-        let error = echoes(&link(&node, 1), 1).await.unwrap_err();
+        let from_impostor = link(&impostor, 2);
+        echo(&from_impostor, 1).await.unwrap();
+        let error = echo(&link(&node, 1), 1).await.unwrap_err();
         assert!(error.to_string().contains("nobody answered at"), "{error}");
     });
 }
 
 #[test]
-fn a_node_that_was_restarted_is_asked_on_its_new_connection_before_a_request_fails() {
-    for (stays, restarts) in [(1, 2), (2, 1)] {
+fn link_switches_to_connection_of_restarted_peer() {
+    for (survivor, restarted) in [(1, 2), (2, 1)] {
         simulate(1, 0.0, move |simulation| async move {
             let pair = Pair::new(simulation);
-            let (node, before) = (pair.echoing(stays, 1), pair.echoing(restarts, 1));
-            let to_restarted = link(&node, restarts);
-            // Without a request: it does not know that the connection is a good one.
-            sleep(SETTLED).await;
+            let (node, before) = (pair.start_echo(survivor, 1), pair.start_echo(restarted, 1));
+            let to_restarted = link(&node, restarted);
+            // No request is sent, so the link has never confirmed that the connection works.
+            sleep(SETTLE_TIME).await;
 
             crash(&pair.network, before);
-            let after = pair.echoing(restarts, 2);
-            let _back = link(&after, stays);
+            let after = pair.start_echo(restarted, 2);
+            let _back = link(&after, survivor);
             for _ in 0..100 {
                 sleep(LATENCY / 10).await;
                 assert!(!matches!(to_restarted.state(), LinkState::Down { .. }));
             }
-            echoes(&to_restarted, 1).await.unwrap();
+            echo(&to_restarted, 1).await.unwrap();
             assert_eq!(after.endpoint.counters().handshakes_ok.get(), 1);
         });
     }
 }
 
 #[test]
-fn a_link_that_is_down_takes_the_connection_of_a_node_that_is_back_without_its_wait() {
+fn down_link_adopts_incoming_connection_without_backoff() {
     simulate(1, 0.0, |simulation| async move {
         let pair = Pair::new(simulation);
-        let node = pair.echoing(1, 1);
+        let node = pair.start_echo(1, 1);
         let to_gone = link(&node, 2);
         to_gone.set_peer_down(true);
-        sleep(12 * SETTLED).await;
+        sleep(12 * SETTLE_TIME).await;
         assert!(matches!(to_gone.state(), LinkState::Down { .. }));
 
-        let back = pair.echoing(2, 1);
+        let back = pair.start_echo(2, 1);
         let _back = link(&back, 1);
         sleep(5 * LATENCY).await;
-        echoes(&to_gone, 1).await.unwrap();
+        echo(&to_gone, 1).await.unwrap();
     });
 }
 
 #[test]
-fn a_link_that_is_dropped_answers_what_the_other_has_asked_which_then_connects_anew() {
+fn dropped_link_finishes_requests_and_peer_reconnects() {
     simulate(1, 0.0, |simulation| async move {
         let pair = Pair::new(simulation);
-        let (one, other) = (pair.bind(1, 1, address(1)), pair.echoing(2, 1));
+        let (one, other) = (pair.bind(1, 1, address(1)), pair.start_echo(2, 1));
         one.endpoint.serve(Slow(1));
-        let (dropped, stays) = (link(&one, 2), link(&other, 1));
-        sleep(SETTLED).await;
+        let (dropped, survivor) = (link(&one, 2), link(&other, 1));
+        sleep(SETTLE_TIME).await;
 
         let drops = async {
             sleep(2 * LATENCY).await;
             drop(dropped);
         };
-        join(stays.request_bytes(SETTLED, "asked".into()), drops).await.0.unwrap();
-        sleep(SETTLED).await;
-        stays.request_bytes(SETTLED, "again".into()).await.unwrap();
+        join(survivor.request_bytes(SETTLE_TIME, "asked".into()), drops).await.0.unwrap();
+        sleep(SETTLE_TIME).await;
+        survivor.request_bytes(SETTLE_TIME, "again".into()).await.unwrap();
         assert_eq!((one.endpoint.open_connections(), other.endpoint.counters().reconnects.get()), (1, 1));
     });
 }
 
 #[test]
-fn a_node_that_closes_still_asks_its_peer_whose_own_requests_fail_without_a_wait() {
+fn closing_node_still_sends_while_peer_requests_fail_fast() {
     simulate(1, 0.1, |simulation| async move {
         let pair = Pair::new(simulation);
-        let (closing, peer, third) = (pair.bind(1, 1, address(1)), pair.echoing(2, 1), pair.echoing(3, 1));
+        let (closing, peer, third) = (pair.bind(1, 1, address(1)), pair.start_echo(2, 1), pair.start_echo(3, 1));
         closing.endpoint.serve(Relay(link(&closing, 2)));
         let (from_peer, from_third) = (link(&peer, 1), link(&third, 1));
-        echoes(&from_peer, 1).await.unwrap();
+        echo(&from_peer, 1).await.unwrap();
 
         let closes = async {
             sleep(10 * LATENCY).await;
-            closing.endpoint.close(SETTLED).await
+            closing.endpoint.close(SETTLE_TIME).await
         };
-        // Before, while and after it stops reading.
-        let asks = join_all((0..60).map(async |number| {
+        // Send requests before, during and after the moment when the closing node stops reading.
+        let requests = join_all((0..60).map(async |number| {
             sleep(LATENCY / 4 * number).await;
-            let began = Instant::now();
-            drop(echoes(&from_peer, 1).await);
-            began.elapsed()
+            let start = Instant::now();
+            drop(echo(&from_peer, 1).await);
+            start.elapsed()
         }));
-        let (relayed, dropped, took) = join3(from_third.request_bytes(SETTLED, "slow".into()), closes, asks).await;
+        let (relayed, dropped, latencies) = join3(from_third.request_bytes(SETTLE_TIME, "slow".into()), closes, requests).await;
 
         assert_eq!((relayed.unwrap(), dropped), ("slow".into(), 0));
-        assert!(took.iter().all(|took| *took < 30 * LATENCY), "{took:?}");
+        assert!(latencies.iter().all(|latencies| *latencies < 30 * LATENCY), "{latencies:?}");
         assert_eq!(peer.endpoint.counters().peers_disconnected.get(), 0);
     });
 }

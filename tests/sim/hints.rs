@@ -48,14 +48,14 @@ fn a_hint_stays_until_the_owner_has_taken_what_it_is_for() {
         let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
         let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
         let client = cluster.client(1).await;
-        cluster.cut(AWAY, true);
+        cluster.isolate(AWAY, true);
         for number in 0..KEYS {
             let key = format!("key{number}");
             while client.put(key.clone(), "value", PutOptions::default()).await.is_err() {}
         }
         // It is back, with no room for anything.
         cluster.host(AWAY).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
-        cluster.cut(AWAY, false);
+        cluster.isolate(AWAY, false);
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let (kept, arrived) = (kept(&cluster, &client).await, arrived(&cluster));
@@ -76,7 +76,7 @@ fn a_record_whose_hint_is_lost_goes_from_its_stand_in_to_its_owners() {
         let setup = Setup { nodes: 4, durability: Some(Durability::EveryBatch), ..Setup::default() };
         let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
         let client = cluster.client(1).await;
-        cluster.cut(AWAY, true);
+        cluster.isolate(AWAY, true);
         let everywhere = PutOptions { w: Some(Consistency::All), sloppy: Some(true), ..PutOptions::default() };
         for number in 0..KEYS {
             while client.put(format!("key{number}"), "value", everywhere.clone()).await.is_err() {}
@@ -90,7 +90,7 @@ fn a_record_whose_hint_is_lost_goes_from_its_stand_in_to_its_owners() {
         engine.write(engine.epoch(), hints.into_iter().map(delete).collect()).await.unwrap();
         engine.renew_epoch(engine.epoch(), "it lost its hints").await.unwrap();
 
-        cluster.cut(AWAY, false);
+        cluster.isolate(AWAY, false);
         converged(&cluster).await;
     });
 }
@@ -107,7 +107,7 @@ fn whoever_waits_for_hints_waits_for_what_is_marked_too() {
             };
             let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
             let client = cluster.client(1).await;
-            cluster.cut(AWAY, true);
+            cluster.isolate(AWAY, true);
             for number in 0..KEYS {
                 let key = format!("key{number}");
                 while client.put(key.clone(), "value", PutOptions::default()).await.is_err() {}
@@ -115,7 +115,7 @@ fn whoever_waits_for_hints_waits_for_what_is_marked_too() {
             tokio::time::sleep(Duration::from_secs(5)).await;
             let (kept, marked) = kept_and_marked(&cluster, &client).await;
             assert!(kept <= 2 * hints_max && marked > 0, "{kept} hints, {marked} marks");
-            cluster.cut(AWAY, false);
+            cluster.isolate(AWAY, false);
             let give_up = simulation.elapsed() + Duration::from_secs(60);
             while kept_and_marked(&cluster, &client).await != (0, 0) {
                 assert!(simulation.elapsed() < give_up, "what is marked is not delivered");
@@ -162,7 +162,7 @@ async fn fell(cluster: &mut Cluster, rng: &mut StdRng, number: usize, on_disk: b
 /// Gives a node another share, so that others own its data from then on and nodes tell what they stand in for from what
 /// they owned.
 async fn change_owners(cluster: &Cluster) {
-    cluster.order(1, Change::Weight { name: "n1".parse().unwrap(), weight: 150 }).await.unwrap();
+    cluster.change_layout(1, Change::Weight { name: "n1".parse().unwrap(), weight: 150 }).await.unwrap();
     let is_over = |number: &usize| {
         let layout = cluster.layout_of(*number).layout;
         layout.version > 0 && layout.next.is_none()
@@ -191,7 +191,7 @@ async fn collapses(simulation: Simulation) {
     // What nodes have in memory outlives a crash together with their layout.
     let on_disk = rng.random_bool(0.5);
     let durability = on_disk.then_some(Durability::EveryBatch);
-    let setup = Setup { nodes: 6, durability, keeps: !on_disk, hints_max, ..Setup::default() };
+    let setup = Setup { nodes: 6, durability, survives_crash: !on_disk, hints_max, ..Setup::default() };
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
     let mut cluster = Cluster::start_with(simulation.clone(), conditions, setup).await;
     let mut clients = Vec::new();
@@ -201,7 +201,7 @@ async fn collapses(simulation: Simulation) {
     if !on_disk {
         change_owners(&cluster).await;
     }
-    cluster.part(&NEAR, &FAR, true);
+    cluster.partition(&NEAR, &FAR, true);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let mut acknowledged = BTreeMap::new();
     for round in 0..3 {
@@ -218,7 +218,7 @@ async fn collapses(simulation: Simulation) {
     assert!(marked > 0, "nothing is marked");
     // One is back before the others, and those who deliver are killed meanwhile.
     for back in [&FAR[..1], &FAR[1..]] {
-        cluster.part(&NEAR, back, false);
+        cluster.partition(&NEAR, back, false);
         for _ in 0..2 {
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..8_000))).await;
             let victim = NEAR[rng.random_range(0..NEAR.len())];

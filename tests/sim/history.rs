@@ -1,4 +1,4 @@
-//! What simulated clients did and saw: the evidence that `checks` judges. Judges nothing itself.
+//! Simulated clients, and the history of their operations that `checks` verifies.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,104 +12,102 @@ use rand::rngs::StdRng;
 
 use crate::network::Network;
 
-/// Keys that clients share.
+/// The number of keys that the clients share.
 const KEYS: usize = 6;
 
-/// What became of a write.
+/// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Acknowledged,
-    /// It may have happened, or happen yet.
+    /// The write may have been applied, or may still be applied.
     Unknown,
-    /// It did not happen, and never will.
-    Refused,
+    /// The write was not applied and never will be.
+    Rejected,
 }
 
-/// A put, or a delete where there is no value.
+/// A put, or a delete if there is no value.
 #[derive(Debug, Clone)]
 pub(crate) struct Write {
     pub(crate) key: String,
     pub(crate) value: Option<String>,
     pub(crate) expires: bool,
-    /// The values that its context covers: those it replaces.
+    /// The values that the write's context covers, and that it therefore replaces.
     pub(crate) seen: BTreeSet<String>,
-    /// Values that this client wrote before and has not read since: a context may leave out a write that met others.
-    pub(crate) wrote: BTreeSet<String>,
-    /// Whether it replaces whatever is there.
-    pub(crate) over_all: bool,
-    /// When it began and ended, among all beginnings and ends.
+    /// Values that this client has written and not read since. The context may omit a write that had siblings.
+    pub(crate) unread_writes: BTreeSet<String>,
+    /// Whether the write replaces all siblings, regardless of its context.
+    pub(crate) replaces_all: bool,
+    /// The logical times of the write's start and end.
     pub(crate) time: (usize, usize),
     pub(crate) outcome: Outcome,
 }
 
-/// A read, as the client was given it.
+/// The result of a read.
 #[derive(Debug, Clone)]
 pub(crate) struct Read {
     pub(crate) client: usize,
     pub(crate) key: String,
     pub(crate) context: CausalContext,
     pub(crate) siblings: Vec<(Dot, String)>,
-    /// What this client knew to be replaced by then, by writes of its own that were acknowledged.
-    pub(crate) gone: BTreeSet<String>,
+    /// The values that this client's own acknowledged writes had replaced before the read.
+    pub(crate) replaced: BTreeSet<String>,
 }
 
-/// All that clients did, in the order in which it ended.
+/// All client operations, in order of completion.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct History {
-    /// Beginnings and ends of writes so far.
-    pub(crate) moments: usize,
+    /// A logical clock that counts the starts and ends of writes.
+    pub(crate) clock: usize,
     pub(crate) writes: Vec<Write>,
     pub(crate) reads: Vec<Read>,
 }
 
 impl History {
-    fn moment(&mut self) -> usize {
-        self.moments += 1;
-        self.moments
+    fn tick(&mut self) -> usize {
+        self.clock += 1;
+        self.clock
     }
 
-    /// Nothing is under way any more: whatever nobody heard of has taken effect by now, or never will.
+    /// Records that no request is in flight: writes with an unknown outcome have been applied by now or never will be.
     pub(crate) fn settle(&mut self) {
-        let now = self.moment();
+        let now = self.tick();
         self.writes.iter_mut().for_each(|write| write.time.1 = write.time.1.min(now));
     }
 }
 
-/// What is there in the end: by key, values with the time at which they expire.
-pub(crate) type Final = BTreeMap<String, Vec<(String, Option<u64>)>>;
+/// The values of each key at the end of a test, with their expiry times.
+pub(crate) type FinalState = BTreeMap<String, Vec<(String, Option<u64>)>>;
 
-/// A key by its number.
 pub(crate) fn key(number: usize) -> String {
     format!("key{number}")
 }
 
-/// All keys.
 pub(crate) fn keys() -> impl Iterator<Item = String> {
     (0..KEYS).map(key)
 }
 
-/// The values of what was found.
+/// Returns the dot and value of each sibling.
 pub(crate) fn values(found: &Found) -> Vec<(Dot, String)> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     found.siblings.iter().map(|sibling| (sibling.dot, text(&sibling.value))).collect()
 }
 
-/// One client with a session.
+/// A client that runs random operations in a session.
 pub(crate) struct Worker {
     number: usize,
     client: Client,
     session: Session,
-    /// Whether the last write wins, so that each replaces all there is.
-    last_wins: bool,
+    /// With last-write-wins, every write replaces all siblings.
+    last_write_wins: bool,
     rng: StdRng,
     network: Network,
     history: Rc<RefCell<History>>,
     /// By key, the values that the session's context covers.
     seen: BTreeMap<String, BTreeSet<String>>,
-    /// By key, values that were written since it was read.
-    wrote: BTreeMap<String, BTreeSet<String>>,
+    /// By key, the values written since the last read.
+    unread_writes: BTreeMap<String, BTreeSet<String>>,
     /// By key, the values that acknowledged writes of this session have replaced.
-    gone: BTreeMap<String, BTreeSet<String>>,
+    replaced: BTreeMap<String, BTreeSet<String>>,
     steps: usize,
 }
 
@@ -117,24 +115,24 @@ impl Worker {
     pub(crate) fn new(
         number: usize,
         client: &Client,
-        last_wins: bool,
+        last_write_wins: bool,
         rng: StdRng,
         network: Network,
         history: Rc<RefCell<History>>,
     ) -> Self {
-        let (seen, wrote, gone) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let (seen, unread_writes, replaced) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (client, session) = (client.clone(), client.session());
-        Self { number, client, session, last_wins, rng, network, history, seen, wrote, gone, steps: 0 }
+        Self { number, client, session, last_write_wins, rng, network, history, seen, unread_writes, replaced, steps: 0 }
     }
 
-    /// Reads, puts and deletes until told to stop.
+    /// Runs random operations until `stopped` is set.
     pub(crate) async fn run(&mut self, stopped: &RefCell<bool>) {
         while !*stopped.borrow() {
             let key = key(self.rng.random_range(0..KEYS));
             match self.rng.random_range(0..20) {
                 0..8 => self.read(key).await,
                 8..12 => self.put(key).await,
-                12 => self.put_beside(key).await,
+                12 => self.put_without_context(key).await,
                 13 => self.set(key).await,
                 14..16 => self.rewrite(key, stopped).await,
                 16 => self.remove(key).await,
@@ -147,15 +145,15 @@ impl Worker {
     }
 
     async fn read(&mut self, key: String) {
-        // One that fails has shown nothing.
+        // A failed read reveals nothing.
         let Ok(found) = self.session.get(key.clone()).await else { return };
         let siblings = values(&found);
         let seen = self.seen.entry(key.clone()).or_default();
         seen.extend(siblings.iter().map(|(_, value)| value.clone()));
-        seen.extend(self.wrote.remove(&key).unwrap_or_default());
-        let gone = self.gone.get(&key).cloned().unwrap_or_default();
+        seen.extend(self.unread_writes.remove(&key).unwrap_or_default());
+        let replaced = self.replaced.get(&key).cloned().unwrap_or_default();
         self.network.event(&format!("client {} read {key}: {siblings:?}", self.number));
-        let read = Read { client: self.number, key, context: found.context, siblings, gone };
+        let read = Read { client: self.number, key, context: found.context, siblings, replaced };
         self.history.borrow_mut().reads.push(read);
     }
 
@@ -168,31 +166,31 @@ impl Worker {
         let ttl = self.rng.random_bool(0.2).then(|| Duration::from_millis(self.rng.random_range(500..20_000)));
         write.expires = ttl.is_some();
         let options = PutOptions { ttl, ..PutOptions::default() };
-        let done = self.session.put(key.clone(), self.value(&key), options).await;
-        self.wrote(write, done.map(drop));
+        let result = self.session.put(key.clone(), self.value(&key), options).await;
+        self.finish_session_write(write, result.map(drop));
     }
 
-    /// Writes without having read anything.
-    async fn put_beside(&mut self, key: String) {
+    /// Writes without a context, which creates a sibling.
+    async fn put_without_context(&mut self, key: String) {
         let mut write = self.begin(&key, Some(self.value(&key)));
-        (write.seen, write.wrote) = (BTreeSet::new(), BTreeSet::new());
-        let done = self.client.put(key.clone(), self.value(&key), PutOptions::default()).await;
-        self.end(write, done.map(drop));
+        (write.seen, write.unread_writes) = (BTreeSet::new(), BTreeSet::new());
+        let result = self.client.put(key.clone(), self.value(&key), PutOptions::default()).await;
+        self.finish(write, result.map(drop));
     }
 
     async fn set(&mut self, key: String) {
-        let write = Write { over_all: true, ..self.begin(&key, Some(self.value(&key))) };
-        let done = self.session.set(key.clone(), self.value(&key)).await;
-        self.wrote(write, done.map(drop));
+        let write = Write { replaces_all: true, ..self.begin(&key, Some(self.value(&key))) };
+        let result = self.session.set(key.clone(), self.value(&key)).await;
+        self.finish_session_write(write, result.map(drop));
     }
 
     async fn remove(&mut self, key: String) {
-        let write = Write { over_all: true, ..self.begin(&key, None) };
-        let done = self.session.remove(key).await;
-        self.wrote(write, done.map(drop));
+        let write = Write { replaces_all: true, ..self.begin(&key, None) };
+        let result = self.session.remove(key).await;
+        self.finish_session_write(write, result.map(drop));
     }
 
-    /// Writes a key more often than a version can name what it replaced, and deletes it perhaps.
+    /// Writes a key more often than a version can list its predecessors, and then deletes it half of the time.
     async fn rewrite(&mut self, key: String, stopped: &RefCell<bool>) {
         for _ in 0..self.rng.random_range(9..20) {
             if *stopped.borrow() {
@@ -208,40 +206,40 @@ impl Worker {
 
     async fn delete(&mut self, key: String) {
         let mut write = self.begin(&key, None);
-        // One without a context deletes all there is.
-        write.over_all |= self.session.context(key.as_bytes()).is_empty();
-        let done = self.session.delete(key, PutOptions::default()).await;
-        self.wrote(write, done.map(drop));
+        // A delete without a context removes all siblings.
+        write.replaces_all |= self.session.context(key.as_bytes()).is_empty();
+        let result = self.session.delete(key, PutOptions::default()).await;
+        self.finish_session_write(write, result.map(drop));
     }
 
-    /// A write of this session, before it is known what becomes of it.
+    /// Creates the record of a session write whose outcome is not known yet.
     fn begin(&self, key: &str, value: Option<String>) -> Write {
-        let of = |values: &BTreeMap<String, BTreeSet<String>>| values.get(key).cloned().unwrap_or_default();
-        let (seen, wrote) = (of(&self.seen), of(&self.wrote));
-        let time = (self.history.borrow_mut().moment(), usize::MAX);
-        let (outcome, over_all) = (Outcome::Unknown, self.last_wins);
-        Write { key: key.to_owned(), value, expires: false, seen, wrote, over_all, time, outcome }
+        let for_key = |values: &BTreeMap<String, BTreeSet<String>>| values.get(key).cloned().unwrap_or_default();
+        let (seen, unread_writes) = (for_key(&self.seen), for_key(&self.unread_writes));
+        let time = (self.history.borrow_mut().tick(), usize::MAX);
+        let (outcome, replaces_all) = (Outcome::Unknown, self.last_write_wins);
+        Write { key: key.to_owned(), value, expires: false, seen, unread_writes, replaces_all, time, outcome }
     }
 
-    fn wrote(&mut self, write: Write, done: Result<(), ClientError>) {
-        if done.is_ok() {
-            self.gone.entry(write.key.clone()).or_default().extend(write.seen.iter().cloned());
-            self.wrote.entry(write.key.clone()).or_default().extend(write.value.clone());
+    fn finish_session_write(&mut self, write: Write, result: Result<(), ClientError>) {
+        if result.is_ok() {
+            self.replaced.entry(write.key.clone()).or_default().extend(write.seen.iter().cloned());
+            self.unread_writes.entry(write.key.clone()).or_default().extend(write.value.clone());
         }
-        self.end(write, done);
+        self.finish(write, result);
     }
 
-    fn end(&self, mut write: Write, done: Result<(), ClientError>) {
-        write.outcome = match &done {
+    fn finish(&self, mut write: Write, result: Result<(), ClientError>) {
+        write.outcome = match &result {
             Ok(()) => Outcome::Acknowledged,
             Err(error) if error.may_have_applied() => Outcome::Unknown,
-            Err(_) => Outcome::Refused,
+            Err(_) => Outcome::Rejected,
         };
-        self.network.event(&format!("client {}: {write:?}, {done:?}", self.number));
+        self.network.event(&format!("client {}: {write:?}, {result:?}", self.number));
         let mut history = self.history.borrow_mut();
-        // Whoever did not hear of the end may see it take effect at any time.
+        // A write with an unknown outcome may take effect at any later time, so it has no end.
         if write.outcome != Outcome::Unknown {
-            write.time.1 = history.moment();
+            write.time.1 = history.tick();
         }
         history.writes.push(write);
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::converged;
-use crate::world::{Simulation, each, seeds, simulate};
+use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
 /// How much later a value may end: nobody knows how long the fastest request on a connection took. Less than a client
@@ -124,10 +124,10 @@ async fn play(cluster: &Cluster, holder: Holder, size: Size) -> usize {
     }
     let host = address(2).ip();
     let hold = |holds: bool| match holder {
-        Holder::Queue | Holder::Forwarded => cluster.network.stop(host, holds),
-        Holder::Coordinator => cluster.cut(2, holds),
+        Holder::Queue | Holder::Forwarded => cluster.network.set_paused(host, holds),
+        Holder::Coordinator => cluster.isolate(2, holds),
         // The way to the third owner is cut, so that somebody stands in for it.
-        Holder::Hint => cluster.part(&[1, 2, 4], &[3], holds),
+        Holder::Hint => cluster.partition(&[1, 2, 4], &[3], holds),
     };
     hold(true);
     let began = Instant::now();
@@ -200,7 +200,7 @@ fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_nam
         let first = cluster.client(1).await;
         join_all((0..USUAL.warm).map(|number| first.set(format!("warm {number}"), "w"))).await;
 
-        cluster.cut(2, true);
+        cluster.isolate(2, true);
         cluster.network.set_both(address(101).ip(), address(3).ip(), |link| link.blocked = true);
         cluster.network.set(address(1).ip(), address(101).ip(), |link| link.latency = Duration::from_secs(1));
         let keys: Vec<String> = (0..USUAL.keys).map(|number| format!("key {number}")).collect();
@@ -210,7 +210,7 @@ fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_nam
         tokio::time::sleep(Duration::from_secs(5)).await;
         first.close().await;
         cluster.crash(2);
-        cluster.cut(2, false);
+        cluster.isolate(2, false);
 
         let later = cluster.pinned(2, 1).await;
         for key in &keys {
@@ -334,12 +334,12 @@ fn a_life_begins_when_the_write_is_asked_for() {
         alone.put("warm", "w", PutOptions::default()).await.unwrap();
 
         let host = address(2).ip();
-        cluster.network.stop(host, true);
+        cluster.network.set_paused(host, true);
         let asked = Instant::now();
         let options = PutOptions { ttl: Some(TTL), timeout: Some(Duration::from_secs(10)), ..PutOptions::default() };
         let go_on = async {
             tokio::time::sleep(TTL * 3 / 4).await;
-            cluster.network.stop(host, false);
+            cluster.network.set_paused(host, false);
         };
         let (written, ()) = join(alone.put("key", "value", options), go_on).await;
         written.unwrap();
@@ -396,7 +396,7 @@ fn lose_the_first_request(and_the_first_packet: bool) {
             step().await;
             lose(false);
             // Until a first packet of the handshake is on its way.
-            while cluster.network.lost(address(101).ip(), address(2).ip()) == 1.0 {
+            while cluster.network.loss_rate(address(101).ip(), address(2).ip()) == 1.0 {
                 step().await;
             }
 
@@ -435,7 +435,7 @@ fn writes_that_come_together_on_a_connection_with_a_slow_handshake_have_it_timed
 /// Short, so that there can be many of them: `SIM_SEEDS` sets how many, `SIM_FIRST` the first.
 #[test]
 fn whatever_holds_a_put_however_long_and_however_bad_the_network_it_changes_nothing() {
-    let told = each(seeds(10_000, 12), |seed| simulate(seed, 0.1, storm));
+    let told = for_each_seed(seeds(10_000, 12), |seed| simulate(seed, 0.1, storm));
     let told: usize = told.into_iter().sum();
     eprintln!("{told} keys had a copy that may have come late");
     assert!(told > 0, "nothing was acknowledged");

@@ -1,4 +1,8 @@
-//! Deterministic simulation: the production code on a virtual network and clock, everything random from one seed.
+//! Deterministic simulation: the production code runs on a virtual network and clock, and all randomness comes from one
+//! seed.
+//!
+//! Start with `world` (clock and tasks), `network` and `cluster`, which make up the harness. `history` records what
+//! clients did, and `checks` verifies it. The remaining modules are scenarios; `chaos` combines all faults.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "this crate is tests only")]
 
@@ -47,11 +51,10 @@ mod transport;
 mod unfailing;
 mod watch;
 
-/// `SIM_SEED=7 cargo test --release --test sim seed_from_environment -- --exact --nocapture` runs one seed of the
-/// scenario with every kind of fault. `SIM_LOG=FILE` writes every packet and event to a file, so that two runs that
-/// differ can be compared.
+/// `SIM_SEED=7 cargo test --release --test sim seed_from_environment -- --exact --nocapture` runs one seed of the chaos
+/// test. `SIM_LOG=FILE` writes every packet and event to a file, so that diverging runs can be compared.
 #[test]
 fn seed_from_environment() {
-    let seed = std::env::var("SIM_SEED").map_or(1, |text| text.parse().expect("SIM_SEED is a number"));
+    let seed = std::env::var("SIM_SEED must be a number").map_or(1, |text| text.parse().expect("SIM_SEED is a number"));
     println!("trace {:016x}", storms::run(seed));
 }

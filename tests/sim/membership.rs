@@ -20,7 +20,7 @@ async fn until(cluster: &Cluster, name: Option<&str>, state: MemberState, member
         assert!(began.elapsed() < PATIENCE, "not everybody holds {name:?} {state:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
         for node in cluster.running() {
-            let view = cluster.view_of(node).await;
+            let view = cluster.member_states(node).await;
             let fits = view.len() == members
                 && view.iter().all(|(one, held)| name.is_some_and(|name| name != one) || *held == state);
             if !fits {
@@ -78,7 +78,7 @@ fn a_split_in_halves_heals_by_itself() {
         };
         halves(true);
         tokio::time::sleep(Duration::from_secs(120)).await;
-        let view = cluster.view_of(1).await;
+        let view = cluster.member_states(1).await;
         assert_eq!((view["n2"], view["n3"]), (MemberState::Alive, MemberState::Failed));
         halves(false);
         let took = until(&cluster, None, MemberState::Alive, 4).await;
@@ -94,9 +94,9 @@ fn seeds_that_are_connected_are_not_greeted_over_connections_of_their_own() {
         cluster.start_node(4).await;
         until(&cluster, None, MemberState::Alive, 4).await;
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let before = cluster.count_of(4, "greetings").await;
+        let before = cluster.gossip_counter(4, "greetings").await;
         tokio::time::sleep(Duration::from_secs(300)).await;
-        let greeted = cluster.count_of(4, "greetings").await - before;
+        let greeted = cluster.gossip_counter(4, "greetings").await - before;
         // One member in half a minute; each seed as often would make twenty.
         assert!(greeted <= 12, "{greeted} greetings in five minutes");
 
@@ -137,15 +137,15 @@ fn hostile_datagrams_are_counted_and_change_nothing() {
             hostile.send(target, &junk);
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let view = cluster.view_of(1).await;
+        let view = cluster.member_states(1).await;
         assert!(view.values().all(|state| *state == MemberState::Alive), "{view:?}");
         let mut dropped = 0;
         for kind in ["dropped_junk", "dropped_truncated", "dropped_wrong_cluster"] {
-            let count = cluster.count_of(1, kind).await;
+            let count = cluster.gossip_counter(1, kind).await;
             assert!(count > 0, "no {kind}");
             dropped += count;
         }
         assert!(dropped >= 499, "{dropped} of 500 were counted");
-        assert_eq!(cluster.count_of(1, "refused_malformed").await, 0, "junk came past the seal");
+        assert_eq!(cluster.gossip_counter(1, "refused_malformed").await, 0, "junk came past the seal");
     });
 }

@@ -30,8 +30,8 @@ async fn scenario(simulation: Simulation, ahead_ms: i64, see_each_other: bool) {
         caught_up(&cluster, &client, 3).await;
     }
 
-    cluster.part(&[3], &[ELSEWHERE], !see_each_other);
-    cluster.start_twin(3, ELSEWHERE).await;
+    cluster.partition(&[3], &[ELSEWHERE], !see_each_other);
+    cluster.start_duplicate(3, ELSEWHERE).await;
     assert!(cluster.yields_within(ELSEWHERE, PATIENCE).await, "the process without data goes on");
     assert!(!cluster.yields_within(3, PATIENCE).await, "the member is to end");
     cluster.stop(ELSEWHERE).await;

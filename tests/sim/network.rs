@@ -1,8 +1,8 @@
-//! A UDP network in memory: latency, loss, duplication, reordering and cuts for each ordered pair of hosts, all from
-//! the seed, and a running hash over everything that happens on it.
+//! An in-memory UDP network with seeded latency, loss, duplication, reordering and blocking for each ordered pair of
+//! hosts. A running hash of all traffic identifies a run.
 //!
-//! A packet always costs the same number of random draws, so that changing one link's loss does not change the fate of
-//! the packets of another. Packets of a pair keep their order unless one is chosen to be late.
+//! Every packet consumes the same number of random draws, so changing the loss rate of one link does not affect packets
+//! on other links. Packets between two hosts stay in order unless one is selected for reordering.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
@@ -26,28 +26,28 @@ use tokio::time::Instant;
 
 use crate::world::Simulation;
 
-/// Packets a socket holds unread; more are lost, as in a kernel.
+/// The receive buffer of a socket, in packets. Further packets are dropped, as in a kernel.
 const INBOX_MAX: usize = 4096;
-/// Largest UDP payload that passes, as on Ethernet.
+/// The largest UDP payload that is delivered, as on Ethernet.
 const PAYLOAD_MAX: usize = 1472;
 
-/// How one direction between two hosts behaves.
+/// The behaviour of one direction of a link.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Conditions {
-    /// Least time a packet takes.
+    /// The minimum delay of a packet.
     pub(crate) latency: Duration,
-    /// Most that is added to it.
+    /// The maximum random delay that is added to `latency`.
     pub(crate) jitter: Duration,
-    /// Probability that a packet is lost.
+    /// The probability that a packet is lost.
     pub(crate) loss: f64,
-    /// Probability that it arrives twice.
+    /// The probability that a packet arrives twice.
     pub(crate) duplication: f64,
-    /// Probability that later packets may overtake it.
+    /// The probability that later packets may overtake a packet.
     pub(crate) reordering: f64,
-    /// Nothing passes.
+    /// Drops all packets.
     pub(crate) blocked: bool,
-    /// Bytes a second beyond which packets are lost, without a queue that would delay any: a policer.
-    pub(crate) police: Option<f64>,
+    /// The rate of a policer, in bytes per second. Excess packets are dropped rather than queued.
+    pub(crate) rate_limit: Option<f64>,
 }
 
 impl Default for Conditions {
@@ -59,33 +59,33 @@ impl Default for Conditions {
             duplication: 0.0,
             reordering: 0.0,
             blocked: false,
-            police: None,
+            rate_limit: None,
         }
     }
 }
 
-/// What a policer lets through at once.
+/// The burst size of a policer, in bytes.
 const BURST: f64 = 32_768.0;
 
-/// One direction between two hosts: what was sent, and what a policer keeps of it.
+/// The traffic counters and the policer's token bucket for one direction of a link.
 #[derive(Clone, Copy)]
-struct Passage {
-    /// Bytes that may pass now.
+struct LinkStats {
+    /// The bytes that the policer currently allows.
     tokens: f64,
     at: Instant,
     sent: u32,
     lost: u32,
-    /// All that was sent, with the headers of IP and UDP.
+    /// The bytes sent, including IP and UDP headers.
     bytes: u64,
 }
 
-impl Passage {
-    /// Counts a packet, and says whether it is lost, by itself or since it comes too soon.
-    fn loses(&mut self, link: &Conditions, now: Instant, by_itself: bool, bytes: usize) -> bool {
+impl LinkStats {
+    /// Counts a packet and returns whether it is lost, either because `already_lost` is set or because of the policer.
+    fn count_packet(&mut self, link: &Conditions, now: Instant, already_lost: bool, bytes: usize) -> bool {
         self.bytes += u64::try_from(bytes + 28).unwrap_or(u64::MAX);
         let bytes = f64::from(u32::try_from(bytes).unwrap_or(u32::MAX));
-        let mut lost = by_itself;
-        if let Some(rate) = link.police {
+        let mut lost = already_lost;
+        if let Some(rate) = link.rate_limit {
             self.tokens = (self.tokens + rate * (now - self.at).as_secs_f64()).min(BURST);
             lost |= self.tokens < bytes;
             self.tokens -= if lost { 0.0 } else { bytes };
@@ -111,14 +111,14 @@ struct State {
     rng: StdRng,
     default: Conditions,
     links: BTreeMap<(IpAddr, IpAddr), Conditions>,
-    passages: BTreeMap<(IpAddr, IpAddr), Passage>,
-    /// When the last packet of a pair that keeps its order arrives.
+    stats: BTreeMap<(IpAddr, IpAddr), LinkStats>,
+    /// The arrival time of the last in-order packet of each pair.
     order: BTreeMap<(IpAddr, IpAddr), Instant>,
-    under_way: BTreeMap<(Instant, u64), Packet>,
+    in_flight: BTreeMap<(Instant, u64), Packet>,
     sequence: u64,
     inboxes: BTreeMap<SocketAddr, Inbox>,
-    /// Hosts that stand still: what comes waits for them to read it, and what they were to send leaves when they go on.
-    stopped: BTreeMap<IpAddr, Vec<Packet>>,
+    /// Paused hosts, with the packets that they will send on resumption. Incoming packets wait in their inboxes.
+    paused: BTreeMap<IpAddr, Vec<Packet>>,
     trace: SipHasher13,
     log: Option<Vec<String>>,
 }
@@ -137,25 +137,25 @@ struct Packet {
 }
 
 impl Network {
-    /// A network whose every pair behaves like this until told otherwise.
+    /// Creates a network whose links all start with the `default` conditions.
     #[expect(clippy::disallowed_methods, reason = "the network outlives every node's world")]
     pub(crate) fn new(simulation: &Simulation, default: Conditions) -> Self {
         let state = State {
             rng: simulation.rng("network"),
             default,
             links: BTreeMap::new(),
-            passages: BTreeMap::new(),
+            stats: BTreeMap::new(),
             order: BTreeMap::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sequence: 0,
             inboxes: BTreeMap::new(),
-            stopped: BTreeMap::new(),
+            paused: BTreeMap::new(),
             trace: SipHasher13::new(),
             log: None,
         };
         let inner = Inner { state: Mutex::new(state), sent: Notify::new(), simulation: simulation.clone() };
         let network = Self(Arc::new(inner));
-        tokio::spawn(network.clone().carry());
+        tokio::spawn(network.clone().run());
         network
     }
 
@@ -163,41 +163,41 @@ impl Network {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A socket at this address.
+    /// Binds a socket.
     pub(crate) fn socket(&self, address: SocketAddr) -> Arc<SimSocket> {
         let before = self.lock().inboxes.insert(address, Inbox::default());
         assert!(before.is_none(), "{address} is in use");
         Arc::new(SimSocket { network: self.clone(), address })
     }
 
-    /// Frees the address at once: nothing is sent from there any more, and packets to it are lost.
+    /// Frees an address immediately. Its socket sends nothing more, and packets to it are lost.
     pub(crate) fn close(&self, address: SocketAddr) {
         let inbox = self.lock().inboxes.remove(&address);
         drop(inbox);
         self.event(&format!("close {address}"));
     }
 
-    /// Changes how packets from one host to another fare.
+    /// Changes the conditions from one host to another.
     pub(crate) fn set(&self, from: IpAddr, to: IpAddr, change: impl FnOnce(&mut Conditions)) {
         let mut state = self.lock();
         let default = state.default.clone();
         change(state.links.entry((from, to)).or_insert(default));
     }
 
-    /// Changes how packets fare between two hosts, both ways.
+    /// Changes the conditions between two hosts in both directions.
     pub(crate) fn set_both(&self, one: IpAddr, other: IpAddr, change: impl Fn(&mut Conditions)) {
         self.set(one, other, &change);
         self.set(other, one, &change);
     }
 
-    /// A host stands still, as a process that was stopped, or goes on.
-    pub(crate) fn stop(&self, host: IpAddr, stopped: bool) {
+    /// Pauses or resumes a host's traffic, as if its process had been stopped.
+    pub(crate) fn set_paused(&self, host: IpAddr, paused: bool) {
         let mut state = self.lock();
-        if stopped {
-            state.stopped.entry(host).or_default();
+        if paused {
+            state.paused.entry(host).or_default();
             return;
         }
-        let waiting = state.stopped.remove(&host).unwrap_or_default();
+        let waiting = state.paused.remove(&host).unwrap_or_default();
         let inboxes = state.inboxes.iter_mut().filter(|(address, _)| address.ip() == host);
         let wakers: Vec<Waker> = inboxes.filter_map(|(_, inbox)| inbox.waker.take()).collect();
         drop(state);
@@ -205,43 +205,43 @@ impl Network {
         waiting.into_iter().for_each(|packet| self.send(packet));
     }
 
-    /// The share of all packets from one host to another that was lost.
-    pub(crate) fn lost(&self, from: IpAddr, to: IpAddr) -> f64 {
-        self.lock().passages.get(&(from, to)).map_or(0.0, |way| f64::from(way.lost) / f64::from(way.sent))
+    /// Returns the fraction of packets from one host to another that were lost.
+    pub(crate) fn loss_rate(&self, from: IpAddr, to: IpAddr) -> f64 {
+        self.lock().stats.get(&(from, to)).map_or(0.0, |stats| f64::from(stats.lost) / f64::from(stats.sent))
     }
 
-    /// All bytes that a host sent to others, with their headers.
+    /// Returns the bytes that a host has sent to other hosts, including headers.
     pub(crate) fn sent_by(&self, host: IpAddr) -> u64 {
         self.lock()
-            .passages
+            .stats
             .iter()
             .filter(|((from, to), _)| *from == host && *to != host)
-            .map(|(_, way)| way.bytes)
+            .map(|(_, stats)| stats.bytes)
             .sum()
     }
 
-    /// Puts something that happened in the application into the trace.
-    pub(crate) fn event(&self, what: &str) {
-        self.lock().record(&self.0.simulation, what, None);
+    /// Adds an application event to the trace.
+    pub(crate) fn event(&self, description: &str) {
+        self.lock().record(&self.0.simulation, description, None);
     }
 
-    /// Keeps the trace as text from now on, to find where two runs part.
-    pub(crate) fn keep_log(&self) {
+    /// Starts recording the trace as text, which shows where two runs diverge.
+    pub(crate) fn enable_log(&self) {
         self.lock().log.get_or_insert_default();
     }
 
-    /// The text kept so far.
+    /// Returns the text recorded so far.
     pub(crate) fn log(&self) -> Vec<String> {
         self.lock().log.clone().unwrap_or_default()
     }
 
-    /// The hash over all that happened so far: times, addresses, and every byte of every packet.
+    /// Returns the hash of all events so far, including the time, addresses and contents of every packet.
     pub(crate) fn trace(&self) -> u64 {
         self.lock().trace.finish()
     }
 
-    /// How long a packet takes on this way now; `None` when it is lost.
-    fn way(&self, from: IpAddr, to: IpAddr) -> Option<Duration> {
+    /// Samples the one-way delay of a packet. Returns `None` if the packet is lost.
+    fn sample_delay(&self, from: IpAddr, to: IpAddr) -> Option<Duration> {
         let mut state = self.lock();
         let link = state.links.get(&(from, to)).unwrap_or(&state.default).clone();
         let lost = state.rng.random::<f64>() < link.loss;
@@ -253,7 +253,7 @@ impl Network {
         if !state.inboxes.contains_key(&packet.from) {
             return;
         }
-        if let Some(waiting) = state.stopped.get_mut(&packet.from.ip()) {
+        if let Some(waiting) = state.paused.get_mut(&packet.from.ip()) {
             if waiting.len() < INBOX_MAX {
                 waiting.push(packet);
             }
@@ -266,10 +266,10 @@ impl Network {
         }
     }
 
-    /// Moves packets to their inboxes when their time has come.
-    async fn carry(self) {
+    /// Delivers packets to their inboxes when they are due.
+    async fn run(self) {
         loop {
-            let next = self.lock().under_way.first_key_value().map(|((due, _), _)| *due);
+            let next = self.lock().in_flight.first_key_value().map(|((due, _), _)| *due);
             let sent = self.0.sent.notified();
             match next {
                 None => sent.await,
@@ -288,7 +288,7 @@ impl Network {
         let now = Instant::now();
         let mut state = self.lock();
         let mut wakers = Vec::new();
-        while let Some(entry) = state.under_way.first_entry().filter(|entry| entry.key().0 <= now) {
+        while let Some(entry) = state.in_flight.first_entry().filter(|entry| entry.key().0 <= now) {
             let packet = entry.remove();
             state.record(&self.0.simulation, "arrive", Some(&packet));
             if let Some(inbox) = state.inboxes.get_mut(&packet.to)
@@ -304,17 +304,17 @@ impl Network {
 }
 
 impl State {
-    /// Decides the packet's fate. Returns whether anything is under way because of it.
+    /// Drops, delays or duplicates a packet. Returns whether anything was enqueued.
     fn dispatch(&mut self, packet: Packet) -> bool {
         let pair = (packet.from.ip(), packet.to.ip());
         let link = self.links.get(&pair).unwrap_or(&self.default).clone();
         let mut chance = || self.rng.random::<f64>();
         let [loss, duplication, reordering, jitter, late] = std::array::from_fn(|_| chance());
         let now = Instant::now();
-        let fresh = Passage { tokens: BURST, at: now, sent: 0, lost: 0, bytes: 0 };
-        let passage = self.passages.entry(pair).or_insert(fresh);
-        let by_itself = link.blocked || loss < link.loss || packet.bytes.len() > PAYLOAD_MAX;
-        if passage.loses(&link, now, by_itself, packet.bytes.len()) {
+        let fresh = LinkStats { tokens: BURST, at: now, sent: 0, lost: 0, bytes: 0 };
+        let stats = self.stats.entry(pair).or_insert(fresh);
+        let already_lost = link.blocked || loss < link.loss || packet.bytes.len() > PAYLOAD_MAX;
+        if stats.count_packet(&link, now, already_lost, packet.bytes.len()) {
             return false;
         }
         let mut due = now + link.latency + link.jitter.mul_f64(jitter);
@@ -333,14 +333,14 @@ impl State {
 
     fn enqueue(&mut self, due: Instant, packet: Packet) {
         self.sequence += 1;
-        self.under_way.insert((due, self.sequence), packet);
+        self.in_flight.insert((due, self.sequence), packet);
     }
 
-    fn record(&mut self, simulation: &Simulation, what: &str, packet: Option<&Packet>) {
+    fn record(&mut self, simulation: &Simulation, description: &str, packet: Option<&Packet>) {
         let at = u64::try_from(simulation.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.trace.write_u64(at);
-        self.trace.write(what.as_bytes());
-        let mut line = format!("{at:>14} {what}");
+        self.trace.write(description.as_bytes());
+        let mut line = format!("{at:>14} {description}");
         if let Some(packet) = packet {
             let ends = format!(" {} > {}", packet.from, packet.to);
             self.trace.write(ends.as_bytes());
@@ -356,7 +356,8 @@ impl State {
     }
 }
 
-/// A socket on the network, for quinn and, by [`SimSocket::send`] and [`SimSocket::receive`], for anything else.
+/// A simulated socket. It implements quinn's socket trait, and other code uses [`SimSocket::send`] and
+/// [`SimSocket::receive`].
 pub(crate) struct SimSocket {
     network: Network,
     address: SocketAddr,
@@ -381,10 +382,10 @@ impl SimSocket {
 
     fn poll_packet(&self, cx: &mut Context<'_>) -> Poll<Packet> {
         let mut state = self.network.lock();
-        // A closed socket stays silent: whoever reads it is about to be dropped.
-        let stopped = state.stopped.contains_key(&self.address.ip());
+        // A closed socket stays pending, because its reader is about to be dropped.
+        let paused = state.paused.contains_key(&self.address.ip());
         let Some(inbox) = state.inboxes.get_mut(&self.address) else { return Poll::Pending };
-        if !stopped && let Some(packet) = inbox.packets.pop_front() {
+        if !paused && let Some(packet) = inbox.packets.pop_front() {
             return Poll::Ready(packet);
         }
         inbox.waker = Some(cx.waker().clone());
@@ -445,13 +446,13 @@ impl Datagrams for SimSocket {
         Poll::Ready(Ok((length, packet.from)))
     }
 
-    /// A host whose process is gone answers that, unless the network keeps the question or the answer.
-    fn is_closed(&self, address: SocketAddr, patience: Duration) -> BoxFuture<'static, bool> {
+    /// Simulates the probe for a closed port, which fails if the network drops either the probe or the response.
+    fn is_closed(&self, address: SocketAddr, timeout: Duration) -> BoxFuture<'static, bool> {
         let (network, own) = (self.network.clone(), self.address.ip());
         Box::pin(async move {
-            let rtt = network.way(own, address.ip()).zip(network.way(address.ip(), own)).map(|(to, fro)| to + fro);
-            tokio::time::sleep(rtt.unwrap_or(patience).min(patience)).await;
-            rtt.is_some_and(|rtt| rtt < patience) && !network.lock().inboxes.contains_key(&address)
+            let rtt = network.sample_delay(own, address.ip()).zip(network.sample_delay(address.ip(), own)).map(|(to, back)| to + back);
+            tokio::time::sleep(rtt.unwrap_or(timeout).min(timeout)).await;
+            rtt.is_some_and(|rtt| rtt < timeout) && !network.lock().inboxes.contains_key(&address)
         })
     }
 
@@ -460,7 +461,7 @@ impl Datagrams for SimSocket {
     }
 }
 
-/// A simulated network always takes a packet, to lose it perhaps.
+/// The simulated network always accepts a packet, although it may then drop it.
 #[derive(Debug)]
 struct AlwaysWritable;
 

@@ -91,7 +91,7 @@ fn a_client_asks_another_node_when_one_has_too_much_to_do() {
     simulate(6, 0.1, |simulation: Simulation| async move {
         // One node takes nothing at all.
         let bounds_of = [(2, Bounds { work: 1, waiting: 0, bytes: 0 })].into();
-        let setup = Setup { nodes: 3, bounds_of, ..Setup::default() };
+        let setup = Setup { nodes: 3, node_bounds: bounds_of, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let client = cluster.client(1).await;
         for number in 0..200 {

@@ -1,7 +1,8 @@
-//! TLS whose randomness comes from the seed, so that every encrypted byte is the same in every run.
+//! A TLS crypto provider with seeded randomness, so that every encrypted byte is the same in every run. It is only safe
+//! for simulation.
 //!
-//! Key exchange is this module's own, because ring's draws its secrets from the system whatever it is told. Signatures
-//! must be Ed25519, the only ones without randomness. Never for anything but simulation.
+//! Key exchange is implemented here because ring always draws its secrets from the operating system. Signatures must
+//! use Ed25519, the only deterministic scheme.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -14,7 +15,7 @@ use rustls::crypto::{
 use rustls::{Error, NamedGroup, PeerMisbehaved};
 use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 
-/// A provider whose every random byte comes from the seed. Two small objects are leaked for each.
+/// Creates a provider that takes all random bytes from `seed`. Each call leaks two small objects.
 pub(crate) fn provider(seed: [u8; 32]) -> Arc<CryptoProvider> {
     let random: &'static Seeded = Box::leak(Box::new(Seeded(Mutex::new(StdRng::from_seed(seed)))));
     let exchange: &'static Exchange = Box::leak(Box::new(Exchange(random)));
@@ -46,7 +47,7 @@ impl SupportedKxGroup for Exchange {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let mut secret = [0; 32];
         self.0.fill(&mut secret)?;
-        Ok(Box::new(Exchanging { secret, public: x25519(secret, X25519_BASEPOINT_BYTES) }))
+        Ok(Box::new(ActiveExchange { secret, public: x25519(secret, X25519_BASEPOINT_BYTES) }))
     }
 
     fn name(&self) -> NamedGroup {
@@ -54,16 +55,16 @@ impl SupportedKxGroup for Exchange {
     }
 }
 
-struct Exchanging {
+struct ActiveExchange {
     secret: [u8; 32],
     public: [u8; 32],
 }
 
-impl ActiveKeyExchange for Exchanging {
+impl ActiveKeyExchange for ActiveExchange {
     fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
         let peer = <[u8; 32]>::try_from(peer).map_err(|_| PeerMisbehaved::InvalidKeyShare)?;
         let shared = x25519(self.secret, peer);
-        // RFC 8446 section 7.4.2: a share that forces the secret to zero must be refused.
+        // RFC 8446 section 7.4.2: a share that forces the secret to zero must be rejected.
         if shared == [0; 32] {
             return Err(PeerMisbehaved::InvalidKeyShare.into());
         }

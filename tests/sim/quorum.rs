@@ -80,9 +80,9 @@ async fn faults(cluster: &mut Cluster, mut rng: StdRng) {
             cluster.start_node(victim).await;
         } else {
             cluster.network.event(&format!("cut n{victim}"));
-            cluster.cut(victim, true);
+            cluster.isolate(victim, true);
             tokio::time::sleep(Duration::from_millis(rng.random_range(100..4_000))).await;
-            cluster.cut(victim, false);
+            cluster.isolate(victim, false);
         }
     }
 }
@@ -98,13 +98,13 @@ async fn scenario(simulation: Simulation) -> u64 {
         duplication: draw.random_range(0.0..0.05),
         reordering: draw.random_range(0.0..0.02),
         blocked: false,
-        police: None,
+        rate_limit: None,
     };
     let mut cluster = Cluster::start(simulation.clone(), conditions, 3).await;
     let network = cluster.network.clone();
     let log = std::env::var_os("SIM_LOG");
     if log.is_some() {
-        network.keep_log();
+        network.enable_log();
     }
     let (one, two) = (cluster.client(1).await, cluster.client(2).await);
     let works = async {

@@ -155,7 +155,7 @@ async fn scenario(simulation: Simulation) -> u64 {
         if loses_disk {
             cluster.crash(victim);
         } else {
-            cluster.cut(victim, true);
+            cluster.isolate(victim, true);
         }
         deletes(&client, &mut rng, &mut model).await;
         tokio::time::sleep(AFTER * rng.random_range(0..4)).await;
@@ -166,7 +166,7 @@ async fn scenario(simulation: Simulation) -> u64 {
         if loses_disk {
             cluster.start_node(victim).await;
         } else {
-            cluster.cut(victim, false);
+            cluster.isolate(victim, false);
         }
         gone(&cluster).await;
         assert_eq!(wrong(&client, &model).await, None);
@@ -195,14 +195,14 @@ fn dead_records_go_when_all_are_there_and_nothing_deleted_returns() {
 fn dropping_by_the_clock_alone_is_found_out() {
     simulate(1, 0.1, |simulation| async move {
         let mut rng = simulation.rng("reap");
-        let setup = Setup { nodes: 3, keeps: true, ..Setup::default() };
+        let setup = Setup { nodes: 3, survives_crash: true, ..Setup::default() };
         let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
         let client = cluster.client(1).await;
         let mut model = Model::default();
         for number in 0..KEYS {
             settle(&client, &key(number), Some("value"), &mut model).await;
         }
-        cluster.cut(3, true);
+        cluster.isolate(3, true);
         deletes(&client, &mut rng, &mut model).await;
         tokio::time::sleep(AFTER).await;
         assert_eq!(wrong(&cluster.client(2).await, &Model::default()).await, None);
@@ -220,7 +220,7 @@ fn dropping_by_the_clock_alone_is_found_out() {
             cluster.crash(number);
             cluster.restart_node(number).await;
         }
-        cluster.cut(3, false);
+        cluster.isolate(3, false);
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(wrong(&client, &model).await.is_some(), "what was deleted did not return");
     });
@@ -270,9 +270,9 @@ async fn skewed(simulation: Simulation) {
         keys.push(key);
     }
     let away = rng.random_range(1..=3);
-    cluster.cut(away, true);
+    cluster.isolate(away, true);
     tokio::time::sleep(2 * SKEW + Duration::from_secs(120)).await;
-    cluster.cut(away, false);
+    cluster.isolate(away, false);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(shown(&clients, &keys).await, None, "not gone by every clock");
     // The slowest clock decides when records are old enough.
@@ -343,7 +343,7 @@ fn nothing_is_dropped_where_owners_hold_different_things() {
             let put = Mutation::Put { slot: odd.clone(), value: wide(&cluster, &odd, actors, value) };
             engine.write(engine.epoch(), vec![put]).await.unwrap();
             // What was written beside the trees is found when the storage is read at the next start.
-            let copy = cluster.copy(number);
+            let copy = cluster.snapshot(number);
             cluster.crash(number);
             cluster.start_node_on(number, Some(copy)).await;
         }
@@ -351,7 +351,7 @@ fn nothing_is_dropped_where_owners_hold_different_things() {
         let mut names = (0..).map(key);
         let beside = names.find(|key| storage_key_of(key).bucket == odd.bucket).unwrap();
         let elsewhere = names.find(|key| storage_key_of(key).bucket != odd.bucket).unwrap();
-        let copy = cluster.copy(1);
+        let copy = cluster.snapshot(1);
         for key in [&beside, &elsewhere] {
             settle(&client, key, Some("value"), &mut model).await;
             settle(&client, key, None, &mut model).await;

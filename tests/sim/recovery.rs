@@ -96,7 +96,7 @@ pub(crate) async fn caught_up(cluster: &Cluster, client: &Client, number: usize)
 /// Takes from the nodes that run what they know of each other's storages, and what they have dropped.
 async fn forget_all(cluster: &mut Cluster) {
     for number in cluster.running() {
-        let copy = cluster.copy(number);
+        let copy = cluster.snapshot(number);
         cluster.crash(number);
         cluster.start_node_on(number, Some(copy)).await;
     }
@@ -167,7 +167,7 @@ async fn go_back(
     match when {
         When::Running => {
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..5_000))).await;
-            cluster.go_back(victim, copy);
+            cluster.roll_back(victim, copy);
         }
         When::Down => {
             if rng.random_bool(0.5) {
@@ -205,7 +205,7 @@ async fn put_back(simulation: Simulation, when: When, plant: Plant) -> Vec<Strin
     let victim = rng.random_range(1..=nodes);
     // At some time within the life of the node, with a mark of then or none.
     tokio::time::sleep(Duration::from_secs(rng.random_range(1..200))).await;
-    let copy = cluster.copy(victim);
+    let copy = cluster.snapshot(victim);
     for number in (0..KEYS).filter(|number| number % 3 != 0) {
         let (_, context) = read_all(&client, &key(number), &mut dots).await;
         delete(&client, &key(number), &context).await;
@@ -280,7 +280,7 @@ fn a_copy_that_is_younger_than_the_last_mark_is_noticed() {
             }
             let victim = rng.random_range(1..=3);
             tokio::time::sleep(Duration::from_secs(rng.random_range(0..55))).await;
-            let copy = cluster.copy(victim);
+            let copy = cluster.snapshot(victim);
             // By the victim alone, or by any.
             let writer = if rng.random_bool(0.5) { cluster.pinned(2, victim).await } else { client.clone() };
             for number in 0..rng.random_range(1..=KEYS) {
@@ -346,7 +346,7 @@ fn a_killed_node_that_kept_all_answers_at_once_under_its_epoch() {
             for number in 0..KEYS {
                 put(&client, &key(number), &format!("before n{victim}"), &CausalContext::default()).await;
             }
-            let (copy, epoch) = (cluster.copy(victim), cluster.engines()[&victim].epoch());
+            let (copy, epoch) = (cluster.snapshot(victim), cluster.engines()[&victim].epoch());
             cluster.crash(victim);
             // These it misses, and that is no reason either.
             for number in 0..KEYS {
@@ -378,17 +378,17 @@ fn a_write_that_only_an_older_copy_holds_is_not_lost() {
             delete(&client, &key(number), &context).await;
         }
         gone(&cluster).await;
-        cluster.cut(1, true);
+        cluster.isolate(1, true);
         let alone = PutOptions { w: Some(Consistency::One), sloppy: Some(false), ..PutOptions::default() };
         for number in 0..8 {
             pinned.put(format!("alone{number}"), "kept", alone.clone()).await.unwrap();
         }
-        let copy = cluster.copy(1);
+        let copy = cluster.snapshot(1);
         // The copy is older than this, which the others learn of before the node is gone.
         for number in 0..8 {
             pinned.put(format!("later{number}"), "lost with its only disk", alone.clone()).await.unwrap();
         }
-        cluster.cut(1, false);
+        cluster.isolate(1, false);
         tokio::time::sleep(Duration::from_millis(100)).await;
         cluster.stop(1).await;
         cluster.start_node_on(1, Some(copy)).await;
@@ -467,7 +467,7 @@ fn a_cluster_that_is_started_again_as_a_whole_serves_within_seconds() {
         }
         tokio::time::sleep(Duration::from_secs(100)).await;
         let epochs: Vec<_> = cluster.engines().values().map(Engine::epoch).collect();
-        let copies: Vec<_> = (1..=3).map(|number| cluster.copy(number)).collect();
+        let copies: Vec<_> = (1..=3).map(|number| cluster.snapshot(number)).collect();
         (1..=3).for_each(|number| cluster.crash(number));
         client.close().await;
         for (number, copy) in (1..=3).zip(copies) {
@@ -502,7 +502,7 @@ fn a_node_that_finds_nobody_takes_a_new_epoch_and_serves() {
             let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
             client.put(key(number), "value", all).await.unwrap();
         }
-        let (copy, before) = (cluster.copy(1), cluster.engines()[&1].epoch());
+        let (copy, before) = (cluster.snapshot(1), cluster.engines()[&1].epoch());
         (1..=3).for_each(|number| cluster.crash(number));
         client.close().await;
         cluster.start_node_on(1, Some(copy)).await;
@@ -571,9 +571,9 @@ fn a_node_that_starts_on_a_full_disk_answers_reads_and_takes_writes_once_there_i
         let one = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
         through.get_with("key", one.clone()).await.unwrap();
         // It has heard how far its storage had come, and now there is nobody else to read from.
-        cluster.part(&[3], &[1, 2], true);
+        cluster.partition(&[3], &[1, 2], true);
         assert_eq!(through.get_with("key", one).await.unwrap().single().unwrap(), "value");
-        cluster.part(&[3], &[1, 2], false);
+        cluster.partition(&[3], &[1, 2], false);
         assert!(
             client.put("key", "refused", everywhere.clone()).await.is_err(),
             "all were to take it, and one is full"

@@ -22,7 +22,7 @@ fn an_overwrite_through_a_node_that_missed_the_value_replaces_it() {
         simulate(seed, 0.1, |simulation| async move {
             let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
             let (through_1, through_3) = (cluster.pinned(1, 1).await, cluster.pinned(2, 3).await);
-            cluster.part(&[1], &[3], true);
+            cluster.partition(&[1], &[3], true);
             tokio::time::sleep(Duration::from_secs(4)).await;
 
             through_1.set("kept", "old").await.unwrap();
@@ -33,7 +33,7 @@ fn an_overwrite_through_a_node_that_missed_the_value_replaces_it() {
             assert_eq!(values(&through_3, "kept").await, ["new"]);
             assert!(values(&through_3, "deleted").await.is_empty());
 
-            cluster.part(&[1], &[3], false);
+            cluster.partition(&[1], &[3], false);
             converged(&cluster).await;
             for client in [&through_1, &through_3] {
                 assert_eq!(values(client, "kept").await, ["new"]);
@@ -91,12 +91,12 @@ fn a_node_whose_clock_is_late_replaces_what_it_has_missed() {
             let (through_1, through_3) = (cluster.pinned(1, 1).await, cluster.pinned(2, 3).await);
             // They greet each other.
             tokio::time::sleep(Duration::from_secs(1)).await;
-            cluster.part(&[1], &[3], true);
+            cluster.partition(&[1], &[3], true);
             tokio::time::sleep(Duration::from_secs(4)).await;
             through_1.set("key", "old").await.unwrap();
             through_3.set("key", "new").await.unwrap();
 
-            cluster.part(&[1], &[3], false);
+            cluster.partition(&[1], &[3], false);
             converged(&cluster).await;
             assert_eq!(values(&through_1, "key").await, ["new"]);
             0
@@ -112,8 +112,8 @@ fn a_session_replaces_what_it_has_read_though_no_node_that_answers_has_it() {
             let client = cluster.client(1).await;
             let session = client.session();
             let part_all = |blocked| {
-                cluster.part(&[1], &[2, 3], blocked);
-                cluster.part(&[2], &[3], blocked);
+                cluster.partition(&[1], &[2, 3], blocked);
+                cluster.partition(&[2], &[3], blocked);
             };
 
             part_all(true);
@@ -131,12 +131,12 @@ fn a_session_replaces_what_it_has_read_though_no_node_that_answers_has_it() {
 
             // The client cannot reach it either.
             part_all(false);
-            cluster.part(&[holder], &[1, 2, 3, 101], true);
+            cluster.partition(&[holder], &[1, 2, 3, 101], true);
             tokio::time::sleep(Duration::from_secs(4)).await;
             session.set("key", "new").await.unwrap();
             assert_eq!(session.get("key").await.unwrap().value().unwrap().unwrap(), "new");
 
-            cluster.part(&[holder], &[1, 2, 3, 101], false);
+            cluster.partition(&[holder], &[1, 2, 3, 101], false);
             converged(&cluster).await;
             assert_eq!(values(&client, "key").await, ["new"]);
             0
@@ -204,7 +204,7 @@ fn session_recovers_from_lost_version() {
             converged(&cluster).await;
 
             // The session's client, at host 101, reaches only n1.
-            cluster.part(&[1, 101], &[2, 3], true);
+            cluster.partition(&[1, 101], &[2, 3], true);
             tokio::time::sleep(Duration::from_secs(4)).await;
             let one = Some(Consistency::One);
             let context = writer.get_with("key", GetOptions { r: one, ..GetOptions::default() }).await.unwrap().context;
@@ -217,7 +217,7 @@ fn session_recovers_from_lost_version() {
 
             // While n1 is down, it may still have the version.
             cluster.crash(1);
-            cluster.part(&[1, 101], &[2, 3], false);
+            cluster.partition(&[1, 101], &[2, 3], false);
             tokio::time::sleep(Duration::from_secs(10)).await;
             let error = read().await.unwrap_err();
             assert!(pinned || error.kind() == ErrorKind::Behind, "{error}");
@@ -258,13 +258,13 @@ fn pinned_session_waits_for_unreachable_owner() {
 
         // The holder writes a version that reaches nobody else, and the session reads it while n1 reaches no other node.
         let others: Vec<usize> = (2..=5).filter(|node| *node != holder).collect();
-        cluster.part(&[holder], &[1], true);
-        cluster.part(&[holder, 1], &others, true);
+        cluster.partition(&[holder], &[1], true);
+        cluster.partition(&[holder, 1], &others, true);
         tokio::time::sleep(Duration::from_secs(4)).await;
         let one = Some(Consistency::One);
         let options = PutOptions { w: one, sloppy: Some(false), ..PutOptions::default() };
         writer.put(key.clone(), "new", options).await.unwrap();
-        cluster.part(&[holder], &[1], false);
+        cluster.partition(&[holder], &[1], false);
         let session = client.session();
         let read = async || session.get_with(key.clone(), GetOptions { r: one, ..GetOptions::default() }).await;
         let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
@@ -273,8 +273,8 @@ fn pinned_session_waits_for_unreachable_owner() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
 
-        cluster.part(&[holder], &[1], true);
-        cluster.part(&[1], &others, false);
+        cluster.partition(&[holder], &[1], true);
+        cluster.partition(&[1], &others, false);
         tokio::time::sleep(Duration::from_secs(30)).await;
         assert_eq!(client.get(key.clone()).await.unwrap().siblings.len(), 1);
         assert_eq!(read().await.unwrap_err().kind(), ErrorKind::Behind);

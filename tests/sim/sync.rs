@@ -76,14 +76,14 @@ async fn scenario(simulation: Simulation) -> u64 {
             cluster.crash(victim);
         } else {
             cluster.network.event(&format!("cut n{victim}"));
-            cluster.cut(victim, true);
+            cluster.isolate(victim, true);
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..8_000))).await;
         write(&client, &mut rng, 40).await;
         if loses_disk {
             cluster.start_node(victim).await;
         } else {
-            cluster.cut(victim, false);
+            cluster.isolate(victim, false);
         }
         write(&client, &mut rng, 20).await;
     }
@@ -122,7 +122,7 @@ fn what_a_node_missed_comes_although_all_hints_are_lost() {
         let mut rng = simulation.rng("sync");
         let cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
         let client = cluster.client(1).await;
-        cluster.cut(3, true);
+        cluster.isolate(3, true);
         write(&client, &mut rng, 150).await;
         // Writes that were answered keep hints when their last replica is given up.
         let mut quiet_for = 0;
@@ -131,7 +131,7 @@ fn what_a_node_missed_comes_although_all_hints_are_lost() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert!(difference(&cluster).await.is_some(), "the node missed nothing");
-        cluster.cut(3, false);
+        cluster.isolate(3, false);
         quiet(&client, &cluster).await;
         assert!(moved(&client, &cluster).await.0 > 0, "it was not anti-entropy that brought them together");
     });
@@ -247,7 +247,7 @@ fn a_stand_in_drops_what_it_cannot_read_when_the_owner_is_back() {
         let mut rng = simulation.rng("sync");
         let cluster = Cluster::start(simulation.clone(), Conditions::default(), 5).await;
         let client = cluster.client(1).await;
-        cluster.cut(5, true);
+        cluster.isolate(5, true);
         write(&client, &mut rng, 60).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         let view = ClusterView::new(cluster.info.clone()).unwrap();
@@ -264,7 +264,7 @@ fn a_stand_in_drops_what_it_cannot_read_when_the_owner_is_back() {
             }
         }
         assert!(damaged > 0, "nobody stood in");
-        cluster.cut(5, false);
+        cluster.isolate(5, false);
         converged(&cluster).await;
     });
 }
@@ -281,7 +281,7 @@ fn hints_are_counted_with_their_age_and_travel_in_few_messages() {
     simulate(700, 0.1, |simulation: Simulation| async move {
         let mut cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.client(1).await;
-        cluster.cut(3, true);
+        cluster.isolate(3, true);
         tokio::time::sleep(Duration::from_secs(10)).await;
         for number in 0..300 {
             client.put(format!("key{number}"), "value", PutOptions::default()).await.unwrap();
@@ -297,7 +297,7 @@ fn hints_are_counted_with_their_age_and_travel_in_few_messages() {
             kept += count;
         }
         assert!(kept >= 300, "{kept} hints for 300 writes that n3 missed");
-        cluster.cut(3, false);
+        cluster.isolate(3, false);
         let give_up = cluster.simulation.elapsed() + Duration::from_secs(300);
         while hints_for(&cluster, &client, 1, "n3").await.0 + hints_for(&cluster, &client, 2, "n3").await.0 > 0 {
             assert!(cluster.simulation.elapsed() < give_up);
@@ -308,13 +308,13 @@ fn hints_are_counted_with_their_age_and_travel_in_few_messages() {
         assert!(applies.count() < 60, "{} messages for {kept} hints", applies.count());
         quiet(&client, &cluster).await;
         // Counted anew after a restart, before the target is back.
-        cluster.cut(3, true);
+        cluster.isolate(3, true);
         tokio::time::sleep(Duration::from_secs(10)).await;
         client.put("another", "value", PutOptions::default()).await.unwrap();
         tokio::time::sleep(Duration::from_secs(5)).await;
         let held = [hints_for(&cluster, &client, 1, "n3").await.0, hints_for(&cluster, &client, 2, "n3").await.0];
         let keeper = if held[0] > 0 { 1 } else { 2 };
-        let copy = cluster.copy(keeper);
+        let copy = cluster.snapshot(keeper);
         cluster.crash(keeper);
         cluster.start_node_on(keeper, Some(copy)).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -350,7 +350,7 @@ fn a_repair_says_which_comparisons_can_never_agree_instead_of_waiting_for_them()
             let put = Mutation::Put { slot: storage_key.clone(), value: wide(&cluster, &storage_key, from) };
             engine.write(engine.epoch(), vec![put]).await.unwrap();
             // What was written beside the trees is found when the storage is read at the next start.
-            let copy = cluster.copy(number);
+            let copy = cluster.snapshot(number);
             cluster.crash(number);
             cluster.start_node_on(number, Some(copy)).await;
         }

@@ -49,7 +49,7 @@ fn a_put_keeps_its_own_deadline_whether_the_disk_or_the_replicas_are_slow() {
 #[test]
 fn of_one_key_that_a_request_writes_more_often_than_fits_one_operation_the_last_value_stays() {
     simulate(1, 0.0, |simulation| async move {
-        let setup = Setup { nodes: 3, last_wins: true, ..Setup::default() };
+        let setup = Setup { nodes: 3, last_write_wins: true, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let client = cluster.pinned(1, 1).await;
         client.set("warm", "w").await.unwrap();

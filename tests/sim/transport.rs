@@ -89,7 +89,7 @@ async fn scenario(simulation: Simulation) -> Outcome {
         ..Conditions::default()
     };
     let network = Network::new(&simulation, bad);
-    network.keep_log();
+    network.enable_log();
     let server = start(&simulation, &network, "dynamomini://node/n1", 1);
     let client = start(&simulation, &network, "dynamomini://client/c", 1);
     let expect = Expect::Node("n1".parse().unwrap());
@@ -272,14 +272,14 @@ fn transfer(path: Conditions, megabytes: u32) -> (Duration, f64) {
             simulation.rng("transfer").fill_bytes(&mut body);
             connection.request_bytes(Duration::from_secs(60), body.into()).await.unwrap();
         }
-        (simulation.elapsed() - began, network.lost(client.address.ip(), server.address.ip()))
+        (simulation.elapsed() - began, network.loss_rate(client.address.ip(), server.address.ip()))
     })
 }
 
 #[test]
 fn a_sender_slows_down_to_the_rate_of_a_policer_and_not_for_random_losses() {
     let far = Conditions { latency: Duration::from_millis(10), ..Conditions::default() };
-    let (took, lost) = transfer(Conditions { police: Some(1e6), ..far.clone() }, 5);
+    let (took, lost) = transfer(Conditions { rate_limit: Some(1e6), ..far.clone() }, 5);
     assert!(lost < 0.06 && took < Duration::from_secs(12), "10 MB at 1 MB/s took {took:?}, and {lost} was lost");
 
     let (took, _) = transfer(Conditions { loss: 0.03, ..far }, 5);
@@ -299,7 +299,7 @@ fn figures() {
         ("20 MB/s", 0.0, Some(20e6)),
     ] {
         for ms in [10, 50] {
-            let path = Conditions { latency: Duration::from_millis(ms), loss, police, ..Conditions::default() };
+            let path = Conditions { latency: Duration::from_millis(ms), loss, rate_limit: police, ..Conditions::default() };
             let (took, lost) = transfer(path, 20);
             println!("{name}, {ms} ms each way: {:.2} MB/s, {:.1} % lost", 20.0 / took.as_secs_f64(), lost * 100.0);
         }

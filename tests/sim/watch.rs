@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::converged;
-use crate::world::{Simulation, each, seeds, simulate};
+use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 /// Times of faults, each followed by a time in which all comes together.
 const ERAS: usize = 3;
@@ -131,14 +131,14 @@ async fn faults(cluster: &mut Cluster, rng: &mut StdRng) {
             }
             2 => {
                 // Clients still reach it.
-                cluster.cut(victim, true);
+                cluster.isolate(victim, true);
                 sleep(lasts).await;
-                cluster.cut(victim, false);
+                cluster.isolate(victim, false);
             }
             3 => {
-                cluster.network.stop(address(victim).ip(), true);
+                cluster.network.set_paused(address(victim).ip(), true);
                 sleep(lasts).await;
-                cluster.network.stop(address(victim).ip(), false);
+                cluster.network.set_paused(address(victim).ip(), false);
             }
             _ => cluster.skew(victim, rng.random_range(-100_000..100_000)),
         }
@@ -204,6 +204,6 @@ async fn scenario(simulation: Simulation) -> usize {
 /// `SIM_SEEDS` sets how many.
 #[test]
 fn the_last_that_was_told_of_a_key_is_what_is_there_whatever_failed() {
-    let changes = each(seeds(1, 6), |seed| simulate(seed, 0.1, scenario));
+    let changes = for_each_seed(seeds(1, 6), |seed| simulate(seed, 0.1, scenario));
     println!("changes told: {changes:?}");
 }

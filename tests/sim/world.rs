@@ -1,7 +1,7 @@
-//! The world of a simulated process: tokio's paused clock, random numbers from the seed, tasks that die together.
+//! The environment of a simulated process: tokio's paused clock, seeded random numbers, and a group of tasks.
 //!
-//! A simulation is one thread with one paused runtime. Each life of a node has a [`SimWorld`] of its own, so that a
-//! crash drops every task of that life, quinn's included, at once and without a word.
+//! A simulation is one thread with one paused runtime. Each incarnation of a node has its own [`SimWorld`], so a crash
+//! aborts all of its tasks at once, including quinn's, without any cleanup.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -21,23 +21,23 @@ use ring::digest;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// Where simulated wall clocks begin: 2026-01-01, in milliseconds since the Unix epoch.
+/// The initial wall-clock time: 2026-01-01, in milliseconds since the Unix epoch.
 pub(crate) const EPOCH_MS: u64 = 1_767_225_600_000;
-/// Virtual time a scenario may take, because a paused clock with nothing left to do would wait for ever.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+/// The limit on a scenario's virtual time. Without it, a deadlocked scenario would hang forever.
+const TIME_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
-/// What all worlds of one simulation share.
+/// The state that all worlds of a simulation share.
 #[derive(Clone)]
 pub(crate) struct Simulation {
     pub(crate) seed: u64,
     start: Instant,
     panics: Arc<Mutex<Vec<String>>>,
-    /// Probability that a task that could run lets others run first.
+    /// The probability that a runnable task yields to other tasks first.
     reordering: f64,
 }
 
-/// Runs a scenario on a thread and a paused runtime of its own. Panics, with the seed, when any task panicked.
-#[expect(clippy::disallowed_methods, reason = "a simulation has a thread to itself")]
+/// Runs a scenario on its own thread and paused runtime. Panics with the seed if any task panicked.
+#[expect(clippy::disallowed_methods, reason = "each simulation has its own thread")]
 pub(crate) fn simulate<T, F>(seed: u64, reordering: f64, scenario: impl FnOnce(Simulation) -> F + Send + 'static) -> T
 where
     T: Send + 'static,
@@ -47,16 +47,16 @@ where
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async move {
             let simulation = Simulation { seed, start: Instant::now(), panics: Arc::default(), reordering };
-            let result = tokio::time::timeout(LONGEST, scenario(simulation.clone())).await;
+            let result = tokio::time::timeout(TIME_LIMIT, scenario(simulation.clone())).await;
             let panics = simulation.panics.lock().unwrap().clone();
             assert!(panics.is_empty(), "seed {seed}: tasks panicked: {panics:?}");
-            result.unwrap_or_else(|_| panic!("seed {seed}: the scenario did not end within {LONGEST:?} of its time"))
+            result.unwrap_or_else(|_| panic!("seed {seed}: the scenario exceeded {TIME_LIMIT:?} of virtual time"))
         })
     });
-    thread.join().unwrap_or_else(|panic| panic!("seed {seed}: {}", text_of(&*panic)))
+    thread.join().unwrap_or_else(|panic| panic!("seed {seed}: {}", panic_message(&*panic)))
 }
 
-fn text_of(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_else(|| "a panic".to_owned())
 }
@@ -70,51 +70,51 @@ fn derive(seed: u64, label: &str) -> [u8; 32] {
     seed
 }
 
-/// A number from the environment, or the usual one.
-pub(crate) fn asked_for(name: &str, usual: u64) -> u64 {
-    std::env::var(name).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text:?}")))
+/// Reads a number from an environment variable, or returns `default`.
+pub(crate) fn env_or(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}")))
 }
 
 /// Returns the seeds of one scenario. `SIM_FIRST` overrides the first seed, and `SIM_SEEDS` their number.
-pub(crate) fn seeds(first: u64, usual: u64) -> Range<u64> {
-    let first = asked_for("SIM_FIRST", first);
-    first..first + asked_for("SIM_SEEDS", usual)
+pub(crate) fn seeds(first: u64, default: u64) -> Range<u64> {
+    let first = env_or("SIM_FIRST", first);
+    first..first + env_or("SIM_SEEDS", default)
 }
 
-/// Runs each of these seeds, and says in the end which of them failed and why. Returns what they did.
-pub(crate) fn each<T>(seeds: Range<u64>, run: impl Fn(u64) -> T) -> Vec<T> {
-    let (mut done, mut failed) = (Vec::new(), BTreeMap::new());
+/// Runs every seed and returns the results. If any seeds failed, panics at the end with all their messages.
+pub(crate) fn for_each_seed<T>(seeds: Range<u64>, run: impl Fn(u64) -> T) -> Vec<T> {
+    let (mut results, mut failed) = (Vec::new(), BTreeMap::new());
     for seed in seeds {
         match catch_unwind(AssertUnwindSafe(|| run(seed))) {
-            Ok(result) => done.push(result),
+            Ok(result) => results.push(result),
             Err(panic) => {
-                let text = text_of(&*panic);
+                let text = panic_message(&*panic);
                 eprintln!("{text}");
                 failed.insert(seed, text);
             }
         }
     }
-    assert!(failed.is_empty(), "{} of {} seeds failed: {failed:#?}", failed.len(), failed.len() + done.len());
-    done
+    assert!(failed.is_empty(), "{} of {} seeds failed: {failed:#?}", failed.len(), failed.len() + results.len());
+    results
 }
 
-/// Random numbers for a label, for what is drawn before a simulation begins.
+/// Returns the RNG for a label, for choices that are made before the simulation starts.
 pub(crate) fn rng(seed: u64, label: &str) -> StdRng {
     StdRng::from_seed(derive(seed, label))
 }
 
 impl Simulation {
-    /// A seed for this label, always the same for one simulation.
+    /// Derives a seed from the simulation's seed and a label.
     pub(crate) fn derive(&self, label: &str) -> [u8; 32] {
         derive(self.seed, label)
     }
 
-    /// Random numbers for this label.
+    /// Returns the RNG for a label.
     pub(crate) fn rng(&self, label: &str) -> StdRng {
         rng(self.seed, label)
     }
 
-    /// One life of a process. `incarnation` tells the lives of one name apart.
+    /// Creates the world of one incarnation of a process.
     pub(crate) fn world(&self, name: &str, incarnation: u32) -> Arc<SimWorld> {
         let label = format!("{name}/{incarnation}");
         let scheduling = self.rng(&format!("{label}/scheduling"));
@@ -129,19 +129,19 @@ impl Simulation {
         })
     }
 
-    /// Virtual time since the simulation began.
+    /// Returns the virtual time since the simulation started.
     pub(crate) fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }
 }
 
-/// One life of a simulated process.
+/// One incarnation of a simulated process.
 pub(crate) struct SimWorld {
     simulation: Simulation,
     label: String,
-    /// How often each label was asked for.
+    /// The number of seeds drawn for each label.
     draws: Mutex<BTreeMap<String, u64>>,
-    /// What is dropped at a crash; `None` afterwards.
+    /// The tasks that a crash aborts, or `None` after the crash.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     skew_ms: AtomicI64,
     scheduling: Arc<Mutex<StdRng>>,
@@ -152,19 +152,19 @@ pub(crate) struct SimWorld {
 type Suspended = Arc<Mutex<Option<Vec<Waker>>>>;
 
 impl SimWorld {
-    /// A scope in this world.
+    /// Returns a new task scope in this world.
     pub(crate) fn env(self: &Arc<Self>) -> Env {
         Env::new(self.clone())
     }
 
-    /// Drops every task where it stands and starts none any more. Close the process's sockets first.
+    /// Aborts every task and prevents new ones from starting. Close the process's sockets first.
     pub(crate) fn crash(&self) {
         for task in self.tasks.lock().unwrap().take().into_iter().flatten() {
             task.abort();
         }
     }
 
-    /// Suspends every task, as SIGSTOP does. Time goes on, so timers that expire meanwhile fire on resumption.
+    /// Suspends every task, as SIGSTOP does. Time continues, so timers that expire meanwhile fire on resumption.
     pub(crate) fn pause(&self) {
         self.suspended.lock().unwrap().get_or_insert_default();
     }
@@ -175,29 +175,29 @@ impl SimWorld {
         suspended.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// Sets the wall clock wrong by this much.
+    /// Sets the offset of the wall clock.
     pub(crate) fn skew(&self, milliseconds: i64) {
         self.skew_ms.store(milliseconds, Ordering::Relaxed);
     }
 }
 
 impl World for SimWorld {
-    #[expect(clippy::disallowed_methods, reason = "a world is what starts tasks")]
+    #[expect(clippy::disallowed_methods, reason = "this is the implementation of task spawning")]
     fn spawn(&self, task: BoxTask) {
         let mut tasks = self.tasks.lock().unwrap();
-        // Dropped, after a crash.
+        // After a crash, new tasks are dropped.
         let Some(tasks) = tasks.as_mut() else { return };
         if tasks.len() >= 1024 && tasks.len().is_power_of_two() {
             tasks.retain(|task| !task.is_finished());
         }
-        let watched = Watched {
+        let wrapped = SimTask {
             task,
             reordering: self.simulation.reordering,
             scheduling: self.scheduling.clone(),
             suspended: self.suspended.clone(),
             panics: self.simulation.panics.clone(),
         };
-        tasks.push(tokio::spawn(watched).abort_handle());
+        tasks.push(tokio::spawn(wrapped).abort_handle());
     }
 
     fn wall_ms(&self) -> u64 {
@@ -213,13 +213,13 @@ impl World for SimWorld {
     }
 
     fn blocking(&self, job: Box<dyn FnOnce() + Send + 'static>) {
-        // On the spot: a thread of its own would end at a moment no seed decides.
+        // Run the job inline, because a separate thread would finish at a time that the seed does not control.
         job();
     }
 }
 
-/// A task whose panics count, and which now and then lets others run first.
-struct Watched {
+/// Wraps a task to record its panics, suspend it, and randomly yield to other tasks.
+struct SimTask {
     task: BoxTask,
     reordering: f64,
     scheduling: Arc<Mutex<StdRng>>,
@@ -227,7 +227,7 @@ struct Watched {
     panics: Arc<Mutex<Vec<String>>>,
 }
 
-impl Future for Watched {
+impl Future for SimTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -242,7 +242,7 @@ impl Future for Watched {
         match catch_unwind(AssertUnwindSafe(|| self.task.as_mut().poll(cx))) {
             Ok(poll) => poll,
             Err(panic) => {
-                self.panics.lock().unwrap().push(text_of(&*panic));
+                self.panics.lock().unwrap().push(panic_message(&*panic));
                 Poll::Ready(())
             }
         }

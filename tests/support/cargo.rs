@@ -1,23 +1,23 @@
-//! Cargo, called by a test.
+//! Runs Cargo from a test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Where cargo builds: the folder that this test came out of.
-pub(crate) fn target() -> PathBuf {
+/// Returns the target directory that contains the running test binary.
+pub(crate) fn target_dir() -> PathBuf {
     // target/debug/deps/TEST-HASH
     std::env::current_exe().unwrap().ancestors().nth(3).unwrap().to_owned()
 }
 
-/// Runs cargo on the package of the test, and must succeed.
+/// Runs Cargo on the test's package. Panics if it fails.
 pub(crate) fn cargo(arguments: &[&str], environment: &[(&str, &Path)]) {
     let mut cargo = Command::new(env!("CARGO"));
-    // Build scripts, and all that needs them, would run again because of these.
-    let of_this_test = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for (name, _) in std::env::vars().filter(|(name, _)| of_this_test(name)) {
+    // Inheriting these variables would rerun build scripts and rebuild everything that depends on them.
+    let is_package_variable = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in std::env::vars().filter(|(name, _)| is_package_variable(name)) {
         cargo.env_remove(name);
     }
-    cargo.current_dir(env!("CARGO_MANIFEST_DIR")).env("CARGO_TARGET_DIR", target());
-    let done = cargo.envs(environment.iter().copied()).args(arguments).output().unwrap();
-    assert!(done.status.success(), "cargo {arguments:?}: {}", String::from_utf8_lossy(&done.stderr));
+    cargo.current_dir(env!("CARGO_MANIFEST_DIR")).env("CARGO_TARGET_DIR", target_dir());
+    let output = cargo.envs(environment.iter().copied()).args(arguments).output().unwrap();
+    assert!(output.status.success(), "cargo {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }

@@ -1,4 +1,4 @@
-//! How a node of this process takes part in gossip: on loopback, with a socket of its own. Shared by `#[path]`.
+//! Gossip settings for an in-process node, with its own loopback socket. Shared through `#[path]`.
 
 use std::sync::Arc;
 

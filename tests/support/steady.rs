@@ -1,6 +1,7 @@
-//! A steady load whose every answer is checked: requests begin at their times whatever becomes of those before (open
-//! loop), in one task. Each key is written again and again, each time under the context of the write before, and read
-//! in between; a read must find exactly what was acknowledged last. It starts nothing and stops nothing.
+//! An open-loop load generator that verifies every response.
+//!
+//! Requests start on a fixed schedule, whether or not earlier requests have completed. Each key alternates between a
+//! put that uses the context of the previous put, and a get that must return exactly the last acknowledged value.
 
 use std::collections::VecDeque;
 use std::future::{Future, pending};
@@ -12,68 +13,68 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until};
 
-/// How much load.
+/// The size and rate of a load.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Steady {
+pub(crate) struct Load {
     pub(crate) requests: usize,
     pub(crate) per_second: u32,
     pub(crate) keys: usize,
 }
 
-/// What came of it.
+/// The results of a load.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(crate) errors: Vec<String>,
-    pub(crate) wrong: Vec<String>,
-    /// Keys that were written at least once: a short load does not come to all of them.
+    pub(crate) mismatches: Vec<String>,
+    /// The number of keys that were written at least once. A short load does not reach all keys.
     pub(crate) written: usize,
-    /// Each from the time the request was due, sorted.
+    /// Sorted latencies, each measured from the request's scheduled start.
     pub(crate) latencies: Vec<Duration>,
-    /// The longest, with the time since the beginning when it was due.
+    /// The highest latency, and the offset at which that request was scheduled.
     pub(crate) longest: (Duration, Duration),
-    /// Each latency with the time when its request was due.
+    /// The scheduled offset and the latency of each request.
     pub(crate) points: Vec<(Duration, Duration)>,
 }
 
-/// What happened when, since the beginning of a load.
+/// Named phases of a load, with the offsets at which they began.
 #[derive(Debug)]
 pub(crate) struct Phases {
     start: Instant,
-    begun: Vec<(String, Duration)>,
+    starts: Vec<(String, Duration)>,
 }
 
 impl Phases {
-    /// A load begins now, and nothing happens yet.
+    /// Starts the clock with an initial phase that has no faults.
     pub(crate) fn new() -> Self {
-        Self { start: Instant::now(), begun: vec![("calm".to_owned(), Duration::ZERO)] }
+        Self { start: Instant::now(), starts: vec![("baseline".to_owned(), Duration::ZERO)] }
     }
 
-    /// Another phase begins now.
+    /// Starts a new phase.
     pub(crate) fn begin(&mut self, name: impl Into<String>) {
-        self.begun.push((name.into(), self.start.elapsed()));
+        self.starts.push((name.into(), self.start.elapsed()));
     }
 }
 
 impl Report {
-    /// The latency that so many of a thousand requests did not exceed.
-    pub(crate) fn per_mille(&self, share: usize) -> Duration {
+    /// Returns a latency quantile, given in thousandths.
+    pub(crate) fn per_mille(&self, thousandths: usize) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
-        self.latencies.get(last * share / 1_000).copied().unwrap_or_default()
+        self.latencies.get(last * thousandths / 1_000).copied().unwrap_or_default()
     }
 
-    /// The latencies of each phase, sorted.
+    /// Returns the sorted latencies of each phase.
     pub(crate) fn by_phase<'a>(&self, phases: &'a Phases) -> Vec<(&'a str, Vec<Duration>)> {
-        let ends = phases.begun.iter().skip(1).map(|(_, at)| *at).chain([Duration::MAX]);
+        let ends = phases.starts.iter().skip(1).map(|(_, at)| *at).chain([Duration::MAX]);
         let within = |((name, from), to): (&'a (String, Duration), Duration)| {
             let within = self.points.iter().filter(|(due, _)| (*from..to).contains(due));
             let mut latencies: Vec<Duration> = within.map(|(_, latency)| *latency).collect();
             latencies.sort_unstable();
             (name.as_str(), latencies)
         };
-        phases.begun.iter().zip(ends).map(within).collect()
+        phases.starts.iter().zip(ends).map(within).collect()
     }
 
-    /// The longest request of each phase, as text.
+    /// Formats the highest latency of each phase.
     pub(crate) fn longest_by_phase(&self, phases: &Phases) -> String {
         let longest = self.by_phase(phases).into_iter().map(|(name, latencies)| {
             format!("{name} {:.1} ms", latencies.last().copied().unwrap_or_default().as_secs_f64() * 1_000.0)
@@ -89,47 +90,47 @@ struct Key {
     reads_next: bool,
 }
 
-/// Puts and gets alternate on each key, and no key is in two requests at once.
-pub(crate) async fn run(client: &Client, load: Steady, prefix: &str) -> Report {
+/// Runs a load. No key has more than one request in flight.
+pub(crate) async fn run(client: &Client, load: Load, prefix: &str) -> Report {
     run_until(client, load, prefix, pending()).await
 }
 
-/// The same, but nothing more is begun once `end` has come.
-pub(crate) async fn run_until(client: &Client, load: Steady, prefix: &str, end: impl Future<Output = ()>) -> Report {
+/// Like [`run`], but starts no more requests once `end` has completed.
+pub(crate) async fn run_until(client: &Client, load: Load, prefix: &str, end: impl Future<Output = ()>) -> Report {
     let key = |number| Key {
         name: format!("{prefix}/{number}"),
         written: 0,
         context: CausalContext::default(),
-        // Half of them, so that not all keys are written at once and then all read.
+        // Half of the keys start with a read, so that reads and writes are mixed at all times.
         reads_next: number % 2 == 1,
     };
     let mut free: VecDeque<Key> = (0..load.keys).map(key).collect();
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut report = Report::default();
     let start = Instant::now();
-    let (mut begun, mut left) = (0, load.requests);
+    let (mut started, mut total) = (0, load.requests);
     let mut end = pin!(end.fuse());
-    while begun < left || !under_way.is_empty() {
-        let due = start + Duration::from_secs(1) * u32::try_from(begun).unwrap() / load.per_second;
+    while started < total || !in_flight.is_empty() {
+        let due = start + Duration::from_secs(1) * u32::try_from(started).unwrap() / load.per_second;
         tokio::select! {
             biased;
-            Some((key, due, outcome)) = under_way.next(), if !under_way.is_empty() => {
+            Some((key, due, outcome)) = in_flight.next(), if !in_flight.is_empty() => {
                 let latency = Instant::now() - due;
                 report.latencies.push(latency);
                 report.points.push((due - start, latency));
                 report.longest = report.longest.max((latency, due - start));
                 match outcome {
                     Ok(None) => {}
-                    Ok(Some(wrong)) => report.wrong.push(wrong),
+                    Ok(Some(mismatches)) => report.mismatches.push(mismatches),
                     Err(error) => report.errors.push(ClientError::to_string(&error)),
                 }
                 free.push_back(key);
             }
-            () = &mut end => left = begun,
-            () = sleep_until(due), if begun < left && !free.is_empty() => {
-                begun += 1;
-                let key = free.pop_front().expect("one is free");
-                under_way.push(step(client, key, due));
+            () = &mut end => total = started,
+            () = sleep_until(due), if started < total && !free.is_empty() => {
+                started += 1;
+                let key = free.pop_front().expect("a key is free");
+                in_flight.push(step(client, key, due));
             }
         }
     }
@@ -138,14 +139,14 @@ pub(crate) async fn run_until(client: &Client, load: Steady, prefix: &str, end: 
     report
 }
 
-/// One request: `None` is right, a text says what is wrong.
+/// Runs one request. Returns `Ok(Some(_))` with a description if a read returned the wrong values.
 async fn step(client: &Client, mut key: Key, due: Instant) -> (Key, Instant, Result<Option<String>, ClientError>) {
     let outcome = if key.reads_next {
         client.get_with(key.name.clone(), GetOptions::default()).await.map(|found| {
             let values: Vec<String> =
                 found.siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned()).collect();
-            let right: Vec<String> = (key.written > 0).then(|| key.written.to_string()).into_iter().collect();
-            (values != right).then(|| format!("{}: {values:?} instead of {right:?}", key.name))
+            let expected: Vec<String> = (key.written > 0).then(|| key.written.to_string()).into_iter().collect();
+            (values != expected).then(|| format!("{}: {values:?} instead of {expected:?}", key.name))
         })
     } else {
         let value = (key.written + 1).to_string();

@@ -80,7 +80,7 @@ fn with_key(key: &KeyPair) -> TlsMaterial {
     let issuer = Issuer::new(params, root_key);
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.subject_alt_names = vec![SanType::URI(NODE.try_into().unwrap())];
-    let issued = Issued { chain: params.signed_by(key, &issuer).unwrap().pem(), key: key.serialize_pem() };
+    let issued = IssuedCert { chain: params.signed_by(key, &issuer).unwrap().pem(), key: key.serialize_pem() };
     load(&issued, &root).unwrap()
 }
 

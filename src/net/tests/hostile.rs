@@ -9,7 +9,7 @@ use crate::net::counters::HandshakeFailure;
 use crate::net::tls::ALPN;
 
 /// Connects twice with this certificate, and asserts that the server rejects both attempts but logs only one.
-async fn server_refuses(issued: &Issued, kind: HandshakeFailure, reason: &str) {
+async fn server_refuses(issued: &IssuedCert, kind: HandshakeFailure, reason: &str) {
     let (server, address) = echo_server();
     for _ in 0..2 {
         let client = endpoint(load(issued, &authority().root).unwrap());
@@ -22,7 +22,7 @@ async fn server_refuses(issued: &Issued, kind: HandshakeFailure, reason: &str) {
 }
 
 /// Issues a certificate that expired long ago.
-fn expired(uri: &str) -> Issued {
+fn expired(uri: &str) -> IssuedCert {
     authority().issue_with(&[uri], |params| {
         params.not_before = rcgen::date_time_ymd(2001, 1, 1);
         params.not_after = rcgen::date_time_ymd(2002, 1, 1);
@@ -30,7 +30,7 @@ fn expired(uri: &str) -> Issued {
 }
 
 /// Issues a certificate that is not yet valid, as a host would whose clock is far ahead.
-fn not_yet_valid(uri: &str) -> Issued {
+fn not_yet_valid(uri: &str) -> IssuedCert {
     authority().issue_with(&[uri], |params| {
         params.not_before = rcgen::date_time_ymd(2101, 1, 1);
         params.not_after = rcgen::date_time_ymd(2102, 1, 1);
@@ -200,7 +200,7 @@ fn roots() -> rustls::RootCertStore {
 }
 
 /// Connects with a certificate that `TlsMaterial` would refuse to load, and returns the server's rejection.
-async fn connect_unchecked(issued: &Issued, address: SocketAddr) -> String {
+async fn connect_unchecked(issued: &IssuedCert, address: SocketAddr) -> String {
     use rustls::pki_types::pem::PemObject;
     let chain = vec![rustls::pki_types::CertificateDer::from_pem_slice(issued.chain.as_bytes()).unwrap()];
     let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap();

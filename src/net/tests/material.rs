@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn error(issued: &Issued, root: &str) -> String {
+fn error(issued: &IssuedCert, root: &str) -> String {
     load(issued, root).unwrap_err().to_string()
 }
 
@@ -10,7 +10,7 @@ fn error(issued: &Issued, root: &str) -> String {
 fn unusable_files_are_named() {
     let good = authority().issue(&[NODE]);
     let root = &authority().root;
-    let changed = |chain: Option<&str>, key: Option<&str>| Issued {
+    let changed = |chain: Option<&str>, key: Option<&str>| IssuedCert {
         chain: chain.map_or_else(|| good.chain.clone(), str::to_owned),
         key: key.map_or_else(|| good.key.clone(), str::to_owned),
     };

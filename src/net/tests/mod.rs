@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use certs::{Authority, Issued};
+use certs::{Authority, IssuedCert};
 
 use crate::common::env::Env;
 use crate::net::tls::{TlsError, ring_provider};
@@ -34,7 +34,7 @@ fn authority() -> &'static Authority {
     AUTHORITY.get_or_init(|| Authority::new("cluster"))
 }
 
-fn load(issued: &Issued, root: &str) -> Result<TlsMaterial, TlsError> {
+fn load(issued: &IssuedCert, root: &str) -> Result<TlsMaterial, TlsError> {
     let file = |name, text: &'static str| PemFile { name, bytes: text.as_bytes() };
     let leak = |text: &str| -> &'static str { String::leak(text.to_owned()) };
     let (chain, key) = (file("cert.pem", leak(&issued.chain)), file("key.pem", leak(&issued.key)));

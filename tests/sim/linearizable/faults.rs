@@ -194,7 +194,7 @@ impl Injector {
         let disk = cluster.host(node).disk.clone();
         let mut faults = DiskFaults::default();
         match fault {
-            Fault::Stall => cluster.network.stop(address(node).ip(), true),
+            Fault::Stall => cluster.network.set_paused(address(node).ip(), true),
             Fault::Pause => cluster.pause(node),
             Fault::Kill => cluster.crash(node),
             Fault::PowerCut => drop(cluster.power_cut(node)),
@@ -286,7 +286,7 @@ impl Injector {
                     cluster.network.set(address(from).ip(), address(to).ip(), |link| *link = self.conditions.clone());
                 }
             }
-            Repair::Unstall => cluster.network.stop(address(node).ip(), false),
+            Repair::Unstall => cluster.network.set_paused(address(node).ip(), false),
             Repair::Resume => cluster.resume(node),
             Repair::Disk | Repair::Restart => {}
             Repair::RestartFrom(copy) => {

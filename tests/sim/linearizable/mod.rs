@@ -30,7 +30,7 @@ use crate::linearizable::faults::{Fault, Injector};
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
 use crate::network::Conditions;
 use crate::ownership::{join, node};
-use crate::world::{Simulation, asked_for, each, seeds, simulate};
+use crate::world::{Simulation, env_or, for_each_seed, seeds, simulate};
 
 const REDIS_CLIENTS: usize = 5;
 /// The node that an ownership change removes. No client is pinned to it.
@@ -131,12 +131,12 @@ impl Plan {
         Setup {
             nodes: self.nodes,
             strict: !self.sloppy,
-            last_wins: self.last_write_wins,
+            last_write_wins: self.last_write_wins,
             durability: Some(Durability::EveryBatch),
             cache_bytes: *[0, 1 << 20].choose(rng).unwrap(),
             hints_max: rng.random_bool(0.3).then(|| rng.random_range(0..4)),
             reap_after: (self.event == Event::RemoveTombstones).then_some(limits::REAP_AFTER_MIN),
-            keeps: true,
+            survives_crash: true,
             ..Setup::default()
         }
     }
@@ -309,7 +309,7 @@ async fn scenario(simulation: Simulation, sloppy: bool) -> Result<Summary, Strin
     let workload = Workload::new(options, &mut rng);
     let cluster = Cluster::start_with(simulation.clone(), plan.conditions.clone(), plan.setup(&mut rng)).await;
     if std::env::var_os("SIM_LOG").is_some() {
-        cluster.network.keep_log();
+        cluster.network.enable_log();
     }
 
     let listeners = cluster.listeners.clone();
@@ -365,10 +365,10 @@ fn run(seed: u64, sloppy: bool) -> Result<Summary, String> {
 /// Runs the seeds that the environment selects, prints the totals, and fails if any seed fails.
 fn run_seeds(first: u64, sloppy: bool) {
     let seeds = match std::env::var_os("SIM_SEED") {
-        Some(_) => asked_for("SIM_SEED", first)..asked_for("SIM_SEED", first) + 1,
+        Some(_) => env_or("SIM_SEED", first)..env_or("SIM_SEED", first) + 1,
         None => seeds(first, 10),
     };
-    let results = each(seeds.clone(), |seed| {
+    let results = for_each_seed(seeds.clone(), |seed| {
         run(seed, sloppy).map_err(|report| {
             eprintln!("seed {seed}: {report}\n");
             seed

@@ -77,7 +77,7 @@ async fn type_in(cluster: &mut Cluster, typed: Typed, victim: usize) {
             Change::Replace { old: node(victim), new: node(SPARE), quic: address(SPARE).to_string() }
         }
     };
-    cluster.order_safely(2, change).await.unwrap();
+    cluster.change_layout_safely(2, change).await.unwrap();
 }
 
 /// Waits until nobody counts hints for a node that is gone.
@@ -166,7 +166,7 @@ fn a_node_that_dies_while_it_leaves_holds_nobody_up() {
 /// Where one owner is enough for an answer, one that is down may go on by the old layout, so it is waited for until it
 /// is removed: also one that was leaving, and while reads move.
 async fn loose(simulation: Simulation, dies: Dies, at: Stage) {
-    let setup = Setup { nodes: dies.founders(), keeps: true, strict: true, loose: true, ..Setup::default() };
+    let setup = Setup { nodes: dies.founders(), survives_crash: true, strict: true, quorum_of_one: true, ..Setup::default() };
     let conditions = conditions(&mut simulation.rng("conditions"));
     let mut cluster = Cluster::start_with(simulation.clone(), conditions, setup).await;
     let client = cluster.client(1).await;
@@ -182,7 +182,7 @@ async fn loose(simulation: Simulation, dies: Dies, at: Stage) {
     assert!(!is_over(&cluster), "{dies:?} {at:?}: it might answer by itself");
     assert!(told.contains(&format!("`dynamomini cluster remove n{}`", dies.victim())), "{told:?}");
     let began = Instant::now();
-    while let Err(error) = cluster.order_safely(1, Change::Remove { name: node(dies.victim()) }).await {
+    while let Err(error) = cluster.change_layout_safely(1, Change::Remove { name: node(dies.victim()) }).await {
         assert!(began.elapsed() < PATIENCE, "{dies:?} {at:?}: {error}");
         sleep(Duration::from_secs(1)).await;
     }
@@ -206,12 +206,12 @@ fn a_node_refuses_what_is_not_safe_unless_it_is_forced() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = found(&simulation, 3, false).await;
         let leave = Change::Leave { name: node(3) };
-        let refused = cluster.order_safely(1, leave.clone()).await.unwrap_err();
+        let refused = cluster.change_layout_safely(1, leave.clone()).await.unwrap_err();
         assert!(refused.contains("there would be 2 nodes for 3 copies"), "{refused}");
-        let refused = cluster.order_safely(1, Change::Remove { name: node(3) }).await.unwrap_err();
+        let refused = cluster.change_layout_safely(1, Change::Remove { name: node(3) }).await.unwrap_err();
         assert!(refused.contains("n3 answers"), "{refused}");
         assert_eq!(cluster.layout_of(1).layout.version, 0);
-        cluster.order(1, leave).await.unwrap();
+        cluster.change_layout(1, leave).await.unwrap();
         settled(&cluster).await;
         assert_eq!(cluster.layout_of(1).layout.current.roles.len(), 2);
     });

@@ -42,7 +42,7 @@ async fn late_coordinator(simulation: Simulation) {
     };
     let events = async {
         let others = [1, 4, 5, 6];
-        cluster.part(&[3], &others, true);
+        cluster.partition(&[3], &others, true);
         let leaves = async {
             for leaves in 4..=6 {
                 order(&cluster, 1, Change::Leave { name: node(leaves) }).await;
@@ -63,7 +63,7 @@ async fn late_coordinator(simulation: Simulation) {
             }
         };
         tokio::join!(leaves, watched);
-        cluster.part(&[3], &others, false);
+        cluster.partition(&[3], &others, false);
         settled(&cluster).await;
         sleep(Duration::from_secs(3)).await;
         history.end();
@@ -201,7 +201,7 @@ async fn copy_of_a_replaced_write(simulation: Simulation) {
         let storage_key = StorageKeyRef { bucket, key: Blob(storage_key.key.clone()) };
         let write =
             ReplicaWrite { slot: storage_key, record: Blob(copy.clone()), hints: Vec::new(), reservation: None };
-        let answer = cluster.ask_as("node/n2", number, Request::Apply(vec![write])).await.unwrap();
+        let answer = cluster.request_as("node/n2", number, Request::Apply(vec![write])).await.unwrap();
         assert_eq!(answer, Reply::Apply(vec![Ok(())]));
         sleep(Duration::from_millis(500)).await;
         assert_eq!(held(&cluster, 1).await.versions().len(), left, "after n{number} was sent the copy");

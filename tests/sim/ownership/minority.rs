@@ -35,9 +35,9 @@ async fn give_up(cluster: &Cluster) {
         assert!(began.elapsed() < PATIENCE, "n{left} is still there: {:?}", cluster.layout_of(1));
         let expected = GONE.into_iter().find(|number| is_expected(&layout, *number));
         if let Some(expected) = expected
-            && cluster.order_alone(1, remove(expected)).await.is_err()
+            && cluster.change_layout_without_majority(1, remove(expected)).await.is_err()
         {
-            drop(cluster.order(2, remove(expected)).await);
+            drop(cluster.change_layout(2, remove(expected)).await);
         }
         sleep(Duration::from_secs(5)).await;
     }
@@ -71,7 +71,7 @@ async fn gone(simulation: Simulation, during: Option<Stage>) {
         cluster.crash(number);
     }
     sleep(Duration::from_secs(20)).await;
-    let refused = cluster.order(1, remove(3)).await.unwrap_err();
+    let refused = cluster.change_layout(1, remove(3)).await.unwrap_err();
     assert!(refused.contains("no majority of the 5 members") && refused.contains("--without-majority"), "{refused}");
     give_up(&cluster).await;
     settled(&cluster).await;
@@ -109,14 +109,14 @@ async fn cut_off(simulation: Simulation) {
         )
     };
     let events = async {
-        cluster.part(&[1, 2], &GONE, true);
+        cluster.partition(&[1, 2], &GONE, true);
         sleep(Duration::from_secs(20)).await;
-        let refused = cluster.order_alone(4, remove(1)).await.unwrap_err();
+        let refused = cluster.change_layout_without_majority(4, remove(1)).await.unwrap_err();
         assert!(refused.contains("3 of 5 members answer"), "{refused}");
         give_up(&cluster).await;
         settled_without(&cluster, &GONE).await;
         sleep(Duration::from_secs(5)).await;
-        cluster.part(&[1, 2], &GONE, false);
+        cluster.partition(&[1, 2], &GONE, false);
         settled(&cluster).await;
         sleep(Duration::from_secs(3)).await;
         history.end();
@@ -141,13 +141,13 @@ fn an_idle_majority_that_was_cut_off_learns_at_its_next_look_that_it_was_removed
     for seed in seeds(1_000, 8) {
         simulate(seed, 0.0, |simulation| async move {
             let cluster = found(&simulation, 5, false).await;
-            cluster.part(&[1, 2], &GONE, true);
+            cluster.partition(&[1, 2], &GONE, true);
             sleep(Duration::from_secs(20)).await;
             give_up(&cluster).await;
             settled_without(&cluster, &GONE).await;
             sleep(Duration::from_secs(60)).await;
 
-            cluster.part(&[1, 2], &GONE, false);
+            cluster.partition(&[1, 2], &GONE, false);
             sleep(Duration::from_secs(40)).await;
             assert_eq!(GONE.map(|number| cluster.layout_of(number).layout.version > 0), [true; 3]);
         });

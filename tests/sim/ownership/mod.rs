@@ -30,7 +30,7 @@ use crate::ownership::copies::{Beside, copies};
 use crate::ownership::history::History;
 use crate::ownership::judge::{converged, settled, settled_without};
 use crate::replicas::records;
-use crate::world::{Simulation, asked_for, rng, seeds, simulate};
+use crate::world::{Simulation, env_or, rng, seeds, simulate};
 
 /// Keys of the load.
 const KEYS: usize = 48;
@@ -246,25 +246,25 @@ impl Course {
                 cluster.restart_node(victim).await;
             }
             Fault::Isolate => {
-                cluster.cut(victim, true);
+                cluster.isolate(victim, true);
                 sleep(self.lasts).await;
-                cluster.cut(victim, false);
+                cluster.isolate(victim, false);
             }
             Fault::Halves | Fault::Disagree => {
-                cluster.part(&[1, 4, 6], &[2, 3, 5], true);
+                cluster.partition(&[1, 4, 6], &[2, 3, 5], true);
                 let until = Instant::now() + self.lasts;
                 if self.fault == Fault::Disagree {
                     let weight = |number: usize, weight| Change::Weight { name: node(number), weight };
-                    let (one, two) = tokio::join!(cluster.order(1, weight(1, 70)), cluster.order(2, weight(2, 80)));
+                    let (one, two) = tokio::join!(cluster.change_layout(1, weight(1, 70)), cluster.change_layout(2, weight(2, 80)));
                     agreed.extend(one.is_ok().then_some((1, 70)));
                     agreed.extend(two.is_ok().then_some((2, 80)));
                 }
                 sleep_until(until).await;
-                cluster.part(&[1, 4, 6], &[2, 3, 5], false);
+                cluster.partition(&[1, 4, 6], &[2, 3, 5], false);
             }
             Fault::Cancel => {
                 // It may be too late for that.
-                drop(cluster.order(victim, Change::Cancel).await);
+                drop(cluster.change_layout(victim, Change::Cancel).await);
                 sleep(self.lasts / 8).await;
                 self.again(cluster).await;
             }
@@ -277,7 +277,7 @@ impl Course {
 /// Asks for a change until it has been agreed on, or is done already.
 async fn order(cluster: &Cluster, at: usize, change: Change) {
     let began = Instant::now();
-    while let Err(error) = cluster.order(at, change.clone()).await {
+    while let Err(error) = cluster.change_layout(at, change.clone()).await {
         if change.apply(&cluster.layout_of(at).layout).is_err() {
             let layout = cluster.layout_of(at).layout;
             let busy = layout.stage() == Some(Stage::Reading);
@@ -323,7 +323,7 @@ fn conditions(rng: &mut StdRng) -> Conditions {
 }
 
 fn keeping(sloppy: bool) -> Setup {
-    Setup { keeps: true, strict: !sloppy, ..Setup::default() }
+    Setup { survives_crash: true, strict: !sloppy, ..Setup::default() }
 }
 
 async fn found(simulation: &Simulation, nodes: usize, sloppy: bool) -> Cluster {
@@ -455,7 +455,7 @@ async fn cut_off(simulation: Simulation, leaves_too: bool) {
         )
     };
     let events = async {
-        cluster.cut(4, true);
+        cluster.isolate(4, true);
         // Failure detection has to agree.
         sleep(Duration::from_secs(15)).await;
         if leaves_too {
@@ -472,7 +472,7 @@ async fn cut_off(simulation: Simulation, leaves_too: bool) {
         sleep(Duration::from_secs(30)).await;
         let stale = cluster.layout_of(4).layout;
         assert_eq!(stale.version, 0, "it was to be cut off from all news");
-        cluster.cut(4, false);
+        cluster.isolate(4, false);
         settled(&cluster).await;
         sleep(Duration::from_secs(3)).await;
         history.end();
@@ -587,6 +587,6 @@ fn whatever_goes_wrong_while_owners_change_nothing_is_lost_or_stale() {
 /// `SIM_SEED=7 cargo test --test sim one_course_from_the_environment -- --nocapture` runs one seed of the test above.
 #[test]
 fn one_course_from_the_environment() {
-    let seed = asked_for("SIM_SEED", 900);
+    let seed = env_or("SIM_SEED", 900);
     try_course(seed, Course::draw(&mut rng(seed, "course")));
 }

@@ -59,7 +59,7 @@ async fn after(simulation: Simulation, founders: usize, layout: Layout) -> Vec<S
         sleep(Duration::from_secs(1)).await;
         for number in cluster.running() {
             let tell = Request::Layout(LayoutRequest::Tell(Box::new(layout.clone())));
-            drop(cluster.ask_as("node/n1", number, tell).await.unwrap());
+            drop(cluster.request_as("node/n1", number, tell).await.unwrap());
         }
         sleep(Duration::from_secs(2)).await;
         history.end();

@@ -90,7 +90,7 @@ fn a_split_that_is_given_up_leaves_all_as_it_was() {
         let before = cluster.layout_of(1).layout.current;
         order(&cluster, 1, split()).await;
         reached(&cluster, Stage::Copying).await;
-        cluster.order(2, Change::Cancel).await.unwrap();
+        cluster.change_layout(2, Change::Cancel).await.unwrap();
         settled(&cluster).await;
         let after = cluster.layout_of(1).layout;
         assert_eq!((after.partitions().count(), &after.current), (FOUNDED, &before));
