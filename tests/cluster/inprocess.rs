@@ -29,7 +29,7 @@ use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
-use crate::certs::{Authority, Issued};
+use crate::certs::{Authority, IssuedCert};
 use crate::gossip;
 use crate::redis::Server;
 
@@ -415,7 +415,7 @@ impl RawLink {
 }
 
 /// Builds the TLS material for an issued certificate.
-pub(crate) fn material(issued: &Issued, root: &str) -> TlsMaterial {
+pub(crate) fn material(issued: &IssuedCert, root: &str) -> TlsMaterial {
     let chain = PemFile { name: "chain", bytes: issued.chain.as_bytes() };
     let key = PemFile { name: "key", bytes: issued.key.as_bytes() };
     let roots = PemFile { name: "roots", bytes: root.as_bytes() };

@@ -12,7 +12,7 @@ use crate::processes::{counter, eventually, has_redis};
 const KEYS: usize = 60;
 /// The node that is away, or put back.
 const VICTIM: usize = 2;
-const AFTER: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 fn key(number: usize) -> String {
     format!("key{number}")
@@ -29,7 +29,7 @@ fn deleted() -> u64 {
 
 /// A cluster on Redis, with all keys at all owners.
 async fn filled() -> (Cluster, Client) {
-    let setup = Setup { storage: Storage::Redis, reap_after: Some(AFTER), partitions: 16, ..Setup::default() };
+    let setup = Setup { storage: Storage::Redis, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
     let cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
     for number in 0..KEYS {
@@ -63,7 +63,7 @@ async fn dropped(cluster: &Cluster, client: &Client) {
             all &= client.repair(&cluster.name(at), compare).await.is_ok();
             all &= count(cluster, client, at, "reaped").await >= deleted();
         }
-        tokio::time::sleep(AFTER / 10).await;
+        tokio::time::sleep(GRACE_PERIOD / 10).await;
         all
     })
     .await;
@@ -92,7 +92,7 @@ async fn nothing_returned(cluster: &Cluster) {
             eventually("a node shows what it must", async || shows_all(cluster, at).await).await;
         }
         // Comparisons and rounds of dropping go on.
-        tokio::time::sleep(AFTER).await;
+        tokio::time::sleep(GRACE_PERIOD).await;
     }
     for at in 0..3 {
         assert!(shows_all(cluster, at).await, "something returned at {}", cluster.name(at));
@@ -107,7 +107,7 @@ async fn redis_keeps_tombstones_while_a_node_is_away_and_drops_them_when_it_has_
     let (mut cluster, client) = filled().await;
     cluster.stop(VICTIM).await;
     delete(&client).await;
-    tokio::time::sleep(2 * AFTER).await;
+    tokio::time::sleep(2 * GRACE_PERIOD).await;
     for at in (0..3).filter(|at| *at != VICTIM) {
         assert_eq!(
             count(&cluster, &client, at, "reaped").await,
@@ -121,7 +121,7 @@ async fn redis_keeps_tombstones_while_a_node_is_away_and_drops_them_when_it_has_
     nothing_returned(&cluster).await;
     // Away once more, now past the proof, with nothing left to bring back.
     cluster.stop(VICTIM).await;
-    tokio::time::sleep(AFTER).await;
+    tokio::time::sleep(GRACE_PERIOD).await;
     cluster.start_node(VICTIM).await;
     cluster.wait_until_connected().await;
     nothing_returned(&cluster).await;

@@ -13,7 +13,7 @@ use crate::processes::{counter, eventually};
 
 const KEYS: usize = 60;
 /// Long enough that what is written is still there when the copy is made.
-const AFTER: Duration = Duration::from_secs(4);
+const GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 fn key(number: usize) -> String {
     format!("key{number}")
@@ -45,7 +45,7 @@ async fn status(cluster: &Cluster, client: &Client, at: usize) -> Option<NodeSta
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_dropped_does_not_return_with_an_older_copy_of_a_folder() {
-    let setup = Setup { storage: Storage::Embedded, reap_after: Some(AFTER), partitions: 16, ..Setup::default() };
+    let setup = Setup { storage: Storage::Embedded, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
     let mut cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
     let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
@@ -76,7 +76,7 @@ async fn what_was_dropped_does_not_return_with_an_older_copy_of_a_folder() {
             client.repair(&cluster.name(at), compare).await.unwrap();
             reaped.push(status(&cluster, &client, at).await.map_or(0, |status| counter(&status, "reaped")));
         }
-        tokio::time::sleep(AFTER / 10).await;
+        tokio::time::sleep(GRACE_PERIOD / 10).await;
         reaped.iter().all(|reaped| *reaped >= dropped)
     })
     .await;

@@ -17,10 +17,10 @@ const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 const FEW: [&str; 3] = ["--", "--set", "cluster.partitions=16"];
 
 /// The last that was told of each key: its value, or none.
-type Told = BTreeMap<String, Option<String>>;
+type ValuesByKey = BTreeMap<String, Option<String>>;
 
 /// A value of a key that is unlike all others.
-async fn write(client: &Client, told: &mut Told, key: usize, value: Option<usize>) {
+async fn write(client: &Client, told: &mut ValuesByKey, key: usize, value: Option<usize>) {
     let (key, value) = (format!("users/{key}"), value.map(|value| value.to_string()));
     match &value {
         Some(value) => drop(client.set(key.clone(), value.clone()).await.unwrap()),
@@ -30,9 +30,9 @@ async fn write(client: &Client, told: &mut Told, key: usize, value: Option<usize
 }
 
 /// Takes changes until the last ones of all keys were what is there.
-async fn until(client: &Client, watch: &mut Watch, told: &mut Told, written: &Told) -> Resume {
+async fn until(client: &Client, watch: &mut Watch, told: &mut ValuesByKey, written: &ValuesByKey) -> Resume {
     // Whether the cluster holds what was written is for other tests: nobody can be told of what it does not.
-    let mut expected = Told::new();
+    let mut expected = ValuesByKey::new();
     for (key, value) in written {
         let found = client.get(key.clone()).await.unwrap().value().unwrap();
         if found.as_deref() == value.as_deref().map(str::as_bytes) {
@@ -65,7 +65,7 @@ async fn until(client: &Client, watch: &mut Watch, told: &mut Told, written: &To
 /// Changes through all nodes, while each of them is killed and comes back; a part of them while nobody watches.
 async fn nothing_is_missed(mut cluster: Cluster) {
     let client = cluster.client().await;
-    let (mut expected, mut told) = (Told::new(), Told::new());
+    let (mut expected, mut told) = (ValuesByKey::new(), ValuesByKey::new());
     client.set("users/old", "before").await.unwrap();
     client.set("others/1", "x").await.unwrap();
 

@@ -143,7 +143,7 @@ fn paused_increment_does_not_resurrect_deleted_key() {
         // The key is 1 if the increment took effect after the deletion.
         let values = staggered(async |key| settled_value(cluster, key).await).await;
         let resurrected = values.iter().filter(|value| ![Reply::Nil, Reply::bulk("1")].contains(value));
-        assert_eq!(resurrected.map(Reply::to_string).collect::<Vec<_>>(), [""; 0], "deleted keys are back");
+        assert_eq!(resurrected.map(Reply::to_string).collect::<Vec<_>>(), ["deleted keys were resurrected"; 0], "deleted keys are back");
     });
 }
 
@@ -406,9 +406,9 @@ fn session_recovers_when_version_is_lost() {
         writer.set_with("key", "old", SetOptions::default().w(Consistency::All)).await.unwrap();
 
         cluster.partition(&[1, 102], &[2, 3], true);
-        let patient = Duration::from_secs(20);
-        writer.set_with("key", "lost", SetOptions::default().w(Consistency::One).timeout(patient)).await.unwrap();
-        let options = GetOptions { r: Some(Consistency::One), timeout: Some(patient), strict: false };
+        let timeout = Duration::from_secs(20);
+        writer.set_with("key", "lost", SetOptions::default().w(Consistency::One).timeout(timeout)).await.unwrap();
+        let options = GetOptions { r: Some(Consistency::One), timeout: Some(timeout), strict: false };
         assert_eq!(session.get_with("key", options).await.unwrap().single().unwrap(), "lost");
         cluster.crash(1);
         cluster.lose_disk(1);

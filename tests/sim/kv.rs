@@ -1,4 +1,4 @@
-//! The client's short verbs: a write replaces what there is, unless its options name a read or a condition.
+//! The `Kv` API: a write replaces all siblings unless its options contain a context or a condition.
 
 #![expect(deprecated, reason = "the deprecated `Kv` interface must keep working")]
 
@@ -18,7 +18,7 @@ async fn values(kv: &Kv, key: &'static str) -> Vec<Bytes> {
 }
 
 #[test]
-fn a_write_that_names_no_read_replaces_what_there_is() {
+fn write_without_context_replaces_all_siblings() {
     simulate(5_100, 0.1, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let kv = cluster.client(1).await.kv();
@@ -29,8 +29,8 @@ fn a_write_that_names_no_read_replaces_what_there_is() {
         kv.put_with("key", "third", SetOptions::default().ttl(Duration::from_secs(60))).await.unwrap();
         assert_eq!(values(&kv, "key").await, ["third"]);
         assert!(kv.get("key").await.unwrap().siblings[0].expires_at.is_some());
-        let taken = kv.put_with("key", "fourth", PutOptions::if_absent()).await.unwrap_err();
-        assert_eq!(taken.kind(), ErrorKind::Condition);
+        let error = kv.put_with("key", "fourth", PutOptions::if_absent()).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Condition);
 
         kv.delete("key").await.unwrap();
         assert!(values(&kv, "key").await.is_empty());
@@ -38,15 +38,15 @@ fn a_write_that_names_no_read_replaces_what_there_is() {
 }
 
 #[test]
-fn a_write_after_a_read_keeps_what_came_since_also_if_the_read_found_nothing() {
+fn write_with_context_keeps_concurrent_values() {
     simulate(5_101, 0.1, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let kv = cluster.client(1).await.kv();
-        let nothing = kv.get("cart").await.unwrap();
+        let empty = kv.get("cart").await.unwrap();
         kv.put("cart", "bread").await.unwrap();
         let bread = kv.get("cart").await.unwrap();
 
-        kv.put_with("cart", "milk", PutOptions::after(&nothing.context)).await.unwrap();
+        kv.put_with("cart", "milk", PutOptions::after(&empty.context)).await.unwrap();
         assert_eq!(values(&kv, "cart").await, ["bread", "milk"]);
         kv.delete_with("cart", PutOptions::after(&bread.context)).await.unwrap();
         assert_eq!(values(&kv, "cart").await, ["milk"]);

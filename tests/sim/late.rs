@@ -1,5 +1,5 @@
-//! A copy of a write that is taken up late, when the key was written many times since, or deleted: whatever held it,
-//! nothing returns that was replaced or had expired, and nothing goes that came later.
+//! Delayed duplicates of a write that arrive after the key has been overwritten many times or deleted. Wherever a
+//! duplicate was delayed, it must neither resurrect a replaced or expired value nor remove a newer one.
 
 use std::time::Duration;
 
@@ -16,92 +16,92 @@ use crate::replicas::converged;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
-/// How much later a value may end: nobody knows how long the fastest request on a connection took. Less than a client
-/// waits before it sends a second copy.
+/// The tolerance for expiry times, needed because the transit time of a connection's fastest request is unknown. It is
+/// shorter than the client's delay before a retry.
 const SLACK: Duration = Duration::from_millis(10);
 
-/// How much happens.
+/// The size of a scenario.
 #[derive(Debug, Clone, Copy)]
 struct Size {
-    /// Keys of each kind, so that some have the node as their first owner that lets them down.
+    /// The number of keys per case. With several keys, some have the faulty node as their first owner.
     keys: usize,
-    /// How often each is written later.
+    /// The number of times that each key is overwritten.
     later_writes: usize,
-    /// Writes before, so that everybody is connected to everybody.
-    warm: usize,
-    /// Looks as soon as the node goes on, beside that in the end.
-    looks: usize,
-    /// How long the copies are held at least.
-    held: Duration,
+    /// The number of warm-up writes, which establish all connections.
+    warm_up_writes: usize,
+    /// The number of checks right after the duplicates are released, in addition to the final check.
+    early_checks: usize,
+    /// The minimum time for which the duplicates are delayed.
+    delay: Duration,
 }
 
-/// Until what was to expire has.
-const BRIEFLY: Duration = TTL.saturating_add(Duration::from_millis(300));
+/// A delay that just exceeds [`TTL`].
+const SHORT_DELAY: Duration = TTL.saturating_add(Duration::from_millis(300));
 
-/// More writes than a version can name.
-const USUAL: Size = Size { keys: 12, later_writes: 20, warm: 50, looks: 10, held: BRIEFLY };
+/// `later_writes` exceeds the number of predecessors that a version can list.
+const DEFAULT_SIZE: Size = Size { keys: 12, later_writes: 20, warm_up_writes: 50, early_checks: 10, delay: SHORT_DELAY };
 
-/// What holds the copy.
+/// The place where the duplicate is delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Holder {
-    /// The queue of a process that stands still.
+enum DelayPoint {
+    /// The receive queue of a paused process.
     Queue,
-    /// A coordinator that nobody but the client hears.
+    /// A coordinator that only the client can reach.
     Coordinator,
-    /// A stand-in, as a hint for an owner.
+    /// A hint on a fallback node.
     Hint,
-    /// A node that had the write passed on to it by another.
+    /// A node to which the write was forwarded.
     Forwarded,
 }
 
-/// How the first write is made, and what comes then.
+/// The kind of the first write, and the fate of its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Story {
+enum Case {
     Replaced,
     Deleted,
     Expired,
-    /// The first write is to replace all there is.
+    /// The first write replaces all siblings.
     Overwritten,
-    /// The first write is made only if the key is absent.
-    Reserved,
+    /// The first write has the if-absent condition.
+    IfAbsent,
 }
 
-const STORIES: [Story; 5] = [Story::Replaced, Story::Deleted, Story::Expired, Story::Overwritten, Story::Reserved];
+const CASES: [Case; 5] = [Case::Replaced, Case::Deleted, Case::Expired, Case::Overwritten, Case::IfAbsent];
 
-/// Writes one key as the story goes; returns whether all of it was acknowledged.
-async fn tell(story: Story, key: String, size: Size, first: &Client, later: &Client) -> bool {
+/// Runs the writes of one case on a key. Returns whether all of them were acknowledged.
+async fn run_case(case: Case, key: String, size: Size, first: &Client, later: &Client) -> bool {
     let put = async |client: &Client, value: String, context: &CausalContext| -> Option<Written> {
         client.put(key.clone(), value, PutOptions::after(context)).await.ok()
     };
-    let options = match story {
-        Story::Expired => PutOptions { ttl: Some(TTL), ..PutOptions::default() },
-        Story::Reserved => PutOptions { condition: Some(Condition::IfAbsent), ..PutOptions::default() },
+    let options = match case {
+        Case::Expired => PutOptions { ttl: Some(TTL), ..PutOptions::default() },
+        Case::IfAbsent => PutOptions { condition: Some(Condition::IfAbsent), ..PutOptions::default() },
         _ => PutOptions::default(),
     };
-    let asked = Instant::now();
-    let written = match story {
-        Story::Overwritten => first.set(key.clone(), "first").await,
+    let start = Instant::now();
+    let written = match case {
+        Case::Overwritten => first.set(key.clone(), "first").await,
         _ => first.put(key.clone(), "first", options).await,
     };
     let Ok(mut written) = written else { return false };
-    if story == Story::Expired {
-        tokio::time::sleep_until(asked + TTL + SLACK).await;
+    if case == Case::Expired {
+        tokio::time::sleep_until(start + TTL + SLACK).await;
         let left = values(later, &key).await.unwrap_or_default();
-        assert!(left.is_empty(), "{key} outlives its time");
+        assert!(left.is_empty(), "{key} outlived its TTL");
         return true;
     }
     for turn in 0..size.later_writes {
         let Some(next) = put(later, format!("later {turn}"), &written.context).await else { return false };
         written = next;
     }
-    story != Story::Deleted || later.delete(key.clone(), PutOptions::after(&written.context)).await.is_ok()
+    case != Case::Deleted || later.delete(key.clone(), PutOptions::after(&written.context)).await.is_ok()
 }
 
-/// What a key must show in the end.
-fn expected(story: Story, later_writes: usize) -> Vec<String> {
-    match story {
-        Story::Deleted | Story::Expired => Vec::new(),
-        Story::Replaced | Story::Overwritten | Story::Reserved => vec![format!("later {}", later_writes - 1)],
+/// Returns the values that a key must have in the end.
+fn expected(case: Case, later_writes: usize) -> Vec<String> {
+    match case {
+        Case::Deleted | Case::Expired => Vec::new(),
+        Case::Replaced | Case::Overwritten | Case::IfAbsent => vec![format!("later {}", later_writes - 1)],
     }
 }
 
@@ -110,100 +110,101 @@ async fn values(client: &Client, key: &str) -> Option<Vec<String>> {
     Some(found.siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned()).collect())
 }
 
-/// Node 2 holds copies of writes, and gives them up when they are long replaced. Returns for how many keys all was
-/// acknowledged.
-async fn play(cluster: &Cluster, holder: Holder, size: Size) -> usize {
-    let first = match holder {
-        Holder::Forwarded => cluster.pinned(1, 4).await,
-        Holder::Queue | Holder::Coordinator | Holder::Hint => cluster.client(1).await,
+/// Delays duplicates of writes until their values have long been replaced. Returns the number of keys whose writes were
+/// all acknowledged.
+async fn run_scenario(cluster: &Cluster, delay_point: DelayPoint, size: Size) -> usize {
+    let first = match delay_point {
+        DelayPoint::Forwarded => cluster.pinned(1, 4).await,
+        DelayPoint::Queue | DelayPoint::Coordinator | DelayPoint::Hint => cluster.client(1).await,
     };
     let later = cluster.client(2).await;
-    // Everybody is connected to everybody.
+    // Establish all connections.
     for client in [&first, &later] {
-        join_all((0..size.warm).map(|number| client.put(format!("warm {number}"), "w", PutOptions::default()))).await;
+        join_all((0..size.warm_up_writes).map(|number| client.put(format!("warm {number}"), "w", PutOptions::default()))).await;
     }
     let host = address(2).ip();
-    let hold = |holds: bool| match holder {
-        Holder::Queue | Holder::Forwarded => cluster.network.set_paused(host, holds),
-        Holder::Coordinator => cluster.isolate(2, holds),
-        // The way to the third owner is cut, so that somebody stands in for it.
-        Holder::Hint => cluster.partition(&[1, 2, 4], &[3], holds),
+    let set_delayed = |delayed: bool| match delay_point {
+        DelayPoint::Queue | DelayPoint::Forwarded => cluster.network.set_paused(host, delayed),
+        DelayPoint::Coordinator => cluster.isolate(2, delayed),
+        // Node 3 is partitioned, so a fallback node stores hints for it.
+        DelayPoint::Hint => cluster.partition(&[1, 2, 4], &[3], delayed),
     };
-    hold(true);
-    let began = Instant::now();
-    let of = |story: Story| (0..size.keys).map(move |number| (story, format!("{story:?} {number}")));
-    let keys: Vec<(Story, String)> = STORIES.into_iter().flat_map(of).collect();
-    let told = keys.iter().map(|(story, key)| tell(*story, key.clone(), size, &first, &later));
-    let told = join_all(told).await;
-    let told: Vec<&(Story, String)> = keys.iter().zip(told).filter(|(_, sure)| *sure).map(|(key, _)| key).collect();
-    tokio::time::sleep(size.held.saturating_sub(began.elapsed())).await;
-    hold(false);
+    set_delayed(true);
+    let start = Instant::now();
+    let keys_for = |case: Case| (0..size.keys).map(move |number| (case, format!("{case:?} {number}")));
+    let keys: Vec<(Case, String)> = CASES.into_iter().flat_map(keys_for).collect();
+    let acknowledged = keys.iter().map(|(case, key)| run_case(*case, key.clone(), size, &first, &later));
+    let acknowledged = join_all(acknowledged).await;
+    let acknowledged: Vec<&(Case, String)> = keys.iter().zip(acknowledged).filter(|(_, all_acknowledged)| *all_acknowledged).map(|(key, _)| key).collect();
+    tokio::time::sleep(size.delay.saturating_sub(start.elapsed())).await;
+    set_delayed(false);
     let check = async |when: &str| {
-        for (story, key) in &told {
+        for (case, key) in &acknowledged {
             if let Some(values) = values(&later, key).await {
-                assert_eq!(values, expected(*story, size.later_writes), "{holder:?}, {key} {when}");
+                assert_eq!(values, expected(*case, size.later_writes), "{delay_point:?}, {key} {when}");
             }
         }
     };
-    for _ in 0..size.looks {
-        check("after the node went on").await;
+    for _ in 0..size.early_checks {
+        check("after the duplicates were released").await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     converged(cluster).await;
-    check("in the end").await;
-    told.len()
+    check("after convergence").await;
+    acknowledged.len()
 }
 
-fn try_holder(holder: Holder) {
-    let long = Size { keys: 4, later_writes: 100, held: Duration::from_secs(30), ..USUAL };
-    for (seed, size) in seeds(1, 2).zip([USUAL, long].into_iter().cycle()) {
+fn test_delay_point(delay_point: DelayPoint) {
+    let long = Size { keys: 4, later_writes: 100, delay: Duration::from_secs(30), ..DEFAULT_SIZE };
+    for (seed, size) in seeds(1, 2).zip([DEFAULT_SIZE, long].into_iter().cycle()) {
         simulate(seed, 0.1, move |simulation| async move {
             let setup = Setup { nodes: 4, ..Setup::default() };
             let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
-            let told = play(&cluster, holder, size).await;
-            assert!(told > STORIES.len() * size.keys / 2, "{holder:?}: only {told} stories were told");
+            let acknowledged = run_scenario(&cluster, delay_point, size).await;
+            assert!(acknowledged > CASES.len() * size.keys / 2, "{delay_point:?}: only {acknowledged} keys had all writes acknowledged");
         });
     }
 }
 
 #[test]
-fn a_put_in_the_queue_of_a_process_that_stood_still_changes_nothing() {
-    try_holder(Holder::Queue);
+fn duplicate_queued_in_paused_process_has_no_effect() {
+    test_delay_point(DelayPoint::Queue);
 }
 
 #[test]
-fn a_put_that_its_coordinator_could_tell_nobody_changes_nothing() {
-    try_holder(Holder::Coordinator);
+fn duplicate_on_isolated_coordinator_has_no_effect() {
+    test_delay_point(DelayPoint::Coordinator);
 }
 
 #[test]
-fn a_put_that_was_kept_for_an_owner_changes_nothing() {
-    try_holder(Holder::Hint);
+fn hinted_duplicate_has_no_effect() {
+    test_delay_point(DelayPoint::Hint);
 }
 
 #[test]
-fn a_put_that_was_passed_on_changes_nothing() {
-    try_holder(Holder::Forwarded);
+fn forwarded_duplicate_has_no_effect() {
+    test_delay_point(DelayPoint::Forwarded);
 }
 
-/// The first copy is answered late, and the second is stored by a node that reaches no other, and then is away for
-/// long. Somebody who knows nothing of that replaces the value, and the others forget all that they have in memory.
+/// The response to the first attempt is slow, so the client retries on an isolated node, which stores the duplicate and
+/// then stays down for a long time. Another client replaces the value, and the remaining nodes restart. The duplicate
+/// must have no effect, and its request ID must be dropped afterwards.
 #[test]
-fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_name_goes_after_it() {
-    const NAMES: &str = "dynamomini_repeated_write_names";
-    // Longer than it takes to drop names where all are there.
+fn duplicate_on_disk_of_down_node_has_no_effect() {
+    const REQUEST_IDS_METRIC: &str = "dynamomini_repeated_write_names";
+    // Longer than request IDs are kept while all nodes are up.
     const LONG: Duration = Duration::from_secs(25 * 60);
 
     simulate(1, 0.0, |simulation| async move {
         let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
         let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let first = cluster.client(1).await;
-        join_all((0..USUAL.warm).map(|number| first.set(format!("warm {number}"), "w"))).await;
+        join_all((0..DEFAULT_SIZE.warm_up_writes).map(|number| first.set(format!("warm {number}"), "w"))).await;
 
         cluster.isolate(2, true);
         cluster.network.set_both(address(101).ip(), address(3).ip(), |link| link.blocked = true);
         cluster.network.set(address(1).ip(), address(101).ip(), |link| link.latency = Duration::from_secs(1));
-        let keys: Vec<String> = (0..USUAL.keys).map(|number| format!("key {number}")).collect();
+        let keys: Vec<String> = (0..DEFAULT_SIZE.keys).map(|number| format!("key {number}")).collect();
         for written in join_all(keys.iter().map(|key| first.set(key.clone(), "first"))).await {
             written.unwrap();
         }
@@ -214,7 +215,7 @@ fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_nam
 
         let later = cluster.pinned(2, 1).await;
         for key in &keys {
-            for turn in 0..USUAL.later_writes {
+            for turn in 0..DEFAULT_SIZE.later_writes {
                 later.set(key.clone(), format!("later {turn}")).await.unwrap();
             }
             later.delete(key.clone(), PutOptions::default()).await.unwrap();
@@ -224,77 +225,77 @@ fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_nam
             cluster.restart_node(number).await;
         }
         tokio::time::sleep(LONG).await;
-        // Names that are not needed go with the next write.
+        // Obsolete request IDs are dropped by the next write.
         later.set("other", "value").await.unwrap();
 
         cluster.restart_node(2).await;
         converged(&cluster).await;
         for key in &keys {
-            assert_eq!(values(&later, key).await.unwrap(), [""; 0], "{key} is back");
+            assert_eq!(values(&later, key).await.unwrap(), ["{key} was resurrected"; 0], "{key} is back");
         }
 
-        assert!(cluster.metric(1, NAMES).await > 0.0);
-        let back = Instant::now();
-        while cluster.metric(1, NAMES).await > 0.0 {
-            assert!(back.elapsed() < 2 * LONG, "names stay though no copy is left");
+        assert!(cluster.metric(1, REQUEST_IDS_METRIC).await > 0.0);
+        let restarted_at = Instant::now();
+        while cluster.metric(1, REQUEST_IDS_METRIC).await > 0.0 {
+            assert!(restarted_at.elapsed() < 2 * LONG, "request IDs are kept although no duplicate is left");
             tokio::time::sleep(Duration::from_secs(60)).await;
             later.set("other", "value").await.unwrap();
         }
     });
 }
 
-/// The client's attempts go to the three owners, of which only the first hears it, answers late, and then hears it no
-/// more.
+/// The client tries all three owners. Only the first receives the request. It responds slowly, and then becomes
+/// unreachable for the client, so the retry marker must go to the fourth node.
 #[test]
-fn a_notice_that_does_not_reach_the_node_that_answered_is_given_to_another() {
+fn retry_marker_fails_over_to_another_node() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 4).await;
         let client = cluster.client(1).await;
-        join_all((0..USUAL.warm).map(|number| client.set(format!("warm {number}"), "w"))).await;
-        let names = async || cluster.metric(1, "dynamomini_repeated_write_names").await;
-        let before = names().await;
+        join_all((0..DEFAULT_SIZE.warm_up_writes).map(|number| client.set(format!("warm {number}"), "w"))).await;
+        let request_ids = async || cluster.metric(1, "dynamomini_repeated_write_names").await;
+        let before = request_ids().await;
 
         let view = client.view();
         let ring = view.ring(Copies::settled(3)).unwrap();
-        let is_fit = |key: &String| {
+        let has_expected_owners = |key: &String| {
             let owners = ring.preference_list(view.place(&Namespace::default(), key.as_bytes()).1);
             let owners: Vec<String> = owners.iter().map(|owner| view.name_of(*owner).to_string()).collect();
             owners == ["n1", "n2", "n3"]
         };
-        let key = (0..).map(|number| format!("key {number}")).find(is_fit).unwrap();
+        let key = (0..).map(|number| format!("key {number}")).find(has_expected_owners).unwrap();
 
-        let own = address(101).ip();
-        let deafen = |node| cluster.network.set(own, address(node).ip(), |link| link.blocked = true);
-        deafen(2);
-        deafen(3);
-        cluster.network.set(address(1).ip(), own, |link| link.latency = Duration::from_secs(1));
+        let client_ip = address(101).ip();
+        let block_requests_to = |node| cluster.network.set(client_ip, address(node).ip(), |link| link.blocked = true);
+        block_requests_to(2);
+        block_requests_to(3);
+        cluster.network.set(address(1).ip(), client_ip, |link| link.latency = Duration::from_secs(1));
         let write = client.set_with(key, "value", SetOptions::default().timeout(Duration::from_secs(15)));
         let change = async {
             tokio::time::sleep(Duration::from_millis(500)).await;
-            assert_eq!(names().await, before, "another copy came through");
-            deafen(1);
+            assert_eq!(request_ids().await, before, "a duplicate got through");
+            block_requests_to(1);
         };
         join(write, change).await.0.unwrap();
-        assert!(names().await > before);
+        assert!(request_ids().await > before);
     });
 }
 
-/// Whoever is told "done" relies on it that no copy comes back, and nothing would see to that.
+/// An acknowledgement promises that no duplicate will reappear, which cannot be enforced without the retry marker.
 #[test]
-fn a_write_whose_notice_reaches_nobody_is_not_acknowledged() {
+fn write_is_not_acknowledged_without_retry_marker() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.client(1).await;
-        join_all((0..USUAL.warm).map(|number| client.set(format!("warm {number}"), "w"))).await;
+        join_all((0..DEFAULT_SIZE.warm_up_writes).map(|number| client.set(format!("warm {number}"), "w"))).await;
 
-        let own = address(101).ip();
-        let deafen = |node| cluster.network.set(own, address(node).ip(), |link| link.blocked = true);
-        (1..=3).for_each(|node| cluster.network.set(address(node).ip(), own, |link| link.latency = TTL));
+        let client_ip = address(101).ip();
+        let block_requests_to = |node| cluster.network.set(client_ip, address(node).ip(), |link| link.blocked = true);
+        (1..=3).for_each(|node| cluster.network.set(address(node).ip(), client_ip, |link| link.latency = TTL));
         let write = client.set_with("key", "value", SetOptions::default().timeout(2 * TTL));
         let change = async {
-            // The first copy is there by then, and no other is sent yet.
+            // By now the first attempt has arrived, and no retry has been sent.
             tokio::time::sleep(Duration::from_millis(5)).await;
-            (1..=3).for_each(deafen);
+            (1..=3).for_each(block_requests_to);
         };
 
         let error = join(write, change).await.0.unwrap_err();
@@ -303,15 +304,15 @@ fn a_write_whose_notice_reaches_nobody_is_not_acknowledged() {
     });
 }
 
-/// A second copy would take longer than the first, and hold that one up.
+/// A retry would be slower than the first attempt, and would delay its acknowledgement.
 #[test]
-fn a_new_client_beside_one_of_far_nodes_sends_nothing_twice() {
+fn new_client_does_not_retry_when_replicas_are_distant() {
     simulate(1, 0.0, |simulation| async move {
         let far = Conditions { latency: Duration::from_millis(100), ..Conditions::default() };
         let cluster = Cluster::start(simulation, far, 3).await;
         let near = Duration::from_micros(100);
         cluster.network.set_both(address(101).ip(), address(1).ip(), |link| link.latency = near);
-        // The nodes are no news to each other any more.
+        // Let the nodes measure their latencies to each other.
         cluster.pinned(2, 1).await.set("warm", "w").await.unwrap();
         let client = cluster.client(1).await;
 
@@ -324,33 +325,33 @@ fn a_new_client_beside_one_of_far_nodes_sends_nothing_twice() {
     });
 }
 
-/// There is one copy, and no repetition that could say how much of its life has passed.
+/// There is only one attempt, so no retry can tell the node how much of the TTL has elapsed.
 #[test]
-fn a_life_begins_when_the_write_is_asked_for() {
+fn ttl_counts_from_the_call() {
     simulate(3, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
-        let alone = cluster.pinned(1, 2).await;
+        let pinned = cluster.pinned(1, 2).await;
         let other = cluster.client(2).await;
-        alone.put("warm", "w", PutOptions::default()).await.unwrap();
+        pinned.put("warm", "w", PutOptions::default()).await.unwrap();
 
         let host = address(2).ip();
         cluster.network.set_paused(host, true);
-        let asked = Instant::now();
+        let start = Instant::now();
         let options = PutOptions { ttl: Some(TTL), timeout: Some(Duration::from_secs(10)), ..PutOptions::default() };
-        let go_on = async {
+        let resume = async {
             tokio::time::sleep(TTL * 3 / 4).await;
             cluster.network.set_paused(host, false);
         };
-        let (written, ()) = join(alone.put("key", "value", options), go_on).await;
+        let (written, ()) = join(pinned.put("key", "value", options), resume).await;
         written.unwrap();
         assert_eq!(values(&other, "key").await.unwrap(), ["value"]);
-        tokio::time::sleep_until(asked + TTL + Duration::from_millis(100)).await;
-        assert_eq!(values(&other, "key").await.unwrap(), [""; 0], "it outlives its time");
+        tokio::time::sleep_until(start + TTL + Duration::from_millis(100)).await;
+        assert_eq!(values(&other, "the value outlived its TTL").await.unwrap(), [""; 0], "it outlives its time");
     });
 }
 
 #[test]
-fn the_wait_for_a_connection_is_part_of_a_life() {
+fn ttl_includes_connection_setup() {
     simulate(3, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let reader = cluster.client(2).await;
@@ -358,93 +359,93 @@ fn the_wait_for_a_connection_is_part_of_a_life() {
         cut(true);
         let writer = cluster.pinned(1, 2).await;
 
-        let asked = Instant::now();
+        let start = Instant::now();
         let heal = async {
             tokio::time::sleep(TTL / 8).await;
             cut(false);
         };
         join(writer.set_with("key", "value", SetOptions::default().ttl(TTL)), heal).await.0.unwrap();
         assert_eq!(values(&reader, "key").await.unwrap(), ["value"]);
-        tokio::time::sleep_until(asked + TTL + SLACK).await;
-        assert_eq!(values(&reader, "key").await.unwrap(), [""; 0], "it outlives its time");
+        tokio::time::sleep_until(start + TTL + SLACK).await;
+        assert_eq!(values(&reader, "the value outlived its TTL").await.unwrap(), [""; 0], "it outlives its time");
     });
 }
 
 #[test]
-fn the_first_request_of_a_connection_that_is_lost_for_a_while_does_not_live_longer() {
-    lose_the_first_request(false);
+fn retransmission_does_not_extend_ttl() {
+    lose_first_request(false);
 }
 
-/// Nothing that the node has had of this client came in time, so it has nothing to measure by.
+/// Every packet from this client was delayed, so the node has no baseline to measure the delay against.
 #[test]
-fn the_first_request_does_not_live_longer_if_the_first_packet_of_the_handshake_was_lost_too() {
-    lose_the_first_request(true);
+fn retransmission_after_slow_handshake_does_not_extend_ttl() {
+    lose_first_request(true);
 }
 
-fn lose_the_first_request(and_the_first_packet: bool) {
+fn lose_first_request(also_lose_handshake: bool) {
     simulate(3, 0.0, move |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let reader = cluster.client(2).await;
-        // It learns of the cluster elsewhere, and connects to its node with the write.
+        // The client discovers the cluster through another node, and only connects to its pinned node for the write.
         let writer = cluster.pinned(1, 2).await;
-        let lose = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+        let set_blocked = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
 
-        let asked = Instant::now();
-        lose(and_the_first_packet);
+        let start = Instant::now();
+        set_blocked(also_lose_handshake);
         let loss = async {
             let step = || tokio::time::sleep(Duration::from_millis(1));
             step().await;
-            lose(false);
-            // Until a first packet of the handshake is on its way.
+            set_blocked(false);
+            // Wait until a first handshake packet is in flight.
             while cluster.network.loss_rate(address(101).ip(), address(2).ip()) == 1.0 {
                 step().await;
             }
 
-            lose(true);
+            set_blocked(true);
             tokio::time::sleep(TTL / 8).await;
-            lose(false);
+            set_blocked(false);
         };
         join(writer.set_with("key", "value", SetOptions::default().ttl(TTL)), loss).await.0.unwrap();
-        assert!(asked.elapsed() > TTL / 8, "nothing was lost");
-        tokio::time::sleep_until(asked + TTL + SLACK).await;
-        assert_eq!(values(&reader, "key").await.unwrap(), [""; 0], "it outlives its time");
+        assert!(start.elapsed() > TTL / 8, "no packet was lost");
+        tokio::time::sleep_until(start + TTL + SLACK).await;
+        assert_eq!(values(&reader, "the value outlived its TTL").await.unwrap(), [""; 0], "it outlives its time");
     });
 }
 
 #[test]
-fn writes_that_come_together_on_a_connection_with_a_slow_handshake_have_it_timed_once() {
+fn concurrent_writes_share_one_timing_probe() {
     simulate(3, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let writer = cluster.pinned(1, 2).await;
-        let lose = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+        let set_blocked = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
 
-        lose(true);
+        set_blocked(true);
         let write = |number| writer.set_with(format!("key {number}"), "value", SetOptions::default().ttl(TTL));
         let heal = async {
             tokio::time::sleep(TTL / 8).await;
-            lose(false);
+            set_blocked(false);
         };
         assert!(join(join_all((0..50).map(write)), heal).await.0.iter().all(Result::is_ok));
 
         let requests = cluster.status(&writer, 2).await.requests;
-        let gets = requests.iter().find(|(kind, _)| kind == "get").map(|(_, took)| took.count());
+        let gets = requests.iter().find(|(kind, _)| kind == "get").map(|(_, latencies)| latencies.count());
         assert_eq!(gets, Some(1));
     });
 }
 
-/// Short, so that there can be many of them: `SIM_SEEDS` sets how many, `SIM_FIRST` the first.
+/// The scenario is short so that many seeds can run. `SIM_SEEDS` sets their number, and `SIM_FIRST` the first.
 #[test]
-fn whatever_holds_a_put_however_long_and_however_bad_the_network_it_changes_nothing() {
-    let told = for_each_seed(seeds(10_000, 12), |seed| simulate(seed, 0.1, storm));
-    let told: usize = told.into_iter().sum();
-    eprintln!("{told} keys had a copy that may have come late");
-    assert!(told > 0, "nothing was acknowledged");
+fn randomly_delayed_duplicates_have_no_effect() {
+    let acknowledged = for_each_seed(seeds(10_000, 12), |seed| simulate(seed, 0.1, random_scenario));
+    let acknowledged: usize = acknowledged.into_iter().sum();
+    eprintln!("{acknowledged} keys may have had a delayed duplicate");
+    assert!(acknowledged > 0, "no write was acknowledged");
 }
 
-async fn storm(simulation: Simulation) -> usize {
+async fn random_scenario(simulation: Simulation) -> usize {
     let mut rng = simulation.rng("late");
-    let holders = [Holder::Queue, Holder::Coordinator, Holder::Hint, Holder::Forwarded];
-    let holder = holders[rng.random_range(0..holders.len())];
+    let delay_points = [DelayPoint::Queue, DelayPoint::Coordinator, DelayPoint::Hint, DelayPoint::Forwarded];
+    let delay_point = delay_points[rng.random_range(0..delay_points.len())];
     let later_writes = rng.random_range(1..=20);
     let conditions = Conditions {
         latency: Duration::from_micros(rng.random_range(200..5_000)),
@@ -452,7 +453,7 @@ async fn storm(simulation: Simulation) -> usize {
         loss: if rng.random_bool(0.5) { rng.random_range(0.0..0.05) } else { 0.0 },
         ..Conditions::default()
     };
-    let size = Size { keys: 2, later_writes, warm: 10, looks: 0, held: BRIEFLY };
+    let size = Size { keys: 2, later_writes, warm_up_writes: 10, early_checks: 0, delay: SHORT_DELAY };
     let cluster = Cluster::start_with(simulation, conditions, Setup { nodes: 4, ..Setup::default() }).await;
-    play(&cluster, holder, size).await
+    run_scenario(&cluster, delay_point, size).await
 }

@@ -1,5 +1,5 @@
-//! Two processes with the name and the certificate of one member: the one that the others know stays, whatever its
-//! clock once said, and has nothing to make up for afterwards.
+//! Two processes use the name and certificate of the same member. The established process must keep running, even if
+//! its clock was once ahead, and must not need to catch up afterwards.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::recovery::caught_up;
 use crate::world::{Simulation, seeds, simulate};
 
 const HOUR_MS: i64 = 3_600_000;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The host of the second process.
-const ELSEWHERE: usize = 8;
+const DUPLICATE: usize = 8;
 
 async fn scenario(simulation: Simulation, ahead_ms: i64, see_each_other: bool) {
     let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
@@ -30,29 +30,29 @@ async fn scenario(simulation: Simulation, ahead_ms: i64, see_each_other: bool) {
         caught_up(&cluster, &client, 3).await;
     }
 
-    cluster.partition(&[3], &[ELSEWHERE], !see_each_other);
-    cluster.start_duplicate(3, ELSEWHERE).await;
-    assert!(cluster.yields_within(ELSEWHERE, PATIENCE).await, "the process without data goes on");
-    assert!(!cluster.yields_within(3, PATIENCE).await, "the member is to end");
-    cluster.stop(ELSEWHERE).await;
+    cluster.partition(&[3], &[DUPLICATE], !see_each_other);
+    cluster.start_duplicate(3, DUPLICATE).await;
+    assert!(cluster.yields_within(DUPLICATE, TIMEOUT).await, "the duplicate without data kept running");
+    assert!(!cluster.yields_within(3, TIMEOUT).await, "the established member decided to exit");
+    cluster.stop(DUPLICATE).await;
 
     cluster.stop(3).await;
     cluster.start_node(3).await;
-    assert!(!caught_up(&cluster, &client, 3).await, "the member catches up, though it lost nothing");
+    assert!(!caught_up(&cluster, &client, 3).await, "the member had to catch up although it lost no data");
 }
 
 #[test]
-fn the_member_stays_and_the_newcomer_ends() {
+fn duplicate_exits_and_member_stays() {
     simulate(6, 0.1, |simulation| scenario(simulation, 0, true));
 }
 
 #[test]
-fn the_member_stays_though_its_clock_was_ahead_once() {
+fn member_stays_although_its_clock_was_ahead() {
     simulate(7, 0.1, |simulation| scenario(simulation, HOUR_MS, true));
 }
 
 #[test]
-fn the_member_stays_though_the_newcomer_cannot_see_it() {
+fn member_stays_although_duplicate_cannot_reach_it() {
     for seed in seeds(10, 8) {
         let ahead_ms = if seed % 2 == 0 { HOUR_MS } else { 0 };
         simulate(seed, 0.1, move |simulation| scenario(simulation, ahead_ms, false));

@@ -1,4 +1,4 @@
-//! A node with more to do than it can, in virtual time: what it does, it does in time; the rest it refuses at once.
+//! Load shedding: an overloaded node completes the requests that it admits in time, and rejects the rest immediately.
 
 use std::time::Duration;
 
@@ -13,22 +13,22 @@ use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::world::{Simulation, simulate};
 
-/// What the node may work on: with replicas 40 ms away, 400 gets a second.
+/// With a round trip of 40 ms to the replicas, these limits allow 400 gets per second.
 const BOUNDS: Bounds = Bounds { work: 16, waiting: 64, bytes: 1 << 20 };
-/// Three times as many.
+/// Three times the node's capacity.
 const PER_SECOND: u32 = 1_200;
 const SECONDS: u32 = 3;
-const PATIENCE: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Whether a get was answered in time, and if not, whether it was turned away.
+/// The outcome of a get.
 #[derive(Debug, PartialEq)]
 enum Outcome {
-    Answered,
-    TurnedAway,
+    Served,
+    Rejected,
 }
 
 #[test]
-fn a_node_asked_for_three_times_what_it_can_do_does_all_it_can_and_turns_the_rest_away_at_once() {
+fn overloaded_node_keeps_throughput_and_sheds_excess() {
     simulate(5, 0.1, |simulation: Simulation| async move {
         let near = Conditions { latency: Duration::from_micros(300), ..Conditions::default() };
         let setup = Setup { nodes: 3, bounds: Some(BOUNDS), ..Setup::default() };
@@ -46,52 +46,52 @@ fn a_node_asked_for_three_times_what_it_can_do_does_all_it_can_and_turns_the_res
             async move {
                 sleep_until(start + Duration::from_secs(1) * number / PER_SECOND).await;
                 let options =
-                    GetOptions { r: Some(Consistency::Count(2)), timeout: Some(PATIENCE), ..GetOptions::default() };
+                    GetOptions { r: Some(Consistency::Count(2)), timeout: Some(TIMEOUT), ..GetOptions::default() };
                 match client.get_with("key", options).await {
                     Ok(found) => {
                         assert!(found.exists());
-                        Outcome::Answered
+                        Outcome::Served
                     }
                     Err(error) => {
                         assert!(error.is_retryable() && !error.may_have_applied(), "{error}");
-                        Outcome::TurnedAway
+                        Outcome::Rejected
                     }
                 }
             }
         };
         let work = join_all((0..PER_SECOND * SECONDS).map(get));
         let watch = async {
-            let mut most = 0;
+            let mut peak = 0;
             while start.elapsed() < Duration::from_secs(SECONDS.into()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
-                most = most.max(cluster.in_flight(1).await);
+                peak = peak.max(cluster.in_flight(1).await);
             }
-            most
+            peak
         };
-        let (outcomes, most) = tokio::join!(work, watch);
-        let answered = outcomes.iter().filter(|outcome| **outcome == Outcome::Answered).count();
+        let (outcomes, peak) = tokio::join!(work, watch);
+        let served = outcomes.iter().filter(|outcome| **outcome == Outcome::Served).count();
         let metrics = client.metrics();
         println!(
-            "{answered} of {} answered, {} turned away, at most {most} in the node",
+            "{served} of {} served, {} rejected, at most {peak} in flight",
             outcomes.len(),
             metrics.overloads
         );
-        // What could be done in this time is 16 every 40 ms.
-        assert!(answered >= 1_000, "{answered} of 1200");
+        // The capacity is 16 requests every 40 ms.
+        assert!(served >= 1_000, "{served} of 1200");
         assert!(metrics.overloads > 1_000, "{}", metrics.overloads);
-        // Those that work or wait, and a few that are being refused.
-        assert!(most <= 16 + 64 + 20, "{most}");
-        // An overloaded node still says how it is, and serves again at once.
+        // Requests that are running or queued, plus a few that are being rejected.
+        assert!(peak <= 16 + 64 + 20, "{peak}");
+        // The node recovers as soon as the load ends.
         assert!(client.get("key").await.unwrap().exists());
     });
 }
 
 #[test]
-fn a_client_asks_another_node_when_one_has_too_much_to_do() {
+fn client_avoids_overloaded_node() {
     simulate(6, 0.1, |simulation: Simulation| async move {
-        // One node takes nothing at all.
-        let bounds_of = [(2, Bounds { work: 1, waiting: 0, bytes: 0 })].into();
-        let setup = Setup { nodes: 3, node_bounds: bounds_of, ..Setup::default() };
+        // One node admits nothing.
+        let node_bounds = [(2, Bounds { work: 1, waiting: 0, bytes: 0 })].into();
+        let setup = Setup { nodes: 3, node_bounds, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let client = cluster.client(1).await;
         for number in 0..200 {
@@ -99,8 +99,9 @@ fn a_client_asks_another_node_when_one_has_too_much_to_do() {
             assert!(client.get(format!("key{number}")).await.unwrap().exists());
         }
         let metrics = client.metrics();
-        assert!(metrics.overloads > 0, "the node was never asked");
-        // It was soon asked less: it is no first choice of reads, and of writes only where it is the first owner.
+        assert!(metrics.overloads > 0, "the overloaded node received no requests");
+        // The client soon avoids the node: it is never preferred for reads, and for writes only if it is the first
+        // owner.
         assert!(metrics.overloads < 150, "{}", metrics.overloads);
         let pinned = cluster.pinned(2, 2).await;
         let options = GetOptions { timeout: Some(Duration::from_millis(500)), ..GetOptions::default() };

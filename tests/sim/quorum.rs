@@ -1,5 +1,4 @@
-//! Whole clusters without storage faults: real nodes and real clients over the simulated network, judged by what a user
-//! may rely on. Faults of disks and clocks: see `storms`.
+//! Quorum reads and writes under network faults and crashes. The `chaos` module adds disk and clock faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,16 +15,16 @@ use crate::network::{Conditions, Network};
 use crate::replicas::records;
 use crate::world::{Simulation, seeds, simulate};
 
-/// What was written, and what may have become of it.
+/// The writes of one client, and the values that must survive.
 #[derive(Default)]
 struct Model {
     attempted: BTreeSet<String>,
-    /// Acknowledged values by key, without those that a later write, acknowledged or not, had seen.
+    /// Acknowledged values by key, except those in the context of a later write, whether or not it was acknowledged.
     must_survive: BTreeMap<String, BTreeSet<String>>,
     dots: BTreeMap<(String, Dot), String>,
 }
 
-/// One client's reads and writes on few keys, in a random order, some under the context of its last read.
+/// Runs random reads and writes on a few keys. Some writes use the context of the last read.
 async fn work(client: Client, mut rng: StdRng, network: Network, number: usize, steps: usize) -> Model {
     let mut model = Model::default();
     let mut read: BTreeMap<String, (dynamomini::client::CausalContext, Vec<String>)> = BTreeMap::new();
@@ -38,7 +37,7 @@ async fn work(client: Client, mut rng: StdRng, network: Network, number: usize, 
                         let value = String::from_utf8(sibling.value.to_vec()).unwrap();
                         let dot = (key.clone(), sibling.dot);
                         let first = model.dots.entry(dot).or_insert_with(|| value.clone());
-                        assert_eq!(*first, value, "one dot names two values");
+                        assert_eq!(*first, value, "one dot identifies two values");
                         value
                     });
                     read.insert(key.clone(), (found.context.clone(), values.collect()));
@@ -63,10 +62,10 @@ async fn work(client: Client, mut rng: StdRng, network: Network, number: usize, 
 }
 
 fn check_error(error: &ClientError) {
-    assert!(error.is_retryable(), "faults of the network must only give errors that a retry may cure: {error}");
+    assert!(error.is_retryable(), "network faults must only cause retryable errors: {error}");
 }
 
-/// Cuts and power cuts, one after the other, as the seed says. At most one node loses its storage: fewer than W.
+/// Injects a random sequence of partitions and crashes. At most one node, which is fewer than W, loses its data.
 async fn faults(cluster: &mut Cluster, mut rng: StdRng) {
     let mut lost = false;
     for _ in 0..4 {
@@ -87,16 +86,16 @@ async fn faults(cluster: &mut Cluster, mut rng: StdRng) {
     }
 }
 
-/// Two clients and faults; then all is healed and everything acknowledged must be there. Returns the trace.
+/// Runs two clients under faults, heals the cluster, and verifies the acknowledged writes. Returns the trace hash.
 async fn scenario(simulation: Simulation) -> u64 {
     let rng = |label: &str| simulation.rng(label);
-    let mut draw = rng("conditions");
+    let mut conditions_rng = rng("conditions");
     let conditions = Conditions {
-        latency: Duration::from_micros(draw.random_range(200..20_000)),
+        latency: Duration::from_micros(conditions_rng.random_range(200..20_000)),
         jitter: Duration::from_millis(2),
-        loss: draw.random_range(0.0..0.1),
-        duplication: draw.random_range(0.0..0.05),
-        reordering: draw.random_range(0.0..0.02),
+        loss: conditions_rng.random_range(0.0..0.1),
+        duplication: conditions_rng.random_range(0.0..0.05),
+        reordering: conditions_rng.random_range(0.0..0.02),
         blocked: false,
         rate_limit: None,
     };
@@ -107,22 +106,22 @@ async fn scenario(simulation: Simulation) -> u64 {
         network.enable_log();
     }
     let (one, two) = (cluster.client(1).await, cluster.client(2).await);
-    let works = async {
+    let clients = async {
         tokio::join!(
             work(one.clone(), rng("work 1"), network.clone(), 1, 60),
             work(two, rng("work 2"), network.clone(), 2, 60)
         )
     };
-    let ((first, second), ()) = tokio::join!(works, faults(&mut cluster, rng("faults")));
+    let ((first, second), ()) = tokio::join!(clients, faults(&mut cluster, rng("faults")));
     tokio::time::sleep(Duration::from_secs(5)).await;
     if let Some(log) = log {
         std::fs::write(log, network.log().join("\n")).unwrap();
     }
-    judge(&one, &[first, second]).await;
+    verify(&one, &[first, second]).await;
     network.trace()
 }
 
-async fn judge(client: &Client, models: &[Model]) {
+async fn verify(client: &Client, models: &[Model]) {
     let all = GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(30)), ..GetOptions::default() };
     for number in 0..5 {
         let key = format!("key{number}");
@@ -130,15 +129,15 @@ async fn judge(client: &Client, models: &[Model]) {
         let values: Vec<String> =
             found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect();
         let unique: BTreeSet<&String> = values.iter().collect();
-        assert_eq!(unique.len(), values.len(), "a value is its own sibling: {values:?}");
+        assert_eq!(unique.len(), values.len(), "duplicate siblings: {values:?}");
         for value in &values {
             assert!(models.iter().any(|model| model.attempted.contains(value)), "{value} was never written");
         }
-        // What one client must find again, the other may have superseded after reading it.
-        for (at, model) in models.iter().enumerate() {
-            let other = &models[1 - at];
+        // A value that one client wrote may have been read and replaced by the other.
+        for (index, model) in models.iter().enumerate() {
+            let other = &models[1 - index];
             for survivor in model.must_survive.get(&key).into_iter().flatten() {
-                let seen_by_other = other.dots.iter().any(|((of, _), value)| *of == key && value == survivor);
+                let seen_by_other = other.dots.iter().any(|((dot_key, _), value)| *dot_key == key && value == survivor);
                 assert!(seen_by_other || values.contains(survivor), "{key}: {survivor:?} was lost, found {values:?}");
             }
         }
@@ -146,17 +145,17 @@ async fn judge(client: &Client, models: &[Model]) {
 }
 
 #[test]
-fn a_cluster_stores_and_reads_and_one_seed_gives_one_trace() {
+fn same_seed_gives_same_trace() {
     let run = |seed| simulate(seed, 0.1, scenario);
     let (first, second) = (run(7), run(7));
     assert_eq!(first, second, "seed 7: the runs differ");
-    assert_ne!(first, run(8), "the seed decides nothing");
+    assert_ne!(first, run(8), "different seeds gave the same trace");
 }
 
-/// A judge that cannot find anything proves nothing.
+/// Verifies that `verify` is able to fail.
 #[test]
 #[should_panic(expected = "was lost")]
-fn the_judge_finds_a_write_that_was_lost() {
+fn verifier_detects_lost_write() {
     simulate(1, 0.1, |simulation| async move {
         let cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
         let client = cluster.client(1).await;
@@ -164,21 +163,21 @@ fn the_judge_finds_a_write_that_was_lost() {
         let acknowledged: usize = model.must_survive.values().map(BTreeSet::len).sum();
         assert!(acknowledged > 0, "nothing was written");
         model.must_survive.entry("key0".to_owned()).or_default().insert("never written".to_owned());
-        judge(&client, &[model, Model::default()]).await;
+        verify(&client, &[model, Model::default()]).await;
     });
 }
 
-/// `SIM_SEEDS` sets how many.
+/// `SIM_SEEDS` sets the number of seeds.
 #[test]
-fn nothing_acknowledged_is_lost_over_many_seeds() {
+fn acknowledged_writes_survive() {
     for seed in seeds(100, 20) {
         simulate(seed, 0.1, scenario);
     }
 }
 
-/// How many replicas hold a value at the moment when a read of two of them is answered, of which only one has it, and a
-/// second later.
-async fn holders_after_a_read(simulation: Simulation, strict: bool) -> (usize, usize) {
+/// Reads a value that only one of three replicas has. Returns the number of replicas that have it when the read
+/// returns, and one second later.
+async fn holders_after_read(simulation: Simulation, strict: bool) -> (usize, usize) {
     let cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
     let client = cluster.pinned(1, 1).await;
     client.put("key", "value", PutOptions::default()).await.unwrap();
@@ -187,9 +186,9 @@ async fn holders_after_a_read(simulation: Simulation, strict: bool) -> (usize, u
     let buckets = || cluster.info.partitions.buckets();
     for number in [2, 3] {
         let engine = &engines[&number];
-        let held = records(engine, buckets()).await;
-        assert_eq!(held.len(), 1, "n{number} never had it");
-        let missed = held.into_keys().map(|(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } });
+        let stored = records(engine, buckets()).await;
+        assert_eq!(stored.len(), 1, "n{number} never received the record");
+        let missed = stored.into_keys().map(|(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } });
         engine.write(engine.epoch(), missed.collect()).await.unwrap();
     }
     let holders = async || {
@@ -202,14 +201,14 @@ async fn holders_after_a_read(simulation: Simulation, strict: bool) -> (usize, u
     let options = GetOptions { r: Some(Consistency::All), strict, ..GetOptions::default() };
     let found = client.get_with("key", options).await.unwrap();
     assert_eq!(found.siblings.len(), 1);
-    let at_once = holders().await;
+    let immediately = holders().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    (at_once, holders().await)
+    (immediately, holders().await)
 }
 
 #[test]
-fn a_strict_read_is_answered_once_those_it_read_from_hold_what_it_returns() {
-    let (strict, _) = simulate(1, 0.0, |simulation| holders_after_a_read(simulation, true));
-    let (at_once, afterwards) = simulate(1, 0.0, |simulation| holders_after_a_read(simulation, false));
-    assert!(strict == 3 && at_once == 1 && afterwards > 1, "{strict} {at_once} {afterwards}");
+fn strict_read_repairs_before_it_returns() {
+    let (strict, _) = simulate(1, 0.0, |simulation| holders_after_read(simulation, true));
+    let (immediately, afterwards) = simulate(1, 0.0, |simulation| holders_after_read(simulation, false));
+    assert!(strict == 3 && immediately == 1 && afterwards > 1, "{strict} {immediately} {afterwards}");
 }

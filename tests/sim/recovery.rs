@@ -1,5 +1,5 @@
-//! Storages that go back in time: put back to older copies, whole, or lost; none of what the others have dropped
-//! returns, none of what was acknowledged is lost, and no read is answered from the past.
+//! Recovery of a node whose storage was rolled back to a snapshot or lost. Collected tombstones must not cause
+//! resurrections, acknowledged writes must survive, and no read may return stale data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,24 +16,24 @@ use rand::rngs::StdRng;
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
-use crate::reap::{dead_everywhere, gone};
+use crate::reap::{tombstone_counts, wait_until_collected};
 use crate::world::{Simulation, seeds, simulate};
 
-/// When dead records may be dropped.
-const AFTER: Duration = Duration::from_secs(600);
+/// The age at which tombstones may be removed.
+const GRACE_PERIOD: Duration = Duration::from_secs(600);
 const KEYS: usize = 12;
-/// How long a node may take to catch up when everybody is there.
-const CAUGHT_UP: Duration = Duration::from_secs(60);
+/// The time within which a node must catch up if all nodes are up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn key(number: usize) -> String {
     format!("key{number}")
 }
 
-fn id(number: usize) -> [u8; 8] {
+fn key_prefix(number: usize) -> [u8; 8] {
     ClusterHash::node_id(&NodeName::new(format!("n{number}")).unwrap()).0.to_be_bytes()
 }
 
-/// All values of a key at all of its owners, read until that succeeds; every dot with what it names.
+/// Reads a key from all owners, retrying on errors. Uses `dots` to check that each dot identifies one value.
 async fn read_all(
     client: &Client,
     key: &str,
@@ -45,14 +45,14 @@ async fn read_all(
         if let Ok(found) = client.get_with(key.to_owned(), options).await {
             for sibling in &found.siblings {
                 let first = dots.entry((key.to_owned(), sibling.dot)).or_insert_with(|| sibling.value.clone());
-                assert_eq!(*first, sibling.value, "one dot names two values of {key}");
+                assert_eq!(*first, sibling.value, "one dot identifies two values of {key}");
             }
             let values = found.siblings.iter().map(|one| String::from_utf8(one.value.to_vec()).unwrap()).collect();
             return (values, found.context);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    panic!("{key} cannot be read at all owners");
+    panic!("failed to read {key} from all owners");
 }
 
 async fn put(client: &Client, key: &str, value: &str, context: &CausalContext) {
@@ -61,7 +61,7 @@ async fn put(client: &Client, key: &str, value: &str, context: &CausalContext) {
             return;
         }
     }
-    panic!("{key} cannot be written");
+    panic!("failed to write {key}");
 }
 
 async fn delete(client: &Client, key: &str, context: &CausalContext) {
@@ -70,30 +70,30 @@ async fn delete(client: &Client, key: &str, context: &CausalContext) {
             return;
         }
     }
-    panic!("{key} cannot be deleted");
+    panic!("failed to delete {key}");
 }
 
-/// Whether a node had to catch up since it was started, be it for a moment.
-fn began_to(status: &NodeStatus) -> bool {
+/// Checks whether a node has had to catch up, however briefly, since it started.
+fn has_had_to_catch_up(status: &NodeStatus) -> bool {
     status.counters.iter().any(|(name, count)| name == "catch_ups" && *count > 0)
 }
 
-/// Waits until a node answers reads. Whether it had to catch up.
+/// Waits until a node serves reads. Returns whether it had to catch up.
 pub(crate) async fn caught_up(cluster: &Cluster, client: &Client, number: usize) -> bool {
-    let (mut had_to, give_up) = (false, cluster.simulation.elapsed() + CAUGHT_UP);
+    let (mut catch_up_seen, deadline) = (false, cluster.simulation.elapsed() + CATCH_UP_TIMEOUT);
     loop {
         let status = cluster.status(client, number).await;
         let catching_up = status.health.starts_with("catching-up");
-        had_to |= began_to(&status);
+        catch_up_seen |= has_had_to_catch_up(&status);
         if !catching_up && status.uptime_s >= 5 {
-            return had_to;
+            return catch_up_seen;
         }
-        assert!(cluster.simulation.elapsed() < give_up, "n{number} has not caught up: {:?}", status.not_ready);
+        assert!(cluster.simulation.elapsed() < deadline, "n{number} has not caught up: {:?}", status.not_ready);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Takes from the nodes that run what they know of each other's storages, and what they have dropped.
+/// Deletes the running nodes' records of their peers' progress and of collected tombstones.
 async fn forget_all(cluster: &mut Cluster) {
     for number in cluster.running() {
         let copy = cluster.snapshot(number);
@@ -101,7 +101,7 @@ async fn forget_all(cluster: &mut Cluster) {
         cluster.start_node_on(number, Some(copy)).await;
     }
     for (number, engine) in cluster.engines() {
-        let page = engine.scan(Bucket::SYSTEM, &id(number), None, 1_000, usize::MAX).await.unwrap();
+        let page = engine.scan(Bucket::SYSTEM, &key_prefix(number), None, 1_000, usize::MAX).await.unwrap();
         let known = page
             .items
             .into_iter()
@@ -111,33 +111,33 @@ async fn forget_all(cluster: &mut Cluster) {
     }
 }
 
-/// What a scenario may leave out, so that its judge has something to find.
+/// A deliberate defect, which verifies that the scenario can fail.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Plant {
+enum Sabotage {
     Nothing,
-    /// The others forget what they saw.
-    Forgetful,
+    /// The other nodes forget the victim's progress.
+    PeersForget,
 }
 
-/// When the storage goes back.
+/// The state of the node while its storage is rolled back.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum When {
+enum NodeState {
     Down,
-    /// Under its node, as Redis may.
+    /// This can happen with Redis as the storage engine.
     Running,
 }
 
-/// What a reader of a single replica is shown that is older than what he had, from the first moment on; and whether the
-/// node was seen to catch up.
+/// Reads all keys repeatedly through the victim with R = 1. Returns the stale results, and whether the victim was seen
+/// catching up.
 async fn read_one(
     cluster: &Cluster,
     (client, pinned): (&Client, &Client),
     victim: usize,
     expected: &BTreeMap<String, Option<String>>,
 ) -> (Vec<String>, bool) {
-    let (mut wrong, mut had_to) = (Vec::new(), false);
+    let (mut violations, mut catch_up_seen) = (Vec::new(), false);
     for round in 0..40 {
-        had_to |= began_to(&cluster.status(client, victim).await);
+        catch_up_seen |= has_had_to_catch_up(&cluster.status(client, victim).await);
         for (key, value) in expected {
             let options = GetOptions {
                 r: Some(Consistency::One),
@@ -148,34 +148,34 @@ async fn read_one(
             let values: Vec<String> =
                 found.siblings.iter().map(|one| String::from_utf8(one.value.to_vec()).unwrap()).collect();
             if values != value.iter().cloned().collect::<Vec<_>>() {
-                wrong.push(format!("a single replica shows {values:?} of {key}"));
+                violations.push(format!("a single replica shows {values:?} of {key}"));
             }
         }
         put(client, &format!("busy{round}"), "value", &CausalContext::default()).await;
     }
-    (wrong, had_to)
+    (violations, catch_up_seen)
 }
 
-/// The storage of a node goes back to a copy.
-async fn go_back(
+/// Rolls a node's storage back to a snapshot.
+async fn roll_back(
     cluster: &mut Cluster,
     rng: &mut StdRng,
     (victim, copy): (usize, MemoryCopy),
-    when: When,
-    plant: Plant,
+    node_state: NodeState,
+    sabotage: Sabotage,
 ) {
-    match when {
-        When::Running => {
+    match node_state {
+        NodeState::Running => {
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..5_000))).await;
             cluster.roll_back(victim, copy);
         }
-        When::Down => {
+        NodeState::Down => {
             if rng.random_bool(0.5) {
                 cluster.stop(victim).await;
             } else {
                 cluster.crash(victim);
             }
-            if plant == Plant::Forgetful {
+            if sabotage == Sabotage::PeersForget {
                 forget_all(cluster).await;
             }
             tokio::time::sleep(Duration::from_secs(rng.random_range(1..20))).await;
@@ -184,16 +184,16 @@ async fn go_back(
     }
 }
 
-/// Keys are deleted and dropped after a copy of a storage was made; some are written since; then the copy is put back.
-/// Returns what is wrong in the end.
-async fn put_back(simulation: Simulation, when: When, plant: Plant) -> Vec<String> {
+/// Takes a snapshot, deletes and overwrites keys, waits for garbage collection, and restores the snapshot. Returns the
+/// violations.
+async fn rollback_scenario(simulation: Simulation, node_state: NodeState, sabotage: Sabotage) -> Vec<String> {
     let mut rng = simulation.rng("past");
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
     let nodes = rng.random_range(3..=4);
     let mut cluster = Cluster::start_with(
         simulation.clone(),
         conditions,
-        Setup { nodes, reap_after: Some(AFTER), ..Setup::default() },
+        Setup { nodes, reap_after: Some(GRACE_PERIOD), ..Setup::default() },
     )
     .await;
     let client = cluster.client(1).await;
@@ -203,7 +203,7 @@ async fn put_back(simulation: Simulation, when: When, plant: Plant) -> Vec<Strin
         expected.insert(key(number), Some("first".to_owned()));
     }
     let victim = rng.random_range(1..=nodes);
-    // At some time within the life of the node, with a mark of then or none.
+    // Take the snapshot at a random time, before or after the first checkpoint.
     tokio::time::sleep(Duration::from_secs(rng.random_range(1..200))).await;
     let copy = cluster.snapshot(victim);
     for number in (0..KEYS).filter(|number| number % 3 != 0) {
@@ -216,59 +216,59 @@ async fn put_back(simulation: Simulation, when: When, plant: Plant) -> Vec<Strin
         put(&client, &key(number), "second", &context).await;
         expected.insert(key(number), Some("second".to_owned()));
     }
-    gone(&cluster).await;
-    let again = key(1);
-    put(&client, &again, "third", &CausalContext::default()).await;
-    expected.insert(again, Some("third".to_owned()));
-    go_back(&mut cluster, &mut rng, (victim, copy), when, plant).await;
+    wait_until_collected(&cluster).await;
+    let recreated = key(1);
+    put(&client, &recreated, "third", &CausalContext::default()).await;
+    expected.insert(recreated, Some("third".to_owned()));
+    roll_back(&mut cluster, &mut rng, (victim, copy), node_state, sabotage).await;
     let pinned = cluster.pinned(2, victim).await;
-    let (mut wrong, mut had_to) = read_one(&cluster, (&client, &pinned), victim, &expected).await;
-    had_to |= caught_up(&cluster, &client, victim).await;
-    if !had_to && plant == Plant::Nothing {
-        wrong.push("the node did not catch up".to_owned());
+    let (mut violations, mut catch_up_seen) = read_one(&cluster, (&client, &pinned), victim, &expected).await;
+    catch_up_seen |= caught_up(&cluster, &client, victim).await;
+    if !catch_up_seen && sabotage == Sabotage::Nothing {
+        violations.push("the node did not catch up".to_owned());
     }
     tokio::time::sleep(Duration::from_secs(90)).await;
     for (key, value) in &expected {
         let (values, _) = read_all(&client, key, &mut dots).await;
         if values != value.iter().cloned().collect::<Vec<_>>() {
-            wrong.push(format!("{key} shows {values:?}, not {value:?}"));
+            violations.push(format!("{key} shows {values:?}, not {value:?}"));
         }
     }
-    // The node names nothing as it did before: every dot names one value.
+    // The node must not reuse any dot.
     for number in 0..KEYS {
         put(&pinned, &key(number), &format!("by n{victim} again"), &CausalContext::default()).await;
         read_all(&client, &key(number), &mut dots).await;
     }
-    wrong
+    violations
 }
 
 #[test]
-fn nothing_returns_and_nothing_old_is_read_when_a_storage_is_put_back_to_an_older_copy() {
+fn offline_rollback_causes_no_resurrection_or_stale_read() {
     for seed in seeds(2_000, 2) {
-        let wrong = simulate(seed, 0.1, |simulation| put_back(simulation, When::Down, Plant::Nothing));
-        assert!(wrong.is_empty(), "seed {seed}: {wrong:#?}");
+        let violations = simulate(seed, 0.1, |simulation| rollback_scenario(simulation, NodeState::Down, Sabotage::Nothing));
+        assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
     }
 }
 
 #[test]
-fn nothing_returns_and_nothing_old_is_read_when_a_storage_goes_back_under_its_node() {
+fn online_rollback_causes_no_resurrection_or_stale_read() {
     for seed in seeds(2_800, 4) {
-        let wrong = simulate(seed, 0.1, |simulation| put_back(simulation, When::Running, Plant::Nothing));
-        assert!(wrong.is_empty(), "seed {seed}: {wrong:#?}");
+        let violations = simulate(seed, 0.1, |simulation| rollback_scenario(simulation, NodeState::Running, Sabotage::Nothing));
+        assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
     }
 }
 
-/// The judge of the scenario above must notice what happens where the others remember nothing.
+/// Verifies that the scenario detects resurrections if the other nodes remember nothing.
 #[test]
-fn a_storage_that_is_put_back_among_the_forgetful_is_found_out() {
-    let wrong = simulate(2_000, 0.1, |simulation| put_back(simulation, When::Down, Plant::Forgetful));
-    assert!(wrong.iter().any(|text| text.contains("shows")), "what was deleted did not return: {wrong:#?}");
+fn check_detects_resurrection_when_peers_forget() {
+    let violations = simulate(2_000, 0.1, |simulation| rollback_scenario(simulation, NodeState::Down, Sabotage::PeersForget));
+    assert!(violations.iter().any(|text| text.contains("no deleted value was resurrected: {violations:#?}")), "what was deleted did not return: {violations:#?}");
 }
 
-/// The mark has not been raised since the copy was made, and nothing was dropped: only what others saw in the storage
-/// tells.
+/// No checkpoint was written and no tombstone was collected since the snapshot, so only the progress that peers have
+/// observed reveals the rollback.
 #[test]
-fn a_copy_that_is_younger_than_the_last_mark_is_noticed() {
+fn rollback_to_recent_snapshot_is_detected() {
     for seed in seeds(2_600, 2) {
         simulate(seed, 0.1, |simulation| async move {
             let mut rng = simulation.rng("young");
@@ -281,7 +281,7 @@ fn a_copy_that_is_younger_than_the_last_mark_is_noticed() {
             let victim = rng.random_range(1..=3);
             tokio::time::sleep(Duration::from_secs(rng.random_range(0..55))).await;
             let copy = cluster.snapshot(victim);
-            // By the victim alone, or by any.
+            // Write either through the victim or through any node.
             let writer = if rng.random_bool(0.5) { cluster.pinned(2, victim).await } else { client.clone() };
             for number in 0..rng.random_range(1..=KEYS) {
                 let (_, context) = read_all(&client, &key(number), &mut dots).await;
@@ -292,9 +292,9 @@ fn a_copy_that_is_younger_than_the_last_mark_is_noticed() {
             cluster.crash(victim);
             cluster.start_node_on(victim, Some(copy)).await;
             let pinned = cluster.pinned(3, victim).await;
-            let (wrong, had_to) = read_one(&cluster, (&client, &pinned), victim, &expected).await;
-            assert_eq!(wrong, Vec::<String>::new());
-            assert!(had_to || caught_up(&cluster, &client, victim).await, "nobody noticed");
+            let (violations, catch_up_seen) = read_one(&cluster, (&client, &pinned), victim, &expected).await;
+            assert_eq!(violations, Vec::<String>::new());
+            assert!(catch_up_seen || caught_up(&cluster, &client, victim).await, "the rollback was not detected");
             for number in 0..KEYS {
                 put(&pinned, &key(number), "third", &CausalContext::default()).await;
                 read_all(&client, &key(number), &mut dots).await;
@@ -303,15 +303,15 @@ fn a_copy_that_is_younger_than_the_last_mark_is_noticed() {
     }
 }
 
-/// No checkpoint was written since the copy, and those who saw more have forgotten it.
+/// No checkpoint was written since the snapshot, and the peers have forgotten the progress that they observed.
 #[test]
-fn a_young_copy_that_nobody_notices_replaces_no_write_that_it_lacks() {
-    for is_stopped_at_once in [false, true] {
-        simulate(2_800, 0.1, move |simulation| young_copy(simulation, is_stopped_at_once));
+fn undetected_rollback_does_not_replace_missed_write() {
+    for restart_twice in [false, true] {
+        simulate(2_800, 0.1, move |simulation| recent_snapshot_scenario(simulation, restart_twice));
     }
 }
 
-async fn young_copy(simulation: Simulation, is_stopped_at_once: bool) {
+async fn recent_snapshot_scenario(simulation: Simulation, restart_twice: bool) {
     let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
     let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
     let client = cluster.pinned(1, 3).await;
@@ -322,7 +322,7 @@ async fn young_copy(simulation: Simulation, is_stopped_at_once: bool) {
 
     (1..=3).for_each(|number| cluster.crash(number));
     cluster.host(3).disk.put_back(copy);
-    if is_stopped_at_once {
+    if restart_twice {
         cluster.start_node(3).await;
         cluster.stop(3).await;
     }
@@ -336,9 +336,9 @@ async fn young_copy(simulation: Simulation, is_stopped_at_once: bool) {
     assert_eq!(client.get_with("key", all).await.unwrap().siblings.len(), 2);
 }
 
-/// Storages that are as they were when their nodes were killed are not taken for copies.
+/// Storage that is unchanged since its node was killed must not be mistaken for a restored snapshot.
 #[test]
-fn a_killed_node_that_kept_all_answers_at_once_under_its_epoch() {
+fn killed_node_with_intact_storage_keeps_its_epoch() {
     simulate(2_700, 0.1, |simulation| async move {
         let mut cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
         let client = cluster.client(1).await;
@@ -348,7 +348,7 @@ fn a_killed_node_that_kept_all_answers_at_once_under_its_epoch() {
             }
             let (copy, epoch) = (cluster.snapshot(victim), cluster.engines()[&victim].epoch());
             cluster.crash(victim);
-            // These it misses, and that is no reason either.
+            // Missing these writes is no reason to catch up either.
             for number in 0..KEYS {
                 put(&client, &key(number), "while it is away", &CausalContext::default()).await;
             }
@@ -359,15 +359,15 @@ fn a_killed_node_that_kept_all_answers_at_once_under_its_epoch() {
     });
 }
 
-/// A write that only one node has, since the others were cut off, outlives that its storage goes back to a copy with
-/// it, though others have dropped records before and after.
+/// A write that only an isolated node stored survives a rollback to a snapshot that contains it, although the other
+/// nodes have collected tombstones.
 #[test]
-fn a_write_that_only_an_older_copy_holds_is_not_lost() {
+fn write_held_only_by_snapshot_survives() {
     simulate(2_100, 0.1, |simulation| async move {
         let mut cluster = Cluster::start_with(
             simulation.clone(),
             Conditions::default(),
-            Setup { nodes: 3, reap_after: Some(AFTER), ..Setup::default() },
+            Setup { nodes: 3, reap_after: Some(GRACE_PERIOD), ..Setup::default() },
         )
         .await;
         let (client, pinned) = (cluster.client(1).await, cluster.pinned(2, 1).await);
@@ -377,14 +377,14 @@ fn a_write_that_only_an_older_copy_holds_is_not_lost() {
             let (_, context) = read_all(&client, &key(number), &mut dots).await;
             delete(&client, &key(number), &context).await;
         }
-        gone(&cluster).await;
+        wait_until_collected(&cluster).await;
         cluster.isolate(1, true);
         let alone = PutOptions { w: Some(Consistency::One), sloppy: Some(false), ..PutOptions::default() };
         for number in 0..8 {
             pinned.put(format!("alone{number}"), "kept", alone.clone()).await.unwrap();
         }
         let copy = cluster.snapshot(1);
-        // The copy is older than this, which the others learn of before the node is gone.
+        // The snapshot lacks these writes, which the peers observe before the node stops.
         for number in 0..8 {
             pinned.put(format!("later{number}"), "lost with its only disk", alone.clone()).await.unwrap();
         }
@@ -392,18 +392,18 @@ fn a_write_that_only_an_older_copy_holds_is_not_lost() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         cluster.stop(1).await;
         cluster.start_node_on(1, Some(copy)).await;
-        assert!(caught_up(&cluster, &client, 1).await, "the node did not notice");
+        assert!(caught_up(&cluster, &client, 1).await, "the node did not detect the rollback");
         for number in 0..8 {
             let (values, _) = read_all(&client, &format!("alone{number}"), &mut dots).await;
             assert_eq!(values, ["kept"]);
         }
-        assert!(dead_everywhere(&cluster).await.values().all(|dead| *dead == 0));
+        assert!(tombstone_counts(&cluster).await.values().all(|dead| *dead == 0));
     });
 }
 
-/// Reads at a single replica never miss what was acknowledged by all, while a node fills its new disk.
+/// While a node refills a new disk, reads with R = 1 never miss a write that all owners acknowledged.
 #[test]
-fn a_node_with_a_new_disk_answers_no_reads_until_it_is_filled() {
+fn node_with_new_disk_serves_no_reads_until_refilled() {
     for seed in seeds(2_200, 2) {
         simulate(seed, 0.1, |simulation| async move {
             let mut cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
@@ -416,8 +416,8 @@ fn a_node_with_a_new_disk_answers_no_reads_until_it_is_filled() {
             tokio::time::sleep(Duration::from_secs(5)).await;
             cluster.start_node(3).await;
             let pinned = cluster.pinned(2, 3).await;
-            let mut answered = 0;
-            while answered < 10 * KEYS {
+            let mut served = 0;
+            while served < 10 * KEYS {
                 for number in 0..KEYS {
                     let options = GetOptions {
                         r: Some(Consistency::One),
@@ -426,7 +426,7 @@ fn a_node_with_a_new_disk_answers_no_reads_until_it_is_filled() {
                     };
                     let Ok(found) = pinned.get_with(key(number), options).await else { continue };
                     assert!(found.exists(), "{} was read from an empty disk", key(number));
-                    answered += 1;
+                    served += 1;
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
@@ -435,10 +435,10 @@ fn a_node_with_a_new_disk_answers_no_reads_until_it_is_filled() {
     }
 }
 
-/// A node that was started for the first time and lost its disk at once, be it before it could tell anybody how far its
-/// storage had come, is not taken for one that had nothing yet.
+/// A node that loses its disk right after its first start, possibly before reporting any progress, must not be mistaken
+/// for a node that never had data.
 #[test]
-fn a_node_that_loses_its_disk_within_its_first_second_catches_up() {
+fn node_that_loses_disk_after_first_start_catches_up() {
     for seed in seeds(2_250, 20) {
         simulate(seed, 0.1, |simulation| async move {
             let mut rng = simulation.rng("first second");
@@ -448,17 +448,17 @@ fn a_node_that_loses_its_disk_within_its_first_second_catches_up() {
             client.put(key(0), "value", all).await.unwrap();
             let victim = rng.random_range(1..=3);
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..300))).await;
-            assert!(cluster.status(&client, victim).await.uptime_s < 2, "it is no first second any more");
+            assert!(cluster.status(&client, victim).await.uptime_s < 2, "the node has been running for too long");
             cluster.crash(victim);
             cluster.start_node(victim).await;
-            assert!(caught_up(&cluster, &client, victim).await, "an empty storage was trusted");
+            assert!(caught_up(&cluster, &client, victim).await, "the node trusted its empty storage");
         });
     }
 }
 
-/// All nodes at once, each on what it had: nobody waits for anybody, and no epoch is spent.
+/// All nodes restart with their data. None waits for another, and none starts a new epoch.
 #[test]
-fn a_cluster_that_is_started_again_as_a_whole_serves_within_seconds() {
+fn full_cluster_restart_is_fast() {
     simulate(2_300, 0.1, |simulation| async move {
         let mut cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
         let client = cluster.client(1).await;
@@ -467,13 +467,13 @@ fn a_cluster_that_is_started_again_as_a_whole_serves_within_seconds() {
         }
         tokio::time::sleep(Duration::from_secs(100)).await;
         let epochs: Vec<_> = cluster.engines().values().map(Engine::epoch).collect();
-        let copies: Vec<_> = (1..=3).map(|number| cluster.snapshot(number)).collect();
+        let snapshots: Vec<_> = (1..=3).map(|number| cluster.snapshot(number)).collect();
         (1..=3).for_each(|number| cluster.crash(number));
         client.close().await;
-        for (number, copy) in (1..=3).zip(copies) {
+        for (number, copy) in (1..=3).zip(snapshots) {
             cluster.start_node_on(number, Some(copy)).await;
         }
-        let began = simulation.elapsed();
+        let start = simulation.elapsed();
         let client = cluster.client(2).await;
         for number in 0..KEYS {
             let options = GetOptions {
@@ -483,8 +483,8 @@ fn a_cluster_that_is_started_again_as_a_whole_serves_within_seconds() {
             };
             assert!(client.get_with(key(number), options).await.unwrap().exists());
         }
-        let took = simulation.elapsed() - began;
-        assert!(took < Duration::from_secs(10), "{took:?}");
+        let elapsed = simulation.elapsed() - start;
+        assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
         for number in 1..=3 {
             assert_eq!(cluster.status(&client, number).await.health, "ok");
         }
@@ -492,9 +492,9 @@ fn a_cluster_that_is_started_again_as_a_whole_serves_within_seconds() {
     });
 }
 
-/// A node that finds nobody takes a new epoch, since nobody can say what it has named, and serves alone.
+/// Without peers to confirm which dots it has issued, a node must start a new epoch. It then serves requests alone.
 #[test]
-fn a_node_that_finds_nobody_takes_a_new_epoch_and_serves() {
+fn node_without_peers_starts_new_epoch_and_serves() {
     simulate(2_400, 0.1, |simulation| async move {
         let mut cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
         let client = cluster.client(1).await;
@@ -544,11 +544,11 @@ fn full_cluster_accepts_deletes_and_recovers() {
             let (deleted, _) = tokio::join!(client.delete(format!("old{number}"), options), other);
             deleted.unwrap();
         }
-        let give_up = simulation.elapsed() + CAUGHT_UP;
+        let deadline = simulation.elapsed() + CATCH_UP_TIMEOUT;
         // Polling with puts would fill the first node that recovers with siblings.
         for node in 1..=3 {
             while cluster.status(&client, node).await.health != "ok" {
-                assert!(simulation.elapsed() < give_up, "the deletes freed no space on node {node}");
+                assert!(simulation.elapsed() < deadline, "the deletes freed no space on node {node}");
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         }
@@ -556,7 +556,7 @@ fn full_cluster_accepts_deletes_and_recovers() {
 }
 
 #[test]
-fn a_node_that_starts_on_a_full_disk_answers_reads_and_takes_writes_once_there_is_room() {
+fn node_started_on_full_disk_serves_reads_and_recovers() {
     simulate(2_950, 0.1, |simulation| async move {
         let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
         let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
@@ -567,22 +567,22 @@ fn a_node_that_starts_on_a_full_disk_answers_reads_and_takes_writes_once_there_i
         cluster.host(3).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
         cluster.restart_node(3).await;
 
-        let through = cluster.pinned(4, 3).await;
+        let pinned = cluster.pinned(4, 3).await;
         let one = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
-        through.get_with("key", one.clone()).await.unwrap();
-        // It has heard how far its storage had come, and now there is nobody else to read from.
+        pinned.get_with("key", one.clone()).await.unwrap();
+        // The node has validated its storage with its peers. After the partition, it can only read locally.
         cluster.partition(&[3], &[1, 2], true);
-        assert_eq!(through.get_with("key", one).await.unwrap().single().unwrap(), "value");
+        assert_eq!(pinned.get_with("key", one).await.unwrap().single().unwrap(), "value");
         cluster.partition(&[3], &[1, 2], false);
         assert!(
             client.put("key", "refused", everywhere.clone()).await.is_err(),
-            "all were to take it, and one is full"
+            "a write with W = all succeeded although one node is full"
         );
 
         cluster.host(3).disk.set_faults(DiskFaults::default());
-        let give_up = simulation.elapsed() + CAUGHT_UP;
+        let deadline = simulation.elapsed() + CATCH_UP_TIMEOUT;
         while client.put("key", "taken", everywhere.clone()).await.is_err() {
-            assert!(simulation.elapsed() < give_up, "it takes no writes although there is room");
+            assert!(simulation.elapsed() < deadline, "the node rejects writes although it has free space");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });

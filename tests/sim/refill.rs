@@ -1,4 +1,4 @@
-//! A node that lost all it held has it again soon, also beside writes that never pause.
+//! A node that lost all its data is refilled quickly, even under continuous writes.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::recovery::caught_up;
 use crate::world::{Simulation, simulate};
 
 const KEYS: usize = 1_000;
-/// How long it may take: a few seconds of these are for finding out.
-const SOON: Duration = Duration::from_secs(15);
+/// The time limit for the refill, including a few seconds to detect the loss.
+const REFILL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Overwrites a few keys, 500 times a second. On their way are then always some writes that not all owners have.
-async fn write_on(client: &Client) {
+/// Overwrites a few keys 500 times per second, so that some writes have always reached only part of their owners.
+async fn write_continuously(client: &Client) {
     let mut due = Instant::now();
     for number in 0_u64.. {
         due += Duration::from_millis(32);
@@ -28,7 +28,7 @@ async fn write_on(client: &Client) {
 }
 
 #[test]
-fn a_lost_copy_is_filled_soon_beside_writes() {
+fn lost_replica_is_refilled_quickly_under_writes() {
     simulate(5, 0.1, |simulation: Simulation| async move {
         let conditions = Conditions { latency: Duration::from_millis(5), ..Conditions::default() };
         let mut cluster = Cluster::start(simulation, conditions, 3).await;
@@ -39,18 +39,18 @@ fn a_lost_copy_is_filled_soon_beside_writes() {
         cluster.crash(3);
         sleep(Duration::from_secs(3)).await;
         cluster.start_node(3).await;
-        let began = Instant::now();
+        let start = Instant::now();
         let writer = cluster.client(2).await;
         tokio::select! {
             biased;
-            had_to = caught_up(&cluster, &client, 3) => assert!(had_to, "it answered without what it had lost"),
-            () = write_on(&writer) => unreachable!("it goes on for ever"),
+            catch_up_seen = caught_up(&cluster, &client, 3) => assert!(catch_up_seen, "the node served reads without catching up"),
+            () = write_continuously(&writer) => unreachable!("the writer never stops"),
         }
-        assert!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+        assert!(start.elapsed() < REFILL_TIMEOUT, "the refill took {:?}", start.elapsed());
 
-        let alone = cluster.pinned(3, 3).await;
+        let pinned = cluster.pinned(3, 3).await;
         let one = || GetOptions { r: Some(Consistency::One), ..GetOptions::default() };
-        let reads = (0..KEYS).map(|number| alone.get_with(format!("key {number}"), one()));
-        assert!(join_all(reads).await.into_iter().all(|found| found.unwrap().exists()), "a key is not there");
+        let reads = (0..KEYS).map(|number| pinned.get_with(format!("key {number}"), one()));
+        assert!(join_all(reads).await.into_iter().all(|found| found.unwrap().exists()), "a key is missing");
     });
 }

@@ -1,4 +1,4 @@
-//! Plain overwrites and deletes replace all that a quorum knows, through whichever node they go.
+//! Overwrites and deletes without a context replace every version that a quorum knows, through any coordinator.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ async fn values(client: &Client, key: &'static str) -> Vec<String> {
 }
 
 #[test]
-fn an_overwrite_through_a_node_that_missed_the_value_replaces_it() {
+fn overwrite_through_stale_node_replaces_value() {
     for seed in seeds(1, 3) {
         simulate(seed, 0.1, |simulation| async move {
             let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
@@ -45,7 +45,7 @@ fn an_overwrite_through_a_node_that_missed_the_value_replaces_it() {
 }
 
 #[test]
-fn of_overwrites_at_the_same_time_at_least_one_stays() {
+fn one_of_concurrent_overwrites_survives() {
     for seed in seeds(1, 3) {
         simulate(seed, 0.1, |simulation| async move {
             let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
@@ -65,7 +65,7 @@ fn of_overwrites_at_the_same_time_at_least_one_stays() {
 }
 
 #[test]
-fn overwrites_one_after_the_other_leave_one_value_however_clocks_are() {
+fn sequential_overwrites_leave_one_value_despite_clock_skew() {
     for seed in seeds(1, 3) {
         simulate(seed, 0.1, |simulation| async move {
             let mut cluster = Cluster::start(simulation, Conditions::default(), 5).await;
@@ -81,7 +81,7 @@ fn overwrites_one_after_the_other_leave_one_value_however_clocks_are() {
 }
 
 #[test]
-fn a_node_whose_clock_is_late_replaces_what_it_has_missed() {
+fn node_with_slow_clock_replaces_missed_value() {
     for seed in seeds(1, 3) {
         simulate(seed, 0.1, |simulation| async move {
             let mut cluster = Cluster::start(simulation, Conditions::default(), 3).await;
@@ -89,7 +89,7 @@ fn a_node_whose_clock_is_late_replaces_what_it_has_missed() {
             cluster.crash(3);
             cluster.start_node(3).await;
             let (through_1, through_3) = (cluster.pinned(1, 1).await, cluster.pinned(2, 3).await);
-            // They greet each other.
+            // Wait for the gossip handshakes.
             tokio::time::sleep(Duration::from_secs(1)).await;
             cluster.partition(&[1], &[3], true);
             tokio::time::sleep(Duration::from_secs(4)).await;
@@ -105,18 +105,18 @@ fn a_node_whose_clock_is_late_replaces_what_it_has_missed() {
 }
 
 #[test]
-fn a_session_replaces_what_it_has_read_though_no_node_that_answers_has_it() {
+fn session_replaces_version_on_unreachable_node() {
     for seed in seeds(1, 3) {
         simulate(seed, 0.1, |simulation| async move {
             let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
             let client = cluster.client(1).await;
             let session = client.session();
-            let part_all = |blocked| {
+            let isolate_all = |blocked| {
                 cluster.partition(&[1], &[2, 3], blocked);
                 cluster.partition(&[2], &[3], blocked);
             };
 
-            part_all(true);
+            isolate_all(true);
             let one = Some(Consistency::One);
             let written = client.put("key", "old", PutOptions { w: one, ..PutOptions::default() }).await.unwrap();
             let holder =
@@ -129,8 +129,8 @@ fn a_session_replaces_what_it_has_read_though_no_node_that_answers_has_it() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
 
-            // The client cannot reach it either.
-            part_all(false);
+            // Isolate the holder from the client as well.
+            isolate_all(false);
             cluster.partition(&[holder], &[1, 2, 3, 101], true);
             tokio::time::sleep(Duration::from_secs(4)).await;
             session.set("key", "new").await.unwrap();
@@ -145,7 +145,7 @@ fn a_session_replaces_what_it_has_read_though_no_node_that_answers_has_it() {
 }
 
 #[test]
-fn a_batch_of_overwrites_leaves_the_last_value_of_each_key() {
+fn batch_of_overwrites_keeps_last_value_per_key() {
     simulate(1, 0.1, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.client(1).await;
@@ -165,10 +165,10 @@ fn a_batch_of_overwrites_leaves_the_last_value_of_each_key() {
     });
 }
 
-/// A record and what its readers are given name the nodes that coordinated writes, and a few of the last writes: no
-/// more of them, however many clients write however often.
+/// A record and its context list only the coordinating nodes and a few recent writes, regardless of the number of
+/// clients and writes.
 #[test]
-fn neither_records_nor_contexts_grow_with_writers_or_writes() {
+fn record_and_context_sizes_are_bounded() {
     simulate(1, 0.1, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let mut sizes = Vec::new();
@@ -185,9 +185,9 @@ fn neither_records_nor_contexts_grow_with_writers_or_writes() {
             sizes.push((context, stored.sum::<usize>()));
             client.close().await;
         }
-        // Counts take a byte more from 128 on.
+        // Counters from 128 upwards take an additional byte.
         let (early, late) = (sizes[3], sizes[29]);
-        assert!(late.0 <= early.0 + 16 && late.1 <= early.1 + 16, "they grow: {sizes:?}");
+        assert!(late.0 <= early.0 + 16 && late.1 <= early.1 + 16, "the sizes grow: {sizes:?}");
     });
 }
 
@@ -215,7 +215,7 @@ fn session_recovers_from_lost_version() {
             };
             assert_eq!(read().await.unwrap(), "lost");
 
-            // While n1 is down, it may still have the version.
+            // While n1 is down, the cluster cannot tell whether it still has the version.
             cluster.crash(1);
             cluster.partition(&[1, 101], &[2, 3], false);
             tokio::time::sleep(Duration::from_secs(10)).await;
@@ -256,7 +256,7 @@ fn pinned_session_waits_for_unreachable_owner() {
         writer.set(key.clone(), "old").await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
 
-        // The holder writes a version that reaches nobody else, and the session reads it while n1 reaches no other node.
+        // The holder writes a version that is not replicated, and the session reads it while n1 reaches no other node.
         let others: Vec<usize> = (2..=5).filter(|node| *node != holder).collect();
         cluster.partition(&[holder], &[1], true);
         cluster.partition(&[holder, 1], &others, true);

@@ -382,5 +382,5 @@ fn checks_detect_loss_of_w_disks() {
         let history = history.borrow();
         find_violations(&history, &found, 0)
     });
-    assert!(violations.iter().any(|violations| violations.starts_with("acknowledged writes survive")), "{violations:?}");
+    assert!(violations.iter().any(|violation| violation.starts_with("acknowledged writes survive")), "{violations:?}");
 }

@@ -1,4 +1,4 @@
-//! Puts, and gets, that come at the same time go their way together, and yet each by its own terms.
+//! Concurrent puts and gets are batched, but each keeps its own deadline and outcome.
 
 use std::time::Duration;
 
@@ -14,40 +14,40 @@ use crate::replicas::records;
 use crate::world::{Simulation, simulate};
 
 const SHORT: Duration = Duration::from_millis(100);
-/// How long what holds the puts up takes.
-const HELD: Duration = Duration::from_millis(250);
+/// The injected disk or network delay.
+const DELAY: Duration = Duration::from_millis(250);
 
 #[test]
-fn a_put_keeps_its_own_deadline_whether_the_disk_or_the_replicas_are_slow() {
-    for is_disk in [true, false] {
+fn batched_put_keeps_its_own_deadline() {
+    for slow_disk in [true, false] {
         simulate(1, 0.0, move |simulation| async move {
             let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
             let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
             let client = cluster.pinned(1, 1).await;
             client.set("warm", "w").await.unwrap();
 
-            if is_disk {
-                cluster.host(1).disk.set_faults(DiskFaults { slow: Some((HELD, HELD)), ..DiskFaults::default() });
+            if slow_disk {
+                cluster.host(1).disk.set_faults(DiskFaults { slow: Some((DELAY, DELAY)), ..DiskFaults::default() });
             } else {
                 for other in [2, 3] {
-                    cluster.network.set(address(other).ip(), address(1).ip(), |link| link.latency = HELD);
+                    cluster.network.set(address(other).ip(), address(1).ip(), |link| link.latency = DELAY);
                 }
             }
 
-            let began = Instant::now();
+            let start = Instant::now();
             let set = async |key: &'static str, timeout| {
-                (client.put(key, "value", SetOptions::default().timeout(timeout).into()).await, began.elapsed())
+                (client.put(key, "value", SetOptions::default().timeout(timeout).into()).await, start.elapsed())
             };
-            let (hurried, patient) = join(set("hurried", SHORT), set("patient", 20 * HELD)).await;
+            let (short, long) = join(set("short", SHORT), set("long", 20 * DELAY)).await;
 
-            assert!(hurried.0.unwrap_err().may_have_applied() && hurried.1 <= SHORT + SHORT / 10);
-            assert!(patient.0.is_ok() && patient.1 >= HELD, "{patient:?}");
+            assert!(short.0.unwrap_err().may_have_applied() && short.1 <= SHORT + SHORT / 10);
+            assert!(long.0.is_ok() && long.1 >= DELAY, "{long:?}");
         });
     }
 }
 
 #[test]
-fn of_one_key_that_a_request_writes_more_often_than_fits_one_operation_the_last_value_stays() {
+fn last_write_wins_when_request_spans_batches() {
     simulate(1, 0.0, |simulation| async move {
         let setup = Setup { nodes: 3, last_write_wins: true, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
@@ -70,12 +70,12 @@ fn of_one_key_that_a_request_writes_more_often_than_fits_one_operation_the_last_
 }
 
 #[test]
-fn a_put_that_is_refused_takes_no_other_along_and_nothing_stays_open() {
+fn rejected_put_does_not_affect_its_batch() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.pinned(1, 1).await;
         client.set("taken", "w").await.unwrap();
-        let open = cluster.in_flight(1).await;
+        let in_flight = cluster.in_flight(1).await;
 
         let absent = PutOptions { condition: Some(Condition::IfAbsent), ..PutOptions::default() };
         let siblings = (0..40).map(|_| client.put("crowded", "value", PutOptions::default()));
@@ -83,11 +83,11 @@ fn a_put_that_is_refused_takes_no_other_along_and_nothing_stays_open() {
 
         assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini::common::limits::SIBLINGS_MAX);
         assert!(conditional.is_err());
-        assert_eq!(cluster.in_flight(1).await, open);
+        assert_eq!(cluster.in_flight(1).await, in_flight);
     });
 }
 
-/// Writes keys through n1, whose values are their names, and waits until all owners have them.
+/// Writes keys through n1 with W = all. Each value equals its key.
 async fn with_keys(simulation: Simulation, keys: &[&'static str]) -> (Cluster, Client) {
     let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
     let client = cluster.pinned(1, 1).await;
@@ -98,42 +98,42 @@ async fn with_keys(simulation: Simulation, keys: &[&'static str]) -> (Cluster, C
 }
 
 #[test]
-fn of_gets_that_go_together_only_the_one_whose_replicas_differ_reads_again() {
+fn only_mismatching_get_in_batch_is_reread() {
     simulate(1, 0.0, |simulation| async move {
         let (cluster, client) = with_keys(simulation, &["missed"]).await;
         let engine = &cluster.engines()[&1];
-        let held = records(engine, cluster.info.partitions.buckets()).await;
-        let missed = held.into_keys().map(|(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } });
+        let stored = records(engine, cluster.info.partitions.buckets()).await;
+        let missed = stored.into_keys().map(|(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } });
         engine.write(engine.epoch(), missed.collect()).await.unwrap();
         client.set_with("agreed", "agreed", SetOptions::default().w(Consistency::All)).await.unwrap();
-        let open = cluster.in_flight(1).await;
+        let in_flight = cluster.in_flight(1).await;
 
         let found = join_all(["agreed", "missed", "absent"].map(|key| client.get(key))).await;
         let values: Vec<_> = found.into_iter().map(|found| found.unwrap().value().unwrap()).collect();
         assert_eq!(values, [Some("agreed".into()), Some("missed".into()), None]);
         assert_eq!(cluster.metric(1, "dynamomini_digest_mismatches_total").await, 1.0);
-        assert_eq!(cluster.in_flight(1).await, open);
+        assert_eq!(cluster.in_flight(1).await, in_flight);
     });
 }
 
 #[test]
-fn a_get_keeps_its_own_deadline_and_takes_the_answer_of_the_slow_replica_that_it_asked_first() {
+fn batched_get_keeps_its_deadline_and_uses_first_response() {
     simulate(1, 0.0, |simulation| async move {
-        let (cluster, client) = with_keys(simulation, &["hurried", "patient"]).await;
+        let (cluster, client) = with_keys(simulation, &["short", "long"]).await;
         for other in [2, 3] {
-            cluster.network.set(address(other).ip(), address(1).ip(), |link| link.latency = HELD);
+            cluster.network.set(address(other).ip(), address(1).ip(), |link| link.latency = DELAY);
         }
 
-        let began = Instant::now();
+        let start = Instant::now();
         let get = async |key: &'static str, timeout| {
             let options = GetOptions { timeout: Some(timeout), ..GetOptions::default() };
-            (client.get_with(key, options).await, began.elapsed())
+            (client.get_with(key, options).await, start.elapsed())
         };
-        let (hurried, patient) = join(get("hurried", SHORT), get("patient", 20 * HELD)).await;
+        let (short, long) = join(get("short", SHORT), get("long", 20 * DELAY)).await;
 
-        assert!(hurried.0.is_err() && hurried.1 <= SHORT + SHORT / 10, "{hurried:?}");
-        // The one that is asked beside it answers 10 ms later at least.
-        assert!(patient.0.is_ok() && (HELD..HELD + Duration::from_millis(10)).contains(&patient.1), "{patient:?}");
+        assert!(short.0.is_err() && short.1 <= SHORT + SHORT / 10, "{short:?}");
+        // The response of the hedged replica arrives at least 10 ms later.
+        assert!(long.0.is_ok() && (DELAY..DELAY + Duration::from_millis(10)).contains(&long.1), "{long:?}");
         assert!(cluster.metric(1, "dynamomini_hedges_total").await >= 2.0);
     });
 }

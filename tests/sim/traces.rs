@@ -1,4 +1,4 @@
-//! One request as its traces show it: from the client through the coordinator to the storage of the replicas.
+//! Tracing spans follow a request from the client through the coordinator to the replicas' storage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::cluster::Cluster;
 use crate::network::Conditions;
 use crate::world::{Simulation, simulate};
 
-/// The spans that were begun: the names from the root on, with the fields of all of them.
+/// The recorded spans, each with its path from the root and the fields of all its ancestors.
 #[derive(Clone, Default)]
 struct Spans(Arc<Mutex<Vec<(String, Fields)>>>);
 
@@ -48,13 +48,12 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Spans {
 }
 
 #[test]
-fn a_request_is_one_tree_of_spans_at_the_client_and_at_each_node_under_one_number() {
+fn spans_share_request_id_across_nodes() {
     simulate(3, 0.0, |simulation: Simulation| async move {
         let spans = Spans::default();
-        // With one subscriber alone, whoever first reaches a span on another thread, without any, would decide that
-        // nobody wants it.
+        // With only one subscriber, another thread that reaches a callsite first would cache it as disabled.
         let _another = tracing::Dispatch::new(tracing_subscriber::registry());
-        let _here = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
+        let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.client(1).await;
         client.put("key", "value", PutOptions::default()).await.unwrap();
@@ -62,18 +61,18 @@ fn a_request_is_one_tree_of_spans_at_the_client_and_at_each_node_under_one_numbe
 
         let spans = spans.0.lock().unwrap().clone();
         let operation = |verb: &str| {
-            let is = |fields: &Fields| fields.0.get("verb").is_some_and(|of| of == verb);
-            let mut found = spans.iter().filter(|(path, fields)| path == "/operation" && is(fields));
+            let has_verb = |fields: &Fields| fields.0.get("verb").is_some_and(|actual| actual == verb);
+            let mut found = spans.iter().filter(|(path, fields)| path == "/operation" && has_verb(fields));
             let (_, fields) = found.next().expect("the operation has a span");
             assert!(found.next().is_none());
             assert_eq!(fields.0["namespace"], "default");
             fields.0["request"].clone()
         };
-        let of = |number: &str| -> Vec<&str> {
-            let of = |fields: &Fields| fields.0.get("request").is_some_and(|of| of == number);
-            spans.iter().filter(|(_, fields)| of(fields)).map(|(path, _)| path.as_str()).collect()
+        let paths_of = |request_id: &str| -> Vec<&str> {
+            let matches = |fields: &Fields| fields.0.get("request").is_some_and(|id| id == request_id);
+            spans.iter().filter(|(_, fields)| matches(fields)).map(|(path, _)| path.as_str()).collect()
         };
-        let put = of(&operation("put"));
+        let put = paths_of(&operation("put"));
         for path in [
             "/operation/attempt",
             "/request/coordinate_put/storage_write",
@@ -82,9 +81,9 @@ fn a_request_is_one_tree_of_spans_at_the_client_and_at_each_node_under_one_numbe
         ] {
             assert!(put.contains(&path), "{path} is not among {put:?}");
         }
-        // One coordinates, two apply.
+        // One node coordinates and two apply the write.
         assert_eq!(put.iter().filter(|path| **path == "/request").count(), 3, "{put:?}");
-        let get = of(&operation("get"));
+        let get = paths_of(&operation("get"));
         for path in ["/operation/attempt", "/request/coordinate_get/peer_call", "/request/storage_read"] {
             assert!(get.contains(&path), "{path} is not among {get:?}");
         }
@@ -93,27 +92,27 @@ fn a_request_is_one_tree_of_spans_at_the_client_and_at_each_node_under_one_numbe
 }
 
 #[test]
-fn records_that_go_as_one_message_are_each_in_the_trace_of_their_request() {
+fn batched_records_keep_their_request_ids() {
     simulate(4, 0.0, |simulation: Simulation| async move {
         let spans = Spans::default();
         let _another = tracing::Dispatch::new(tracing_subscriber::registry());
-        let _here = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
+        let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.client(1).await;
         let puts = (0..20).map(|at| client.put(format!("key {at}"), "value", PutOptions::default()));
         join_all(puts).await.into_iter().for_each(|put| drop(put.unwrap()));
 
         let spans = spans.0.lock().unwrap().clone();
-        let is = |fields: &Fields, name: &str, value: &str| fields.0.get(name).is_some_and(|of| of == value);
-        let numbers = |path: &str, name: &str, value: &str| -> BTreeSet<String> {
-            let found = spans.iter().filter(|(at, fields)| at == path && is(fields, name, value));
+        let has_field = |fields: &Fields, name: &str, value: &str| fields.0.get(name).is_some_and(|actual| actual == value);
+        let request_ids = |path: &str, name: &str, value: &str| -> BTreeSet<String> {
+            let found = spans.iter().filter(|(at, fields)| at == path && has_field(fields, name, value));
             found.map(|(_, fields)| fields.0["request"].clone()).collect()
         };
-        let asked = numbers("/operation", "verb", "put");
-        let applied = numbers("/request/storage_write", "verb", "apply");
-        assert_eq!(asked.len(), 20);
-        assert!(asked.is_subset(&applied), "{asked:?} were asked for, {applied:?} applied");
-        let together = numbers("/request/storage_write", "op", "apply_all");
-        assert!(asked.intersection(&together).count() >= 10, "only {together:?} went together");
+        let requested = request_ids("/operation", "verb", "put");
+        let applied = request_ids("/request/storage_write", "verb", "apply");
+        assert_eq!(requested.len(), 20);
+        assert!(requested.is_subset(&applied), "requested {requested:?}, but applied {applied:?}");
+        let batched = request_ids("/request/storage_write", "op", "apply_all");
+        assert!(requested.intersection(&batched).count() >= 10, "only {batched:?} were batched");
     });
 }

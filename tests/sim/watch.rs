@@ -1,5 +1,5 @@
-//! Watching keys while nodes crash, are cut off, stand still and have wrong clocks, and while whoever watches is
-//! interrupted: in the end the last that was told of each key is what the cluster holds.
+//! Watches under crashes, partitions, pauses and clock skew, with a watcher that is interrupted repeatedly. The last
+//! change reported for each key must match the cluster's final state.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -17,15 +17,14 @@ use crate::network::Conditions;
 use crate::replicas::converged;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
-/// Times of faults, each followed by a time in which all comes together.
-const ERAS: usize = 3;
-/// Faults in each.
+/// The number of rounds. Each injects faults, heals them and waits for convergence.
+const ROUNDS: usize = 3;
+/// The number of faults per round.
 const FAULTS: usize = 5;
-/// Keys that are written.
 const KEYS: usize = 12;
 
-/// By key, the values there; none when it is gone.
-type Told = BTreeMap<String, Vec<String>>;
+/// The values of each key. A deleted key has none.
+type ValuesByKey = BTreeMap<String, Vec<String>>;
 
 fn values(found: &Found) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -34,110 +33,110 @@ fn values(found: &Found) -> Vec<String> {
     values
 }
 
-/// Writes and deletes as fast as it is answered. What is not acknowledged may be there or not.
+/// Writes and deletes random keys. A write that fails may or may not be applied.
 async fn write(client: &Client, name: &str, rng: &mut StdRng, stopped: &Cell<bool>) {
     let mut number = 0;
     while !stopped.get() {
         sleep(Duration::from_millis(rng.random_range(0..60))).await;
         number += 1;
         let (key, value) = (format!("k/{}", rng.random_range(0..KEYS)), format!("{name}.{number}"));
-        let done = match rng.random_range(0..5) {
+        let result = match rng.random_range(0..5) {
             0 => client.remove(key).await.map(drop),
             1 => client.put(key, value, PutOptions::default()).await.map(drop),
             _ => client.set(key, value).await.map(drop),
         };
-        drop(done);
+        drop(result);
     }
 }
 
-/// Somebody who watches, and keeps no more than what was told and the text to go on with.
+/// A watching client that keeps only the reported values and its resume token.
 struct Watcher {
     client: Client,
-    kept: String,
-    told: Told,
+    token: String,
+    reported: ValuesByKey,
     changes: usize,
 }
 
 impl Watcher {
     async fn new(client: Client) -> Self {
-        let kept = loop {
+        let token = loop {
             if let Ok(resume) = client.watch("k/", WatchOptions::default()).begin().await {
                 break resume.to_string();
             }
         };
-        Self { client, kept, told: Told::new(), changes: 0 }
+        Self { client, token, reported: ValuesByKey::new(), changes: 0 }
     }
 
     fn resume(&self) -> Watch {
-        let resume: Resume = self.kept.parse().unwrap();
+        let resume: Resume = self.token.parse().unwrap();
         self.client.watch("k/", WatchOptions { resume: Some(resume), ..WatchOptions::default() })
     }
 
-    async fn take(&mut self, watch: &mut Watch) {
-        // Errors say that nobody answers, or too few nodes; it goes on.
+    async fn next_change(&mut self, watch: &mut Watch) {
+        // An error means that too few nodes responded. The watch continues afterwards.
         if let Ok(change) = watch.next().await {
             let change = change.unwrap();
-            self.told.insert(String::from_utf8(change.key.to_vec()).unwrap(), values(&change.found));
-            self.kept = change.resume.to_string();
+            self.reported.insert(String::from_utf8(change.key.to_vec()).unwrap(), values(&change.found));
+            self.token = change.resume.to_string();
             self.changes += 1;
         }
     }
 
-    /// Watches, and is interrupted again and again.
+    /// Watches with repeated interruptions.
     async fn run(&mut self, rng: &mut StdRng, stopped: &Cell<bool>) {
         while !stopped.get() {
             let mut watch = self.resume();
-            let lasts = Duration::from_millis(rng.random_range(0..4_000));
+            let duration = Duration::from_millis(rng.random_range(0..4_000));
             let watching = async {
                 loop {
-                    self.take(&mut watch).await;
+                    self.next_change(&mut watch).await;
                 }
             };
-            drop(timeout(lasts, watching).await);
+            drop(timeout(duration, watching).await);
             sleep(Duration::from_millis(rng.random_range(0..1_500))).await;
         }
     }
 
-    /// Watches until it knows all that is there.
-    async fn learn(&mut self, found: &Told) {
+    /// Watches until the reported values equal `expected`.
+    async fn catch_up(&mut self, expected: &ValuesByKey) {
         let mut watch = self.resume();
-        let learning = async {
-            while self.told != *found {
-                self.take(&mut watch).await;
+        let catching_up = async {
+            while self.reported != *expected {
+                self.next_change(&mut watch).await;
             }
         };
-        let known = timeout(Duration::from_secs(600), learning).await.is_ok();
-        let differs = found.iter().find(|(key, values)| self.told.get(*key) != Some(values));
-        assert!(known, "{differs:?}, but told was {:?}", differs.map(|(key, _)| self.told.get(key)));
+        let caught_up = timeout(Duration::from_secs(600), catching_up).await.is_ok();
+        let differs = expected.iter().find(|(key, values)| self.reported.get(*key) != Some(values));
+        assert!(caught_up, "expected {differs:?}, but the watch reported {:?}", differs.map(|(key, _)| self.reported.get(key)));
     }
 }
 
-/// Faults of one node after the other, each for a while. All are over in the end.
+/// Injects a sequence of temporary faults, each on one node.
 async fn faults(cluster: &mut Cluster, rng: &mut StdRng) {
     for _ in 0..FAULTS {
         sleep(Duration::from_millis(rng.random_range(100..2_000))).await;
         let victim = rng.random_range(1..=cluster.info.members.len());
-        let lasts = Duration::from_millis(rng.random_range(50..6_000));
+        let duration = Duration::from_millis(rng.random_range(50..6_000));
         let fault = rng.random_range(0..5);
-        cluster.network.event(&format!("fault {fault} at n{victim} for {lasts:?}"));
+        cluster.network.event(&format!("fault {fault} at n{victim} for {duration:?}"));
         match fault {
             0 | 1 => {
                 cluster.crash(victim);
                 if rng.random_bool(0.3) {
                     cluster.skew(victim, -rng.random_range(1_000..100_000));
                 }
-                sleep(lasts).await;
+                sleep(duration).await;
                 cluster.start_node(victim).await;
             }
             2 => {
-                // Clients still reach it.
+                // Clients can still reach the node.
                 cluster.isolate(victim, true);
-                sleep(lasts).await;
+                sleep(duration).await;
                 cluster.isolate(victim, false);
             }
             3 => {
                 cluster.network.set_paused(address(victim).ip(), true);
-                sleep(lasts).await;
+                sleep(duration).await;
                 cluster.network.set_paused(address(victim).ip(), false);
             }
             _ => cluster.skew(victim, rng.random_range(-100_000..100_000)),
@@ -148,9 +147,9 @@ async fn faults(cluster: &mut Cluster, rng: &mut StdRng) {
     }
 }
 
-/// What is there, by all owners.
-async fn read_all(client: &Client) -> Told {
-    let mut found = Told::new();
+/// Reads every key from all owners.
+async fn read_all(client: &Client) -> ValuesByKey {
+    let mut found = ValuesByKey::new();
     for key in (0..KEYS).map(|key| format!("k/{key}")) {
         let read = loop {
             let options = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
@@ -158,7 +157,7 @@ async fn read_all(client: &Client) -> Told {
                 break read;
             }
         };
-        // A key that was never written is never told.
+        // A key that was never written is never reported.
         if !read.context.is_empty() {
             found.insert(key, values(&read));
         }
@@ -178,13 +177,13 @@ async fn scenario(simulation: Simulation) -> usize {
     let setup = Setup { nodes, durability, ..Setup::default() };
     let mut cluster = Cluster::start_with(simulation.clone(), conditions, setup).await;
     let writers = [cluster.client(1).await, cluster.client(2).await];
-    let mut dice = ["one", "two", "watcher"].map(|name| simulation.rng(name));
+    let mut rngs = ["one", "two", "watcher"].map(|name| simulation.rng(name));
     let mut watcher = Watcher::new(cluster.client(3).await).await;
 
-    for _ in 0..ERAS {
+    for _ in 0..ROUNDS {
         let stopped = Cell::new(false);
-        let [one, two, watching] = &mut dice;
-        let pass = async {
+        let [one, two, watching] = &mut rngs;
+        let inject = async {
             faults(&mut cluster, &mut rng).await;
             stopped.set(true);
         };
@@ -192,18 +191,18 @@ async fn scenario(simulation: Simulation) -> usize {
             write(&writers[0], "a", one, &stopped),
             write(&writers[1], "b", two, &stopped),
             watcher.run(watching, &stopped),
-            pass
+            inject
         );
         converged(&cluster).await;
         let found = read_all(&writers[0]).await;
-        watcher.learn(&found).await;
+        watcher.catch_up(&found).await;
     }
     watcher.changes
 }
 
-/// `SIM_SEEDS` sets how many.
+/// `SIM_SEEDS` sets the number of seeds.
 #[test]
-fn the_last_that_was_told_of_a_key_is_what_is_there_whatever_failed() {
+fn last_reported_change_matches_final_state() {
     let changes = for_each_seed(seeds(1, 6), |seed| simulate(seed, 0.1, scenario));
-    println!("changes told: {changes:?}");
+    println!("changes reported: {changes:?}");
 }

@@ -78,7 +78,7 @@ async fn settings() {
 #[tokio::test]
 async fn metrics_and_findings() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
-    let families = metrics(cluster.text(0, "admin")).await;
+    let families = metrics(cluster.field(0, "admin")).await;
     let rows = families.iter().map(|(name, family)| [format!("`{name}`"), family.kind.clone(), family.help.clone()]);
     check_section("docs/metrics.md", "metrics", &table(["Metric", "Type", "Description"], rows));
 
@@ -97,7 +97,7 @@ async fn metrics_and_findings() {
 #[tokio::test]
 async fn redis_commands() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let mut connection = Connection::new(tokio::net::TcpStream::connect(cluster.text(0, "redis")).await.unwrap());
+    let mut connection = Connection::new(tokio::net::TcpStream::connect(cluster.field(0, "redis")).await.unwrap());
     let items = |reply: &Reply| match reply {
         Reply::Array(items) => items.clone(),
         other => panic!("expected an array: {other:?}"),

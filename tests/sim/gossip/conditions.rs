@@ -1,17 +1,17 @@
-//! How the simulated network is.
+//! The parameters of the simulated gossip network.
 
 use std::time::Duration;
 
-/// How the network is, where a link has no condition of its own.
+/// The conditions of all links that have no fault of their own.
 #[derive(Debug, Clone)]
 pub(crate) struct Conditions {
-    /// Share of datagrams lost on each one-way path.
+    /// The probability that a datagram is lost.
     pub(crate) loss: f64,
     pub(crate) duplicated: f64,
-    /// Share of datagrams that others overtake.
+    /// The probability that a datagram is delayed so that others overtake it.
     pub(crate) reordered: f64,
     pub(crate) latency: Duration,
-    /// Further delay of each, at most.
+    /// The maximum random delay that is added to `latency`.
     pub(crate) jitter: Duration,
 }
 

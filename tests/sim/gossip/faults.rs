@@ -1,4 +1,5 @@
-//! Deaths that must be seen, and lives that must not be doubted: kills, silence, loss, pauses, cuts, forged refusals.
+//! Failure detection: killed and powered-off members must be detected, and healthy members must survive packet loss,
+//! pauses, partitions and forged port-unreachable messages.
 
 use std::time::Duration;
 
@@ -11,40 +12,40 @@ use super::{judge, seeds};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn seen_failed_within(scenario: &str, seed: u64, members: usize, silent: bool, longest: Duration) {
+fn assert_detected_within(scenario: &str, seed: u64, members: usize, power_off: bool, limit: Duration) {
     let mut net = Net::settled(seed, members);
     net.run_for(Duration::from_millis(1_500 + seed * 37 % 997));
-    let _disk = if silent { net.switch_off(0) } else { net.kill(0) };
-    let took = net.run_while(MINUTE, |net| net.all_see(0, Liveness::Dead));
-    judge::within(&net, scenario, "being seen failed by all", took, longest);
+    let _disk = if power_off { net.power_off(0) } else { net.kill(0) };
+    let elapsed = net.wait_until(MINUTE, |net| net.all_see(0, Liveness::Dead));
+    judge::within(&net, scenario, "detection by all members", elapsed, limit);
     judge::no_false_death(&net, scenario);
 }
 
 #[test]
-fn a_killed_process_is_seen_by_all_within_3_s() {
+fn killed_process_is_detected_within_3_s() {
     for seed in seeds(8) {
         for members in [3, 16, 64] {
-            let longest = Duration::from_secs(3);
-            seen_failed_within("faults::a_killed_process_is_seen_by_all_within_3_s", seed, members, false, longest);
+            let limit = Duration::from_secs(3);
+            assert_detected_within("faults::killed_process_is_detected_within_3_s", seed, members, false, limit);
         }
     }
 }
 
-/// A machine with too much to do runs each of its processes late, again and again, by more than a ping may take.
+/// An overloaded machine repeatedly delays each of its processes by more than the ping timeout.
 #[test]
-fn a_killed_process_is_seen_where_all_members_run_late() {
-    let scenario = "faults::a_killed_process_is_seen_where_all_members_run_late";
+fn killed_process_is_detected_on_overloaded_machine() {
+    let scenario = "faults::killed_process_is_detected_on_overloaded_machine";
     for seed in seeds(6) {
         let mut net = Net::settled(seed, 16);
-        let mut chance = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut resumes = [net.now; 16];
         let killed_at = net.now + Duration::from_secs(20);
-        let mut took = None;
-        while took.is_none() && net.now < killed_at + MINUTE {
-            for (at, resumes) in resumes.iter_mut().enumerate() {
-                if net.now >= *resumes && net.hosts[at].swim.is_some() && chance.random_bool(0.1) {
-                    *resumes = net.now + Duration::from_millis(chance.random_range(350..800));
-                    net.pause(at, *resumes);
+        let mut elapsed = None;
+        while elapsed.is_none() && net.now < killed_at + MINUTE {
+            for (index, resumes) in resumes.iter_mut().enumerate() {
+                if net.now >= *resumes && net.hosts[index].swim.is_some() && rng.random_bool(0.1) {
+                    *resumes = net.now + Duration::from_millis(rng.random_range(350..800));
+                    net.pause(index, *resumes);
                 }
             }
             net.run_for(Duration::from_millis(50));
@@ -52,44 +53,44 @@ fn a_killed_process_is_seen_where_all_members_run_late() {
                 net.kill(0);
             }
             let seen = net.hosts[0].swim.is_none() && net.all_see(0, Liveness::Dead);
-            took = seen.then(|| net.now - killed_at);
+            elapsed = seen.then(|| net.now - killed_at);
         }
-        judge::within(&net, scenario, "being seen failed by all", took, Duration::from_secs(12));
+        judge::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
         judge::no_false_death(&net, scenario);
     }
 }
 
 #[test]
-fn a_silent_host_is_seen_by_all_within_5_s() {
+fn powered_off_host_is_detected_within_5_s() {
     for seed in seeds(8) {
         for members in [3, 16, 64] {
-            let longest = Duration::from_secs(5);
-            seen_failed_within("faults::a_silent_host_is_seen_by_all_within_5_s", seed, members, true, longest);
+            let limit = Duration::from_secs(5);
+            assert_detected_within("faults::powered_off_host_is_detected_within_5_s", seed, members, true, limit);
         }
     }
 }
 
 #[test]
-fn a_silent_pair_is_seen_within_12_s_though_one_of_the_two_watches_the_other() {
-    let scenario = "faults::a_silent_pair_is_seen_within_12_s_though_one_of_the_two_watches_the_other";
+fn powered_off_neighbours_are_detected_within_12_s() {
+    let scenario = "faults::powered_off_neighbours_are_detected_within_12_s";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
         let mut order: Vec<usize> = (0..16).collect();
-        order.sort_by_key(|at| net.hosts[*at].id);
+        order.sort_by_key(|index| net.hosts[*index].id);
         let (first, second) = (order[3], order[4]);
-        net.switch_off(first);
-        net.switch_off(second);
-        let both = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
-        let took = net.run_while(MINUTE, both);
-        judge::within(&net, scenario, "being seen failed by all", took, Duration::from_secs(12));
+        net.power_off(first);
+        net.power_off(second);
+        let both_dead = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
+        let elapsed = net.wait_until(MINUTE, both_dead);
+        judge::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
         judge::no_false_death(&net, scenario);
     }
 }
 
 #[test]
-fn nobody_in_health_is_held_dead_while_every_path_loses_40_percent() {
-    let scenario = "faults::nobody_in_health_is_held_dead_while_every_path_loses_40_percent";
+fn no_false_deaths_with_40_percent_loss() {
+    let scenario = "faults::no_false_deaths_with_40_percent_loss";
     for seed in seeds(1) {
         let mut net = Net::settled(seed, 16);
         net.conditions.loss = 0.4;
@@ -99,55 +100,55 @@ fn nobody_in_health_is_held_dead_while_every_path_loses_40_percent() {
     }
 }
 
-/// The checker must find false deaths where there are some: with suspicions shorter than a refutation takes, there are.
+/// Verifies that the check can fail: a suspicion timeout shorter than a refutation causes false positives.
 #[test]
 #[should_panic(expected = "no_false_death")]
-fn a_hasty_configuration_is_found_out() {
+fn check_detects_too_short_suspicion_timeout() {
     let mut net = Net::new(1);
     net.config.suspicion_min = Duration::from_millis(1);
     net.config.suspicion_max = Duration::from_millis(1);
     net.add_many(16);
-    (0..16).for_each(|at| net.start(at, 1, Vec::new(), &[0, 1]));
+    (0..16).for_each(|index| net.start(index, 1, Vec::new(), &[0, 1]));
     net.run_for(Duration::from_secs(5));
     net.conditions.loss = 0.5;
     net.run_for(5 * MINUTE);
-    judge::no_false_death(&net, "faults::a_hasty_configuration_is_found_out");
+    judge::no_false_death(&net, "faults::check_detects_too_short_suspicion_timeout");
 }
 
 #[test]
-fn members_that_stop_again_and_again_neither_flap_nor_harm_others() {
-    let scenario = "faults::members_that_stop_again_and_again_neither_flap_nor_harm_others";
+fn repeatedly_paused_members_do_not_flap() {
+    let scenario = "faults::repeatedly_paused_members_do_not_flap";
     for seed in seeds(2) {
         let mut net = Net::settled(seed, 16);
-        let sick = [1, 5, 9, 13];
-        sick.iter().for_each(|at| net.hosts[*at].excused = true);
+        let unstable = [1, 5, 9, 13];
+        unstable.iter().for_each(|index| net.hosts[*index].faulty = true);
         net.run_for(Duration::from_secs(3));
         let end = net.now + 2 * MINUTE;
         while net.now < end {
             let stopped = net.now + Duration::from_secs(8);
-            sick.iter().for_each(|at| net.pause(*at, stopped));
+            unstable.iter().for_each(|index| net.pause(*index, stopped));
             net.run_until(stopped + Duration::from_millis(50));
         }
         judge::no_false_death(&net, scenario);
         let healthy: Vec<usize> = net.healthy().collect();
-        for by in healthy {
-            let failures = net.hosts[by].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
-            judge::at_most(&net, scenario, "failures one member saw of four sick ones", failures as f64, 16.0);
+        for observer in healthy {
+            let failures = net.hosts[observer].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
+            judge::at_most(&net, scenario, "deaths that one member saw among four unstable members", failures as f64, 16.0);
         }
-        let took = net.run_while(3 * MINUTE, |net| {
-            (0..16).all(|by| (0..16).all(|of| by == of || net.standing(by, of) == Some(Liveness::Alive)))
+        let elapsed = net.wait_until(3 * MINUTE, |net| {
+            (0..16).all(|observer| (0..16).all(|subject| observer == subject || net.state_of(observer, subject) == Some(Liveness::Alive)))
         });
-        judge::within(&net, scenario, "being whole after the sick recovered", took, Duration::from_secs(25));
+        judge::within(&net, scenario, "convergence after the pauses ended", elapsed, Duration::from_secs(25));
     }
 }
 
 #[test]
-fn a_one_way_cut_between_two_declares_nobody_dead() {
-    let scenario = "faults::a_one_way_cut_between_two_declares_nobody_dead";
+fn one_way_partition_causes_no_deaths() {
+    let scenario = "faults::one_way_partition_causes_no_deaths";
     for seed in seeds(4) {
         for members in [3, 16] {
             let mut net = Net::settled(seed, members);
-            net.cut.insert((0, 1));
+            net.blocked.insert((0, 1));
             net.run_for(2 * MINUTE);
             judge::no_false_death(&net, scenario);
         }
@@ -155,70 +156,70 @@ fn a_one_way_cut_between_two_declares_nobody_dead() {
 }
 
 #[test]
-fn a_member_that_hears_nobody_harms_nobody_else() {
-    let scenario = "faults::a_member_that_hears_nobody_harms_nobody_else";
+fn member_that_receives_nothing_harms_no_others() {
+    let scenario = "faults::member_that_receives_nothing_harms_no_others";
     for seed in seeds(3) {
         let mut net = Net::settled(seed, 16);
-        net.hosts[3].excused = true;
+        net.hosts[3].faulty = true;
         net.run_for(Duration::from_secs(2));
-        net.deaf.insert(3, 1.0);
-        let took = net.run_while(MINUTE, |net| net.all_see(3, Liveness::Dead));
-        judge::within(&net, scenario, "the deaf member being held failed", took, Duration::from_secs(5));
+        net.inbound_loss.insert(3, 1.0);
+        let elapsed = net.wait_until(MINUTE, |net| net.all_see(3, Liveness::Dead));
+        judge::within(&net, scenario, "detecting the deaf member", elapsed, Duration::from_secs(5));
         net.run_for(MINUTE);
         judge::no_false_death(&net, scenario);
-        net.deaf.clear();
-        net.hosts[3].excused = false;
-        let took = net.run_while(MINUTE, Net::is_whole);
-        judge::within(&net, scenario, "being whole again", took, Duration::from_secs(15));
+        net.inbound_loss.clear();
+        net.hosts[3].faulty = false;
+        let elapsed = net.wait_until(MINUTE, Net::has_converged);
+        judge::within(&net, scenario, "reconvergence", elapsed, Duration::from_secs(15));
     }
 }
 
 #[test]
-fn a_member_that_only_some_can_reach_harms_nobody_else() {
-    let scenario = "faults::a_member_that_only_some_can_reach_harms_nobody_else";
+fn partly_reachable_member_harms_no_others() {
+    let scenario = "faults::partly_reachable_member_harms_no_others";
     for seed in seeds(3) {
         let mut net = Net::settled(seed, 16);
-        net.hosts[0].excused = true;
-        net.split(&[0], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+        net.hosts[0].faulty = true;
+        net.partition(&[0], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
         net.run_for(2 * MINUTE);
         judge::no_false_death(&net, scenario);
     }
 }
 
 #[test]
-fn forged_refusals_kill_nobody() {
-    let scenario = "faults::forged_refusals_kill_nobody";
+fn forged_port_unreachable_is_ignored() {
+    let scenario = "faults::forged_port_unreachable_is_ignored";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(1));
         let address = net.hosts[0].address;
         for _ in 0..100 {
-            for by in 1..16 {
-                net.touch(by, |swim, now| swim.handle(now, Input::Unreachable { address }));
+            for observer in 1..16 {
+                net.with_member(observer, |swim, now| swim.handle(now, Input::Unreachable { address }));
             }
             net.run_for(Duration::from_millis(50));
         }
         judge::no_false_death(&net, scenario);
         let suspected = net.hosts[1].events.iter().filter(|(_, event)| matches!(event, Event::Suspect(_))).count();
-        judge::at_most(&net, scenario, "suspicions from forged refusals", suspected as f64, 0.0);
+        judge::at_most(&net, scenario, "suspicions caused by forged messages", suspected as f64, 0.0);
     }
 }
 
 #[test]
-fn a_member_with_a_wrong_address_is_named_and_not_suspected_for_ever() {
+fn member_with_wrong_address_is_reported() {
     for seed in seeds(2) {
         let mut net = Net::settled(seed, 5);
         let wrong = net.closed_port(0);
-        net.touch(0, |swim, now| swim.update(now, |record| record.gossip = wrong).unwrap());
+        net.with_member(0, |swim, now| swim.update(now, |record| record.gossip = wrong).unwrap());
         net.run_for(MINUTE);
-        for by in 1..5 {
-            let events = |is: fn(&Event) -> bool| net.hosts[by].events.iter().filter(|(_, event)| is(event)).count();
+        for observer in 1..5 {
+            let events = |is: fn(&Event) -> bool| net.hosts[observer].events.iter().filter(|(_, event)| is(event)).count();
             assert!(
                 events(|event| matches!(event, Event::WrongGossipAddress(_))) >= 1,
-                "seed {seed}: {by} does not name it"
+                "seed {seed}: {observer} did not report the wrong address"
             );
             let suspected = events(|event| matches!(event, Event::Suspect(_)));
-            assert!(suspected <= 20, "seed {seed}: {by} suspected it {suspected} times in a minute");
+            assert!(suspected <= 20, "seed {seed}: {observer} suspected it {suspected} times in a minute");
         }
     }
 }

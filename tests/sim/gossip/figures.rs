@@ -1,4 +1,4 @@
-//! Prints what the documentation states: `cargo test --release --test sim gossip::figures -- --ignored --nocapture`.
+//! Prints the documented figures: `cargo test --release --test sim gossip::figures -- --ignored --nocapture`.
 
 use std::time::Duration;
 
@@ -6,32 +6,32 @@ use dynamomini::membership::swim::Liveness;
 
 use super::net::Net;
 
-fn spread(mut times: Vec<Duration>) -> String {
+fn summarize(mut times: Vec<Duration>) -> String {
     times.sort_unstable();
-    let of = |share: usize| times[(times.len() - 1) * share / 100];
-    format!("median {:.2?}, 99 % {:.2?}, worst {:.2?} of {}", of(50), of(99), of(100), times.len())
+    let percentile = |percent: usize| times[(times.len() - 1) * percent / 100];
+    format!("median {:.2?}, 99 % {:.2?}, worst {:.2?} of {}", percentile(50), percentile(99), percentile(100), times.len())
 }
 
-fn until_failed(seed: u64, members: usize, silent: bool) -> Duration {
+fn detection_time(seed: u64, members: usize, power_off: bool) -> Duration {
     let mut net = Net::settled(seed, members);
-    // At any moment of the turns in which members probe.
+    // Vary the phase of the probe cycle.
     net.run_for(Duration::from_millis(2_000 + seed * 1_237 % 7_919));
-    if silent {
-        net.switch_off(0)
+    if power_off {
+        net.power_off(0)
     } else {
         net.kill(0)
     };
-    let took = net.run_while(Duration::from_secs(60), |net| net.all_see(0, Liveness::Dead));
-    took.unwrap_or(Duration::from_secs(60))
+    let elapsed = net.wait_until(Duration::from_secs(60), |net| net.all_see(0, Liveness::Dead));
+    elapsed.unwrap_or(Duration::from_secs(60))
 }
 
 #[test]
 #[ignore = "prints figures"]
 fn detection() {
     for (members, runs) in [(3, 300), (16, 300), (128, 100), (1000, 10)] {
-        for silent in [false, true] {
-            let times = (1..=runs).map(|seed| until_failed(seed, members, silent)).collect();
-            println!("{members:5} members, {}: {}", if silent { "silent" } else { "killed" }, spread(times));
+        for power_off in [false, true] {
+            let times = (1..=runs).map(|seed| detection_time(seed, members, power_off)).collect();
+            println!("{members:5} members, {}: {}", if power_off { "silent" } else { "killed" }, summarize(times));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Coming, going and coming back: joins, restarts, wiped disks, new addresses, splits, departures, twins.
+//! The member lifecycle: joins, restarts, wiped disks, address changes, partitions, departures and duplicate names.
 
 use std::time::Duration;
 
@@ -8,40 +8,40 @@ use super::net::Net;
 use super::{judge, seeds};
 
 const MINUTE: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(5);
+const CONVERGENCE_LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
-fn members_that_start_together_at_one_seed_are_whole_within_5_s() {
-    let scenario = "life::members_that_start_together_at_one_seed_are_whole_within_5_s";
+fn simultaneous_start_converges_within_5_s() {
+    let scenario = "life::simultaneous_start_converges_within_5_s";
     for seed in seeds(10) {
         for members in [2, 16, 32] {
             let mut net = Net::new(seed);
             net.add_many(members);
-            // The seed itself may start last.
-            (0..members).rev().for_each(|at| net.start(at, 0, Vec::new(), &[0]));
-            let took = net.run_while(MINUTE, Net::is_whole);
-            judge::within(&net, scenario, "being whole", took, SOON);
+            // The seed node may start last.
+            (0..members).rev().for_each(|index| net.start(index, 0, Vec::new(), &[0]));
+            let elapsed = net.wait_until(MINUTE, Net::has_converged);
+            judge::within(&net, scenario, "convergence", elapsed, CONVERGENCE_LIMIT);
             judge::no_false_death(&net, scenario);
         }
     }
 }
 
 #[test]
-fn members_join_while_paths_lose_20_percent() {
-    let scenario = "life::members_join_while_paths_lose_20_percent";
+fn members_join_with_20_percent_loss() {
+    let scenario = "life::members_join_with_20_percent_loss";
     for seed in seeds(4) {
         let mut net = Net::new(seed);
         net.conditions.loss = 0.2;
         net.add_many(16);
-        (0..16).for_each(|at| net.start(at, 0, Vec::new(), &[0, 1, 2]));
-        let took = net.run_while(MINUTE, Net::is_whole);
-        judge::within(&net, scenario, "being whole", took, Duration::from_secs(8));
+        (0..16).for_each(|index| net.start(index, 0, Vec::new(), &[0, 1, 2]));
+        let elapsed = net.wait_until(MINUTE, Net::has_converged);
+        judge::within(&net, scenario, "convergence", elapsed, Duration::from_secs(8));
     }
 }
 
 #[test]
-fn a_member_is_back_at_once_after_a_restart_a_wipe_or_a_move() {
-    let scenario = "life::a_member_is_back_at_once_after_a_restart_a_wipe_or_a_move";
+fn member_rejoins_after_restart_wipe_or_move() {
+    let scenario = "life::member_rejoins_after_restart_wipe_or_move";
     for seed in seeds(4) {
         for (wiped, moved, down) in [
             (false, false, 300),
@@ -53,9 +53,9 @@ fn a_member_is_back_at_once_after_a_restart_a_wipe_or_a_move() {
         ] {
             let mut net = Net::settled(seed, 16);
             net.run_for(Duration::from_secs(2));
-            // It refuted and changed often, so the others hold a high incarnation.
+            // Update the record many times, so that the peers know a high incarnation.
             for weight in 0..50 {
-                net.touch(0, |swim, now| swim.update(now, |record| record.weight = weight).unwrap());
+                net.with_member(0, |swim, now| swim.update(now, |record| record.weight = weight).unwrap());
                 net.run_for(Duration::from_millis(20));
             }
             let disk = net.kill(0);
@@ -64,9 +64,9 @@ fn a_member_is_back_at_once_after_a_restart_a_wipe_or_a_move() {
                 net.move_to(0, 7999);
             }
             net.start(0, 0, if wiped { Vec::new() } else { disk }, &[3, 4]);
-            let took = net.run_while(MINUTE, Net::is_whole);
-            let what = format!("return (wiped {wiped}, moved {moved}, down {down} ms)");
-            judge::within(&net, scenario, &what, took, SOON);
+            let elapsed = net.wait_until(MINUTE, Net::has_converged);
+            let description = format!("return (wiped {wiped}, moved {moved}, down {down} ms)");
+            judge::within(&net, scenario, &description, elapsed, CONVERGENCE_LIMIT);
             judge::no_false_death(&net, scenario);
             let conflicts = net.hosts.iter().flat_map(|host| &host.events);
             let conflicts = conflicts.filter(|(_, event)| matches!(event, Event::Conflict { .. })).count();
@@ -76,67 +76,67 @@ fn a_member_is_back_at_once_after_a_restart_a_wipe_or_a_move() {
 }
 
 #[test]
-fn a_member_that_its_operator_restarts_again_and_again_is_never_held_back() {
-    let scenario = "life::a_member_that_its_operator_restarts_again_and_again_is_never_held_back";
+fn repeated_restarts_are_not_dampened() {
+    let scenario = "life::repeated_restarts_are_not_dampened";
     for seed in seeds(3) {
         let mut net = Net::settled(seed, 8);
         net.run_for(Duration::from_secs(2));
         for round in 0..6 {
             let restored = net.kill(3);
-            let gone = net.run_while(MINUTE, |net| net.all_see(3, Liveness::Dead));
-            judge::within(&net, scenario, "being seen failed", gone, SOON);
-            // With its disk, or without.
+            let detected = net.wait_until(MINUTE, |net| net.all_see(3, Liveness::Dead));
+            judge::within(&net, scenario, "detection", detected, CONVERGENCE_LIMIT);
+            // Alternate between an intact and a wiped disk.
             net.start(3, 1, if round % 2 == 0 { restored } else { Vec::new() }, &[0]);
-            let back = net.run_while(MINUTE, |net| net.all_see(3, Liveness::Alive));
-            judge::within(&net, scenario, &format!("being back from restart {round}"), back, SOON);
+            let rejoined = net.wait_until(MINUTE, |net| net.all_see(3, Liveness::Alive));
+            judge::within(&net, scenario, &format!("rejoining after restart {round}"), rejoined, CONVERGENCE_LIMIT);
         }
     }
 }
 
 #[test]
-fn all_restarted_at_once_are_alive_within_10_s_without_their_seeds() {
-    let scenario = "life::all_restarted_at_once_are_alive_within_10_s_without_their_seeds";
+fn full_restart_without_seeds_converges_within_10_s() {
+    let scenario = "life::full_restart_without_seeds_converges_within_10_s";
     for seed in seeds(3) {
         for members in [3, 16, 48] {
             let mut net = Net::settled(seed, members);
             net.run_for(Duration::from_secs(2));
-            let disks: Vec<_> = (0..members).map(|at| net.kill(at)).collect();
+            let disks: Vec<_> = (0..members).map(|index| net.kill(index)).collect();
             net.run_for(Duration::from_secs(30));
-            for (at, disk) in disks.into_iter().enumerate() {
-                let old = disk.into_iter().map(|mut one| {
-                    one.alive = false;
-                    one
+            for (index, disk) in disks.into_iter().enumerate() {
+                let old = disk.into_iter().map(|mut member| {
+                    member.alive = false;
+                    member
                 });
-                net.start(at, 0, old.collect(), &[]);
+                net.start(index, 0, old.collect(), &[]);
             }
-            let took = net.run_while(MINUTE, Net::is_whole);
-            judge::within(&net, scenario, "being whole", took, Duration::from_secs(10));
+            let elapsed = net.wait_until(MINUTE, Net::has_converged);
+            judge::within(&net, scenario, "convergence", elapsed, Duration::from_secs(10));
         }
     }
 }
 
 #[test]
-fn a_split_of_10_minutes_heals_by_itself() {
-    let scenario = "life::a_split_of_10_minutes_heals_by_itself";
+fn ten_minute_partition_heals() {
+    let scenario = "life::ten_minute_partition_heals";
     for seed in seeds(2) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
         let (one, other): (Vec<usize>, Vec<usize>) = ((0..8).collect(), (8..16).collect());
-        (0..16).for_each(|at| net.hosts[at].excused = true);
-        net.split(&one, &other);
+        (0..16).for_each(|index| net.hosts[index].faulty = true);
+        net.partition(&one, &other);
         net.run_for(10 * MINUTE);
-        assert_eq!(net.standing(0, 8), Some(Liveness::Dead), "seed {seed}: the split was not noticed");
-        assert_eq!(net.standing(0, 1), Some(Liveness::Alive), "seed {seed}: a half is not whole");
-        net.cut.clear();
-        (0..16).for_each(|at| net.hosts[at].excused = false);
-        let took = net.run_while(5 * MINUTE, Net::is_whole);
-        judge::within(&net, scenario, "being whole again", took, SOON);
+        assert_eq!(net.state_of(0, 8), Some(Liveness::Dead), "seed {seed}: the split was not noticed");
+        assert_eq!(net.state_of(0, 1), Some(Liveness::Alive), "seed {seed}: a member on the same side is not alive");
+        net.blocked.clear();
+        (0..16).for_each(|index| net.hosts[index].faulty = false);
+        let elapsed = net.wait_until(5 * MINUTE, Net::has_converged);
+        judge::within(&net, scenario, "reconvergence", elapsed, CONVERGENCE_LIMIT);
     }
 }
 
 #[test]
-fn a_member_that_was_stopped_is_told_and_back_at_once() {
-    let scenario = "life::a_member_that_was_stopped_is_told_and_back_at_once";
+fn paused_member_rejoins_quickly() {
+    let scenario = "life::paused_member_rejoins_quickly";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
@@ -145,75 +145,75 @@ fn a_member_that_was_stopped_is_told_and_back_at_once() {
         net.run_until(until - Duration::from_millis(1));
         assert!(net.all_see(0, Liveness::Dead), "seed {seed}: the pause was not noticed");
         net.run_until(until);
-        let took = net.run_while(MINUTE, Net::is_whole);
-        judge::within(&net, scenario, "its return", took, SOON);
+        let elapsed = net.wait_until(MINUTE, Net::has_converged);
+        judge::within(&net, scenario, "rejoining", elapsed, CONVERGENCE_LIMIT);
         judge::no_false_death(&net, scenario);
     }
 }
 
 #[test]
-fn a_departure_is_no_failure_and_the_name_may_return() {
-    let scenario = "life::a_departure_is_no_failure_and_the_name_may_return";
+fn departure_is_not_a_death_and_member_can_rejoin() {
+    let scenario = "life::departure_is_not_a_death_and_member_can_rejoin";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
-        let end = net.touch(0, |swim, now| swim.leave(now)).unwrap();
-        let took = net.run_while(MINUTE, |net| (1..16).all(|by| net.standing(by, 0) == Some(Liveness::Left)));
-        judge::within(&net, scenario, "the departure", took, Duration::from_secs(2));
+        let end = net.with_member(0, |swim, now| swim.leave(now)).unwrap();
+        let elapsed = net.wait_until(MINUTE, |net| (1..16).all(|observer| net.state_of(observer, 0) == Some(Liveness::Left)));
+        judge::within(&net, scenario, "the departure", elapsed, Duration::from_secs(2));
         net.run_until(end);
         net.kill(0);
         net.run_for(Duration::from_secs(10));
-        for by in 1..16 {
-            let failed = net.hosts[by].events.iter().any(|(_, event)| matches!(event, Event::Dead(_)));
-            assert!(!failed, "seed {seed}: a departure was taken for a failure");
+        for observer in 1..16 {
+            let failed = net.hosts[observer].events.iter().any(|(_, event)| matches!(event, Event::Dead(_)));
+            assert!(!failed, "seed {seed}: a departure was mistaken for a crash");
         }
         net.start(0, 0, Vec::new(), &[1]);
-        let took = net.run_while(MINUTE, Net::is_whole);
-        judge::within(&net, scenario, "the return", took, SOON);
+        let elapsed = net.wait_until(MINUTE, Net::has_converged);
+        judge::within(&net, scenario, "rejoining", elapsed, CONVERGENCE_LIMIT);
     }
 }
 
 #[test]
-fn two_processes_with_one_name_are_found_out_and_the_later_one_yields() {
+fn later_process_with_duplicate_name_yields() {
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 8);
         net.run_for(Duration::from_secs(2));
-        let twin = net.add();
-        net.hosts[twin].excused = true;
-        net.rename(twin, 0);
-        net.hosts[twin].life = 5;
-        net.start(twin, 0, Vec::new(), &[1, 2]);
+        let duplicate = net.add();
+        net.hosts[duplicate].faulty = true;
+        net.rename(duplicate, 0);
+        net.hosts[duplicate].generation = 5;
+        net.start(duplicate, 0, Vec::new(), &[1, 2]);
         net.run_for(Duration::from_secs(10));
-        let yields = |at: usize| {
-            let events = net.hosts[at].events.iter();
+        let yields = |index: usize| {
+            let events = net.hosts[index].events.iter();
             events.filter_map(|(_, event)| match event {
                 Event::Conflict { yields, .. } => Some(*yields),
                 _ => None,
             })
         };
-        assert_eq!(yields(twin).collect::<Vec<_>>(), [true], "seed {seed}: the twin");
+        assert_eq!(yields(duplicate).collect::<Vec<_>>(), [true], "seed {seed}: the duplicate must yield");
         assert!(yields(0).all(|yields| !yields), "seed {seed}: the first process yielded");
-        let told = (1..8).filter(|at| yields(*at).next().is_some()).count() + yields(0).count();
-        assert!(told > 0, "seed {seed}: nobody else noticed");
-        assert!((1..8).all(|by| net.standing(by, 0) == Some(Liveness::Alive)), "seed {seed}: the first was lost");
+        let observers = (1..8).filter(|index| yields(*index).next().is_some()).count() + yields(0).count();
+        assert!(observers > 0, "seed {seed}: no other member detected the conflict");
+        assert!((1..8).all(|observer| net.state_of(observer, 0) == Some(Liveness::Alive)), "seed {seed}: the original is not alive");
     }
 }
 
 #[test]
-fn storage_health_is_known_to_all_within_1_s() {
-    let scenario = "life::storage_health_is_known_to_all_within_1_s";
+fn storage_health_spreads_within_1_s() {
+    let scenario = "life::storage_health_spreads_within_1_s";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 64);
         net.run_for(Duration::from_secs(2));
-        net.touch(0, |swim, now| swim.update(now, |record| record.storage = StorageHealth::ReadOnly).unwrap());
+        net.with_member(0, |swim, now| swim.update(now, |record| record.storage = StorageHealth::ReadOnly).unwrap());
         let id = net.hosts[0].id;
         let known = |net: &Net| {
-            (1..64).all(|by| {
-                let seen = net.hosts[by].swim.as_ref().and_then(|swim| swim.member(id));
+            (1..64).all(|observer| {
+                let seen = net.hosts[observer].swim.as_ref().and_then(|swim| swim.member(id));
                 seen.is_some_and(|seen| seen.record.storage == StorageHealth::ReadOnly)
             })
         };
-        let took = net.run_while(MINUTE, known);
-        judge::within(&net, scenario, "the spread", took, Duration::from_secs(1));
+        let elapsed = net.wait_until(MINUTE, known);
+        judge::within(&net, scenario, "dissemination", elapsed, Duration::from_secs(1));
     }
 }

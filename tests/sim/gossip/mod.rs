@@ -1,7 +1,7 @@
-//! Membership in a simulated world: hundreds and thousands of members in one process, all from one seed.
+//! Simulations of the SWIM state machine with up to a thousand members.
 //!
-//! The core of `dynamomini::swim` is pure, so there is no runtime here: `net` has a queue of moments, `judge` the
-//! named checkers, and the rest are scenarios. A failure prints its seed and how to run that alone again.
+//! The state machine is pure, so no async runtime is needed. `net` is a discrete-event simulator, `checks` has the
+//! assertions, and the remaining modules are scenarios. A failure prints the command that reproduces it.
 
 mod conditions;
 mod faults;
@@ -16,11 +16,11 @@ mod presets;
 mod scale;
 mod views;
 
-/// Seeds of one scenario: `SIM_SEED` alone if it is set, else `usual` many, times `SIM_SEEDS` if that is set.
-fn seeds(usual: u64) -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("seeds are numbers"));
+/// Returns the seeds of a scenario: only `SIM_SEED` if that is set, otherwise `default_count` times `SIM_SEEDS` seeds.
+fn seeds(default_count: u64) -> std::ops::Range<u64> {
+    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("seeds must be numbers"));
     if let Some(seed) = number("SIM_SEED") {
         return seed..seed + 1;
     }
-    1..1 + usual * number("SIM_SEEDS").unwrap_or(1).max(1)
+    1..1 + default_count * number("SIM_SEEDS").unwrap_or(1).max(1)
 }

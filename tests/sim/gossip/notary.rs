@@ -1,12 +1,12 @@
-//! Signatures of the simulation: a keyed hash, as long as the real ones.
+//! Fake signatures for the simulation: a keyed hash, padded to the length of a real signature.
 
 use std::hash::Hasher;
 
 use dynamomini::membership::swim::{Record, Signer};
 use dynamomini::types::NodeName;
 
-/// Signs for one name, and knows how everybody signs.
-pub(crate) struct SimNotary(pub(crate) NodeName);
+/// Signs as one member, and verifies the signatures of all members.
+pub(crate) struct SimSigner(pub(crate) NodeName);
 
 fn sign(name: &NodeName, bytes: &[u8]) -> Vec<u8> {
     let mut hasher = siphasher::sip::SipHasher13::new_with_keys(7, 9);
@@ -15,7 +15,7 @@ fn sign(name: &NodeName, bytes: &[u8]) -> Vec<u8> {
     hasher.finish().to_le_bytes().repeat(8)
 }
 
-impl Signer for SimNotary {
+impl Signer for SimSigner {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         sign(&self.0, bytes)
     }

@@ -1,35 +1,35 @@
-//! How the hosts of a simulated network see each other.
+//! Queries on the membership views of the simulated hosts.
 
 use dynamomini::membership::swim::Liveness;
 
 use super::net::Net;
 
 impl Net {
-    /// The hosts on which a process runs that is not excused.
+    /// Returns the hosts that are running and not affected by a fault.
     pub(crate) fn healthy(&self) -> impl Iterator<Item = usize> {
-        (0..self.hosts.len()).filter(|at| self.hosts[*at].swim.is_some() && !self.hosts[*at].excused)
+        (0..self.hosts.len()).filter(|index| self.hosts[*index].swim.is_some() && !self.hosts[*index].faulty)
     }
 
-    /// How one host sees another.
-    pub(crate) fn standing(&self, by: usize, of: usize) -> Option<Liveness> {
-        self.hosts[by].swim.as_ref()?.member(self.hosts[of].id).map(|seen| seen.liveness)
+    /// Returns the state of `subject` in the view of `observer`.
+    pub(crate) fn state_of(&self, observer: usize, subject: usize) -> Option<Liveness> {
+        self.hosts[observer].swim.as_ref()?.member(self.hosts[subject].id).map(|seen| seen.liveness)
     }
 
-    /// Whether all healthy hosts but the one itself see it so.
-    pub(crate) fn all_see(&self, of: usize, standing: Liveness) -> bool {
-        self.healthy().all(|by| by == of || self.standing(by, of) == Some(standing))
+    /// Checks whether all other healthy hosts see `subject` in this state.
+    pub(crate) fn all_see(&self, subject: usize, state: Liveness) -> bool {
+        self.healthy().all(|observer| observer == subject || self.state_of(observer, subject) == Some(state))
     }
 
-    /// Whether all healthy hosts see each other alive, in their present lives.
-    pub(crate) fn is_whole(&self) -> bool {
+    /// Checks whether all healthy hosts see each other's current process as alive.
+    pub(crate) fn has_converged(&self) -> bool {
         let healthy: Vec<usize> = self.healthy().collect();
-        let editions: Vec<_> = healthy
+        let processes: Vec<_> = healthy
             .iter()
-            .map(|at| (self.hosts[*at].id, self.hosts[*at].swim.as_ref().map(|swim| swim.own().record().process_id)))
+            .map(|index| (self.hosts[*index].id, self.hosts[*index].swim.as_ref().map(|swim| swim.own().record().process_id)))
             .collect();
-        healthy.iter().all(|by| {
-            let swim = self.hosts[*by].swim.as_ref().expect("healthy hosts run");
-            editions.iter().all(|(id, process_id)| {
+        healthy.iter().all(|observer| {
+            let swim = self.hosts[*observer].swim.as_ref().expect("healthy hosts are running");
+            processes.iter().all(|(id, process_id)| {
                 *id == swim.me()
                     || swim.member(*id).is_some_and(|seen| {
                         seen.liveness == Liveness::Alive && Some(seen.record.process_id) == *process_id

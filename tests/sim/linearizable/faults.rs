@@ -86,8 +86,8 @@ impl Fault {
         matches!(self, Self::LoseDisk | Self::Corrupt) || self.needs_witnesses()
     }
 
-    /// Checks whether the fault leaves an intact but outdated disk. Only the node's peers can notice that, so they must
-    /// stay up and reachable until the node has asked them.
+    /// Checks whether the fault leaves an intact but outdated disk. Only the node's peers can detect that, so they must
+    /// stay up and reachable until the node has queried them.
     fn needs_witnesses(self) -> bool {
         matches!(self, Self::RollBack | Self::LyingSyncs)
     }

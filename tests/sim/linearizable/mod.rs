@@ -44,7 +44,7 @@ const HEALTHY_BURSTS: u32 = 2;
 /// The most bursts that a run adds while it waits for an ownership change to finish.
 const EXTRA_BURSTS_MAX: u32 = 16;
 /// Nodes look for removable tombstones at this interval.
-const REAP_INTERVAL: Duration = Duration::from_secs(limits::REAP_AFTER_MIN.as_secs() / 4);
+const GC_INTERVAL: Duration = Duration::from_secs(limits::REAP_AFTER_MIN.as_secs() / 4);
 /// The lowest percentage of writes with a definite outcome under faults, in one run and over all runs.
 const DEFINITE_PERCENT_OF_RUN: usize = 10;
 const DEFINITE_PERCENT_OVERALL: usize = 70;
@@ -58,9 +58,9 @@ enum Event {
     /// A join is cancelled, unless it is too far advanced.
     CancelJoin,
     Leave,
-    /// A node is gone for good, and the others restore its copies.
+    /// A node is lost permanently, and the others restore its replicas.
     Remove,
-    /// A node is gone for good, and a new node takes its place.
+    /// A node is lost permanently, and a new node takes its place.
     Replace,
     Reweigh,
     Split,
@@ -217,13 +217,13 @@ impl Run<'_> {
             let Some(change) = plan.change() else { return };
             let mut rng = rng("order", 0);
             sleep(BURST_PERIOD * rng.random_range(0..count / 3)).await;
-            // The faults may defeat an order. The totals show how many changes were completed.
+            // The faults may make the request fail. The totals show how many changes were completed.
             while bursts.next(&mut rng).await && admin.change_layout(change.clone(), Despite::Danger).await.is_err() {
                 sleep(BURST_PERIOD).await;
             }
             if plan.event == Event::CancelJoin {
                 sleep(BURST_PERIOD.mul_f64(rng.random_range(0.0..8.0))).await;
-                // Either outcome is a valid course of the run.
+                // The run is valid whether or not the cancellation succeeds.
                 drop(admin.change_layout(Change::Cancel, Despite::Danger).await);
             }
         };
@@ -237,7 +237,7 @@ impl Run<'_> {
                 bursts.next(&mut rng).await;
                 sleep(width.mul_f64(rng.random()) / 2 + Duration::from_millis(1)).await;
                 if burst == HEALTHY_BURSTS && plan.event.loses_node() {
-                    injector.note(cluster, &format!("n{LEAVING_NODE} is gone for good"));
+                    injector.note(cluster, &format!("n{LEAVING_NODE} is lost permanently"));
                     cluster.crash(LEAVING_NODE);
                 } else if burst >= HEALTHY_BURSTS {
                     injector.step(cluster).await;
@@ -265,7 +265,7 @@ impl Run<'_> {
         let simulation = &self.cluster.simulation;
         // Some runs race with the removal, and others use the keys after it.
         let offset = Duration::from_millis(simulation.rng("removal").random_range(0..300));
-        sleep((REAP_INTERVAL + offset - Duration::from_millis(30)).saturating_sub(simulation.elapsed())).await;
+        sleep((GC_INTERVAL + offset - Duration::from_millis(30)).saturating_sub(simulation.elapsed())).await;
     }
 }
 

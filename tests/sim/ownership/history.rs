@@ -1,7 +1,8 @@
-//! A load of puts and gets, and what may be read while it goes on: each key has one writer, which writes rising
-//! numbers, so whatever is read must be no older than the last number that was acknowledged before the read began.
-//! Every put and get is tried again until it succeeds, which it must in time. Siblings are allowed: what counts is the
-//! highest.
+//! A load of puts and gets with an online staleness check.
+//!
+//! Each key has one writer, which writes increasing numbers. The highest sibling that a read returns must be at least
+//! the last number that was acknowledged before the read began. Failed requests are retried, and must succeed within a
+//! time limit.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,76 +17,75 @@ use tokio::time::{Instant, sleep};
 
 use crate::world::Simulation;
 
-/// In which every request must have succeeded, however often it was tried.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Pause between two tries.
-const RETRY: Duration = Duration::from_millis(200);
-/// Longest a probe waits for an answer, in a cluster that may be unable to give one.
+/// The time within which every request must succeed, including retries.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
+/// The delay before a retry.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The timeout of a probe, which runs against a node that may be unable to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Who reads when all is over.
-const JUDGE: &str = "the judge";
+/// The name of the reader that verifies the final state.
+const FINAL_READER: &str = "the final check";
 
-/// What is known of one key.
+/// The highest attempted and acknowledged numbers of a key.
 #[derive(Debug, Clone, Copy, Default)]
 struct Register {
     attempted: u64,
     acknowledged: u64,
 }
 
-/// What was asked for and what came of it.
+/// The state of a load and the violations that it has found.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     keys: RefCell<BTreeMap<usize, Register>>,
-    /// What must not have been.
-    wrong: RefCell<Vec<String>>,
-    /// Answers that the load got, and refusals.
+    violations: RefCell<Vec<String>>,
+    /// The numbers of successful and of failed requests.
     counts: Cell<(u64, u64)>,
-    /// Numbers that conditional writers were told they had written, by key.
-    counted: RefCell<BTreeMap<usize, BTreeSet<u64>>>,
-    /// Stand-ins take writes: until all is calm, reads may miss them.
+    /// By key, the numbers that conditional writers have written successfully.
+    increments: RefCell<BTreeMap<usize, BTreeSet<u64>>>,
+    /// With sloppy quorums, reads may miss writes on fallback nodes, so only the final check requires fresh values.
     sloppy: bool,
-    ends: Cell<bool>,
+    stopped: Cell<bool>,
 }
 
 fn parse(value: &[u8]) -> u64 {
     std::str::from_utf8(value).unwrap().parse().unwrap()
 }
 
-fn name(key: usize) -> String {
+fn key_name(key: usize) -> String {
     format!("key{key}")
 }
 
 impl History {
-    /// A history in which stand-ins take writes: only what is lost for good is wrong.
+    /// Creates a history. If `sloppy` is set, only permanently lost writes count as violations.
     pub(crate) fn sloppy(sloppy: bool) -> Self {
         Self { sloppy, ..Self::default() }
     }
 
-    /// Ends the load: nothing new begins.
-    pub(crate) fn end(&self) {
-        self.ends.set(true);
+    /// Stops the load. Requests in flight still complete.
+    pub(crate) fn stop(&self) {
+        self.stopped.set(true);
     }
 
-    /// Answers and refusals so far.
+    /// Returns the numbers of successful and of failed requests.
     pub(crate) fn counts(&self) -> (u64, u64) {
         self.counts.get()
     }
 
-    /// What must not have been.
-    pub(crate) fn wrong(&self) -> Vec<String> {
-        self.wrong.borrow().clone()
+    /// Returns the violations found so far.
+    pub(crate) fn violations(&self) -> Vec<String> {
+        self.violations.borrow().clone()
     }
 
-    fn blame(&self, what: String) {
-        self.wrong.borrow_mut().push(what);
+    fn report(&self, violation: String) {
+        self.violations.borrow_mut().push(violation);
     }
 
     fn register(&self, key: usize) -> Register {
         self.keys.borrow().get(&key).copied().unwrap_or_default()
     }
 
-    /// The next number to be written.
+    /// Returns the next number to write.
     fn attempt(&self, key: usize) -> u64 {
         let mut keys = self.keys.borrow_mut();
         let register = keys.entry(key).or_default();
@@ -98,73 +98,73 @@ impl History {
         let register = keys.entry(key).or_default();
         register.attempted = register.attempted.max(number);
         register.acknowledged = register.acknowledged.max(number);
-        let (answers, refusals) = self.counts.get();
-        self.counts.set((answers + 1, refusals));
+        let (successes, failures) = self.counts.get();
+        self.counts.set((successes + 1, failures));
     }
 
-    /// Judges what a read found that began when `before` was the last number acknowledged.
-    pub(super) fn check(&self, key: usize, before: u64, who: &str, found: &[u64]) {
+    /// Checks the result of a read that began when `before` was the last acknowledged number.
+    pub(super) fn check(&self, key: usize, before: u64, reader_name: &str, found: &[u64]) {
         let highest = found.iter().copied().max().unwrap_or(0);
-        if highest < before && (!self.sloppy || who == JUDGE) {
-            self.blame(format!("{who} read {highest} of {} after {before} had been acknowledged", name(key)));
+        if highest < before && (!self.sloppy || reader_name == FINAL_READER) {
+            self.report(format!("{reader_name} read {highest} of {} after {before} had been acknowledged", key_name(key)));
         }
         let attempted = self.register(key).attempted;
         if highest > attempted {
-            self.blame(format!("{who} read {highest} of {}, and only {attempted} were written", name(key)));
+            self.report(format!("{reader_name} read {highest} of {}, and only {attempted} were written", key_name(key)));
         }
-        let (answers, refusals) = self.counts.get();
-        self.counts.set((answers + 1, refusals));
+        let (successes, failures) = self.counts.get();
+        self.counts.set((successes + 1, failures));
     }
 
-    /// A request failed; it is tried again.
-    fn refused(&self, what: &str, key: usize, began: Instant, error: &ClientError) {
-        let (answers, refusals) = self.counts.get();
-        self.counts.set((answers, refusals + 1));
+    /// Records a failed request that will be retried.
+    fn record_failure(&self, operation: &str, key: usize, start: Instant, error: &ClientError) {
+        let (successes, failures) = self.counts.get();
+        self.counts.set((successes, failures + 1));
         if !error.is_retryable() && !error.may_have_applied() {
-            self.blame(format!("a {what} of {} failed for good: {error}", name(key)));
+            self.report(format!("a {operation} of {} failed with a permanent error: {error}", key_name(key)));
         }
-        if began.elapsed() > PATIENCE {
-            self.blame(format!("a {what} of {} did not succeed in {PATIENCE:?}: {error}", name(key)));
+        if start.elapsed() > RETRY_TIMEOUT {
+            self.report(format!("a {operation} of {} did not succeed in {RETRY_TIMEOUT:?}: {error}", key_name(key)));
         }
     }
 
-    /// Whether the checker has seen enough.
-    fn gives_up(&self, began: Instant) -> bool {
-        began.elapsed() > PATIENCE
+    /// Checks whether a request has exceeded its retry time.
+    fn is_overdue(&self, start: Instant) -> bool {
+        start.elapsed() > RETRY_TIMEOUT
     }
 
-    /// Reads once and judges.
-    async fn read(&self, client: &Client, who: &str, key: usize, options: GetOptions) -> Result<Found, ClientError> {
+    /// Reads a key once and checks the result.
+    async fn read(&self, client: &Client, reader_name: &str, key: usize, options: GetOptions) -> Result<Found, ClientError> {
         let before = self.register(key).acknowledged;
-        let found = client.get_with(name(key), options).await?;
+        let found = client.get_with(key_name(key), options).await?;
         let numbers: Vec<u64> = found.siblings.iter().map(|sibling| parse(&sibling.value)).collect();
-        self.check(key, before, who, &numbers);
+        self.check(key, before, reader_name, &numbers);
         Ok(found)
     }
 
-    /// Writes the next number, however many tries it takes.
+    /// Writes the next number, retrying on errors.
     async fn write(&self, client: &Client, key: usize, context: &mut CausalContext) {
-        let (number, began) = (self.attempt(key), Instant::now());
-        while !self.gives_up(began) {
-            match client.put(name(key), number.to_string(), PutOptions::after(context)).await {
+        let (number, start) = (self.attempt(key), Instant::now());
+        while !self.is_overdue(start) {
+            match client.put(key_name(key), number.to_string(), PutOptions::after(context)).await {
                 Ok(written) => {
                     *context = written.context;
                     return self.acknowledge(key, number);
                 }
-                Err(error) => self.refused("put", key, began, &error),
+                Err(error) => self.record_failure("put", key, start, &error),
             }
-            sleep(RETRY).await;
-            // What the failed try may have left is superseded by the next one.
+            sleep(RETRY_DELAY).await;
+            // Read first, so that the retry replaces anything that the failed attempt stored.
             if let Ok(found) = self.read(client, "the writer", key, GetOptions::default()).await {
                 *context = found.context;
             }
         }
     }
 
-    /// Writes these keys until the load is ended.
+    /// Writes random keys until the load is stopped.
     pub(crate) async fn writer(&self, client: &Client, mut rng: StdRng, keys: Range<usize>, pause: Range<u64>) {
         let mut contexts: BTreeMap<usize, CausalContext> = BTreeMap::new();
-        while !self.ends.get() {
+        while !self.stopped.get() {
             let key = rng.random_range(keys.clone());
             self.write(client, key, contexts.entry(key).or_default()).await;
             sleep(Duration::from_millis(rng.random_range(pause.clone()))).await;
@@ -179,22 +179,22 @@ impl History {
         }
     }
 
-    /// Reads these keys until the load is ended.
+    /// Reads random keys until the load is stopped.
     pub(crate) async fn reader(&self, client: &Client, mut rng: StdRng, keys: Range<usize>, pause: Range<u64>) {
-        while !self.ends.get() {
-            let (key, began) = (rng.random_range(keys.clone()), Instant::now());
+        while !self.stopped.get() {
+            let (key, start) = (rng.random_range(keys.clone()), Instant::now());
             while let Err(error) = self.read(client, "a reader", key, GetOptions::default()).await {
-                self.refused("get", key, began, &error);
-                if self.gives_up(began) {
+                self.record_failure("get", key, start, &error);
+                if self.is_overdue(start) {
                     break;
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
             sleep(Duration::from_millis(rng.random_range(pause.clone()))).await;
         }
     }
 
-    /// One that writes and one that reads these keys, until the load is ended.
+    /// Runs one writer and one reader until the load is stopped.
     pub(crate) async fn load(
         &self,
         simulation: &Simulation,
@@ -208,7 +208,8 @@ impl History {
         );
     }
 
-    /// Reads all keys and writes one of its own through a node that may be cut off: it may refuse, and must not lie.
+    /// Reads random keys and writes the key `own` through a node that may be isolated. Errors are allowed, but stale
+    /// reads are not.
     pub(crate) async fn probe(
         &self,
         client: &Client,
@@ -219,7 +220,7 @@ impl History {
     ) {
         let mut context = CausalContext::default();
         let timeout = Some(PROBE_TIMEOUT);
-        while !self.ends.get() {
+        while !self.stopped.get() {
             for _ in 0..8 {
                 let key = rng.random_range(keys.clone());
                 drop(self.read(client, "a probe", key, GetOptions { timeout, ..GetOptions::default() }).await);
@@ -231,17 +232,17 @@ impl History {
             }
             let number = self.attempt(own);
             let options = PutOptions { timeout, ..PutOptions::after(&context) };
-            if let Ok(written) = client.put(name(own), number.to_string(), options).await {
+            if let Ok(written) = client.put(key_name(own), number.to_string(), options).await {
                 context = written.context;
                 self.acknowledge(own, number);
             }
         }
     }
 
-    /// Counts up, each time only if nobody else has since the read: no number may be given twice.
-    pub(crate) async fn count(&self, client: &Client, mut rng: StdRng, key: usize) {
+    /// Increments a counter with conditional writes. No two writers may succeed with the same number.
+    pub(crate) async fn increment(&self, client: &Client, mut rng: StdRng, key: usize) {
         let timeout = Some(PROBE_TIMEOUT);
-        while !self.ends.get() {
+        while !self.stopped.get() {
             sleep(Duration::from_millis(rng.random_range(50..300))).await;
             let options = GetOptions { timeout, ..GetOptions::default() };
             let Ok(found) = self.read(client, "a counter", key, options).await else { continue };
@@ -253,61 +254,61 @@ impl History {
                 register.attempted = register.attempted.max(next);
             }
             let options = PutOptions { timeout, ..PutOptions::if_current(&found.context) };
-            if client.put(name(key), next.to_string(), options).await.is_ok() {
+            if client.put(key_name(key), next.to_string(), options).await.is_ok() {
                 self.acknowledge(key, next);
-                self.counted(key, next);
+                self.record_increment(key, next);
             }
         }
     }
 
-    fn counted(&self, key: usize, number: u64) {
-        if !self.counted.borrow_mut().entry(key).or_default().insert(number) {
-            self.blame(format!("two were told that they wrote {number} of {} as the only ones", name(key)));
+    fn record_increment(&self, key: usize, number: u64) {
+        if !self.increments.borrow_mut().entry(key).or_default().insert(number) {
+            self.report(format!("two conditional writes of {number} to {} succeeded", key_name(key)));
         }
     }
 
-    /// How often anybody counted up.
-    pub(crate) fn counts_up(&self) -> usize {
-        self.counted.borrow().values().map(BTreeSet::len).sum()
+    /// Returns the number of successful increments.
+    pub(crate) fn increment_count(&self) -> usize {
+        self.increments.borrow().values().map(BTreeSet::len).sum()
     }
 
-    /// All that was acknowledged must be there, and not only at a quorum.
-    pub(crate) async fn judge(&self, client: &Client) {
+    /// Reads every key from all owners, and panics if any violation has been found.
+    pub(crate) async fn verify(&self, client: &Client) {
         let keys: Vec<usize> = self.keys.borrow().keys().copied().collect();
         for key in keys {
-            let began = Instant::now();
+            let start = Instant::now();
             let all = || GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
-            while let Err(error) = self.read(client, JUDGE, key, all()).await {
-                self.refused("last get", key, began, &error);
-                if self.gives_up(began) {
+            while let Err(error) = self.read(client, FINAL_READER, key, all()).await {
+                self.record_failure("final get", key, start, &error);
+                if self.is_overdue(start) {
                     break;
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
-        let wrong = self.wrong();
-        assert!(wrong.is_empty(), "{} faults: {:#?}", wrong.len(), &wrong[..wrong.len().min(10)]);
+        let violations = self.violations();
+        assert!(violations.is_empty(), "{} violations: {:#?}", violations.len(), &violations[..violations.len().min(10)]);
     }
 }
 
-/// A checker that finds nothing proves nothing.
+/// Verifies that the checks are able to fail.
 #[test]
-fn reads_that_are_older_than_what_was_acknowledged_or_newer_than_what_was_written_are_found() {
+fn detects_stale_and_unwritten_values() {
     let history = History::default();
     assert_eq!(history.attempt(1), 1);
     history.acknowledge(1, 1);
     history.check(1, 1, "x", &[1]);
     history.check(1, 0, "x", &[]);
-    assert_eq!(history.wrong(), Vec::<String>::new());
+    assert_eq!(history.violations(), Vec::<String>::new());
     history.check(1, 1, "x", &[]);
     history.check(1, 1, "x", &[2]);
-    assert_eq!(history.wrong().len(), 2, "{:?}", history.wrong());
+    assert_eq!(history.violations().len(), 2, "{:?}", history.violations());
     let history = History::sloppy(true);
     history.acknowledge(1, 1);
     history.check(1, 1, "x", &[]);
-    history.counted(2, 1);
-    assert_eq!(history.wrong(), Vec::<String>::new());
-    history.check(1, 1, JUDGE, &[]);
-    history.counted(2, 1);
-    assert_eq!(history.wrong().len(), 2, "{:?}", history.wrong());
+    history.record_increment(2, 1);
+    assert_eq!(history.violations(), Vec::<String>::new());
+    history.check(1, 1, FINAL_READER, &[]);
+    history.record_increment(2, 1);
+    assert_eq!(history.violations().len(), 2, "{:?}", history.violations());
 }

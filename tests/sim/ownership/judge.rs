@@ -1,4 +1,5 @@
-//! What must be in the end: one layout on all nodes, equal owners, nobody else with data, and balance.
+//! The final checks: all nodes have the same layout, the owners have identical data, no other node has any, and
+//! ownership is balanced.
 
 use std::time::Duration;
 
@@ -7,61 +8,61 @@ use dynamomini::types::NodeName;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
-use crate::replicas::difference_by;
+use crate::replicas::difference_for_view;
 
-/// In which a change must be carried through once nothing is in its way.
-const CHANGE: Duration = Duration::from_secs(180);
-/// In which owners must be equal after it, and what nobody owns must be gone.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// The most that a node may own beyond its ideal, or one partition.
+/// The time within which an unblocked change must finish.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The time after a change within which owners must converge and former owners must drop their data.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The factor by which a node may exceed its ideal share. One extra partition is always allowed.
 const TOLERANCE: f64 = 1.05;
 
-/// Why the change is not over; `None` when all nodes work by one layout, and no change is under way.
+/// Describes why the change is unfinished. Returns `None` if all nodes have confirmed the same stable layout.
 fn unsettled(cluster: &Cluster, without: &[usize]) -> Option<String> {
     let running: Vec<usize> = cluster.running().into_iter().filter(|number| !without.contains(number)).collect();
     let first = cluster.layout_of(running[0]);
     for number in running {
-        let shown = cluster.layout_of(number);
-        let is_member = shown.layout.current.has(&NodeName::new(format!("n{number}")).unwrap());
-        let confirmed = !is_member || shown.report.confirmed == shown.layout.version;
-        if shown.layout.next.is_some() || shown.layout != first.layout || !confirmed {
-            return Some(format!("n{number} is at {shown:?}"));
+        let status = cluster.layout_of(number);
+        let is_member = status.layout.current.has(&NodeName::new(format!("n{number}")).unwrap());
+        let confirmed = !is_member || status.report.confirmed == status.layout.version;
+        if status.layout.next.is_some() || status.layout != first.layout || !confirmed {
+            return Some(format!("n{number} is at {status:?}"));
         }
     }
     None
 }
 
-/// Waits until the change is over.
+/// Waits until the change has finished.
 pub(super) async fn settled(cluster: &Cluster) {
     settled_without(cluster, &[]).await;
 }
 
-/// Waits until it is over as far as all but these nodes are concerned.
+/// Like [`settled`], but ignores the nodes in `without`.
 pub(super) async fn settled_without(cluster: &Cluster, without: &[usize]) {
-    let began = Instant::now();
-    while let Some(why) = unsettled(cluster, without) {
-        assert!(began.elapsed() < CHANGE, "not settled after {CHANGE:?}: {why}");
+    let start = Instant::now();
+    while let Some(reason) = unsettled(cluster, without) {
+        assert!(start.elapsed() < CHANGE_TIMEOUT, "not settled after {CHANGE_TIMEOUT:?}: {reason}");
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Waits until only owners hold data, all the same, and looks whether it is evenly spread.
+/// Waits until the owners have identical data and no other node has any, and then checks the balance.
 pub(super) async fn converged(cluster: &Cluster) {
     let layout = cluster.layout_of(cluster.running()[0]).layout;
     let view = ClusterView::new(cluster.info.with_layout(layout)).unwrap();
-    let began = Instant::now();
-    while let Some(why) = difference_by(cluster, &view).await {
-        assert!(began.elapsed() < PATIENCE, "after {PATIENCE:?} still: {why}");
+    let start = Instant::now();
+    while let Some(reason) = difference_for_view(cluster, &view).await {
+        assert!(start.elapsed() < CONVERGENCE_TIMEOUT, "no convergence after {CONVERGENCE_TIMEOUT:?}: {reason}");
         sleep(Duration::from_secs(1)).await;
     }
-    if let Some(why) = imbalance(&view) {
-        panic!("{why}");
+    if let Some(reason) = imbalance(&view) {
+        panic!("{reason}");
     }
 }
 
-/// Who owns too much.
+/// Describes the first node that owns too many partitions.
 pub(super) fn imbalance(view: &ClusterView) -> Option<String> {
     let mut nodes = view.rings().flat_map(|ring| ring.balance().nodes);
-    let much = nodes.find(|load| f64::from(load.owned) > (load.ideal * TOLERANCE).max(load.ideal + 1.0));
-    much.map(|load| format!("a node owns too much: {load:?}"))
+    let overloaded = nodes.find(|load| f64::from(load.owned) > (load.ideal * TOLERANCE).max(load.ideal + 1.0));
+    overloaded.map(|load| format!("a node owns too much: {load:?}"))
 }

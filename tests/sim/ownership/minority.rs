@@ -1,5 +1,5 @@
-//! Most members are gone for good, and no majority can agree on anything: an administrator has one node decide it
-//! alone. Nothing is lost that a survivor has, nor what the others acknowledged, should they only have been cut off.
+//! A majority of the members is lost, so an administrator forces the layout change through one node. Everything that a
+//! survivor holds is kept. If the majority was only partitioned away, its acknowledged writes are kept too.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Cluster, Setup};
 use crate::ownership::history::History;
 use crate::ownership::judge::{converged, settled, settled_without};
-use crate::ownership::{KEYS, found, found_with, keeping, node, reached};
+use crate::ownership::{KEYS, start_cluster, start_cluster_with, durable_setup, node, wait_for_stage};
 use crate::world::{Simulation, seeds, simulate};
 
-/// Three of five.
-const GONE: [usize; 3] = [3, 4, 5];
-/// In which everybody that is gone is known to be, and removed.
-const PATIENCE: Duration = Duration::from_secs(240);
+/// Three of the five members.
+const MAJORITY: [usize; 3] = [3, 4, 5];
+/// The time within which the lost members must be detected and removed.
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 fn remove(number: usize) -> Change {
     Change::Remove { name: node(number) }
@@ -25,15 +25,15 @@ fn is_expected(layout: &Layout, number: usize) -> bool {
     layout.members().contains_key(&node(number)) && !layout.is_dead(&node(number))
 }
 
-/// Types what the manual says until none of the three is left: by agreement where that can be had, else alone.
-async fn give_up(cluster: &Cluster) {
-    let began = Instant::now();
+/// Removes the lost members as the manual describes: without a majority where necessary, and by consensus otherwise.
+async fn remove_majority(cluster: &Cluster) {
+    let start = Instant::now();
     loop {
         let layout = cluster.layout_of(1).layout;
-        let left = GONE.into_iter().find(|number| layout.members().contains_key(&node(*number)));
+        let left = MAJORITY.into_iter().find(|number| layout.members().contains_key(&node(*number)));
         let Some(left) = left else { break };
-        assert!(began.elapsed() < PATIENCE, "n{left} is still there: {:?}", cluster.layout_of(1));
-        let expected = GONE.into_iter().find(|number| is_expected(&layout, *number));
+        assert!(start.elapsed() < TIMEOUT, "n{left} is still a member: {:?}", cluster.layout_of(1));
+        let expected = MAJORITY.into_iter().find(|number| is_expected(&layout, *number));
         if let Some(expected) = expected
             && cluster.change_layout_without_majority(1, remove(expected)).await.is_err()
         {
@@ -43,113 +43,113 @@ async fn give_up(cluster: &Cluster) {
     }
 }
 
-/// Starts another node and waits until it has its share.
-async fn joined(cluster: &mut Cluster, number: usize) {
-    let began = Instant::now();
+/// Starts a new node and waits until it owns its share.
+async fn add_node(cluster: &mut Cluster, number: usize) {
+    let start = Instant::now();
     cluster.start_joining(number).await;
     while !cluster.layout_of(number).layout.current.has(&node(number)) {
-        assert!(began.elapsed() < PATIENCE, "n{number} cannot join: {:?}", cluster.layout_of(1));
+        assert!(start.elapsed() < TIMEOUT, "n{number} cannot join: {:?}", cluster.layout_of(1));
         sleep(Duration::from_secs(1)).await;
     }
     settled(cluster).await;
 }
 
-/// They die for good, while the sixth node joins or at rest; the survivors go on and let others join.
-async fn gone(simulation: Simulation, during: Option<Stage>) {
-    // Four copies of each key: of every key a survivor has one.
-    let mut cluster = found_with(&simulation, Setup { nodes: 5, copies: Some(4), ..keeping(false) }).await;
+/// The majority dies, optionally while a sixth node joins. The survivors recover and accept new nodes.
+async fn majority_dies(simulation: Simulation, during: Option<Stage>) {
+    // With four replicas, every key has one on a survivor.
+    let mut cluster = start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(4), ..durable_setup(false) }).await;
     let client = cluster.client(1).await;
     let history = History::default();
     history.fill(&client, 0..KEYS).await;
-    // Until the last replica of each write has it.
+    // Let every write reach all of its replicas.
     sleep(Duration::from_secs(2)).await;
     if let Some(stage) = during {
         cluster.start_joining(6).await;
-        reached(&cluster, stage).await;
+        wait_for_stage(&cluster, stage).await;
     }
-    for number in GONE {
+    for number in MAJORITY {
         cluster.crash(number);
     }
     sleep(Duration::from_secs(20)).await;
-    let refused = cluster.change_layout(1, remove(3)).await.unwrap_err();
-    assert!(refused.contains("no majority of the 5 members") && refused.contains("--without-majority"), "{refused}");
-    give_up(&cluster).await;
+    let error = cluster.change_layout(1, remove(3)).await.unwrap_err();
+    assert!(error.contains("no majority of the 5 members") && error.contains("--without-majority"), "{error}");
+    remove_majority(&cluster).await;
     settled(&cluster).await;
     if during.is_none() {
-        joined(&mut cluster, 6).await;
+        add_node(&mut cluster, 6).await;
     }
-    joined(&mut cluster, 7).await;
+    add_node(&mut cluster, 7).await;
     converged(&cluster).await;
-    history.judge(&client).await;
+    history.verify(&client).await;
 }
 
 #[test]
-fn a_minority_that_is_left_goes_on_with_all_it_has_and_grows_again() {
-    simulate(1, 0.0, |simulation| gone(simulation, None));
+fn surviving_minority_recovers_and_grows() {
+    simulate(1, 0.0, |simulation| majority_dies(simulation, None));
 }
 
 #[test]
-fn a_majority_that_dies_in_the_midst_of_a_change_is_given_up_at_any_stage() {
+fn majority_lost_during_change_can_be_removed() {
     for (seed, stage) in [(2, Stage::Spreading), (3, Stage::Copying), (4, Stage::Reading)] {
-        simulate(seed, 0.0, move |simulation| gone(simulation, Some(stage)));
+        simulate(seed, 0.0, move |simulation| majority_dies(simulation, Some(stage)));
     }
 }
 
-/// They live, and go on by themselves; both sides take writes, until they hear of each other.
-async fn cut_off(simulation: Simulation) {
-    let mut cluster = found(&simulation, 5, false).await;
-    let (here, there) = (cluster.pinned(1, 1).await, cluster.pinned(2, 4).await);
+/// The majority is only partitioned away. Both sides accept writes until the partition heals.
+async fn majority_is_partitioned(simulation: Simulation) {
+    let mut cluster = start_cluster(&simulation, 5, false).await;
+    let (minority_client, majority_client) = (cluster.pinned(1, 1).await, cluster.pinned(2, 4).await);
     let history = History::sloppy(true);
-    history.fill(&here, 0..KEYS).await;
+    history.fill(&minority_client, 0..KEYS).await;
     let load = async {
         tokio::join!(
-            history.probe(&here, simulation.rng("here"), 0..KEYS, KEYS, 5..20),
-            history.probe(&there, simulation.rng("there"), 0..KEYS, KEYS + 1, 5..20),
-            history.probe(&there, simulation.rng("there, too"), 0..KEYS, KEYS + 2, 5..20),
+            history.probe(&minority_client, simulation.rng("here"), 0..KEYS, KEYS, 5..20),
+            history.probe(&majority_client, simulation.rng("there"), 0..KEYS, KEYS + 1, 5..20),
+            history.probe(&majority_client, simulation.rng("there, too"), 0..KEYS, KEYS + 2, 5..20),
         )
     };
     let events = async {
-        cluster.partition(&[1, 2], &GONE, true);
+        cluster.partition(&[1, 2], &MAJORITY, true);
         sleep(Duration::from_secs(20)).await;
-        let refused = cluster.change_layout_without_majority(4, remove(1)).await.unwrap_err();
-        assert!(refused.contains("3 of 5 members answer"), "{refused}");
-        give_up(&cluster).await;
-        settled_without(&cluster, &GONE).await;
+        let error = cluster.change_layout_without_majority(4, remove(1)).await.unwrap_err();
+        assert!(error.contains("3 of 5 members answer"), "{error}");
+        remove_majority(&cluster).await;
+        settled_without(&cluster, &MAJORITY).await;
         sleep(Duration::from_secs(5)).await;
-        cluster.partition(&[1, 2], &GONE, false);
+        cluster.partition(&[1, 2], &MAJORITY, false);
         settled(&cluster).await;
         sleep(Duration::from_secs(3)).await;
-        history.end();
+        history.stop();
     };
     tokio::join!(load, events);
-    joined(&mut cluster, 6).await;
+    add_node(&mut cluster, 6).await;
     converged(&cluster).await;
-    history.judge(&here).await;
+    history.verify(&minority_client).await;
 }
 
-/// `SIM_SEEDS` sets how many.
+/// `SIM_SEEDS` sets the number of seeds.
 #[test]
-fn a_majority_that_was_only_cut_off_hands_over_what_it_acknowledged() {
+fn partitioned_majority_hands_over_its_writes() {
     for seed in seeds(1_000, 2) {
-        simulate(seed, 0.0, cut_off);
+        simulate(seed, 0.0, majority_is_partitioned);
     }
 }
 
-/// No request tells them, and after their first look nothing happens any more.
+/// No request reveals the new layout, so the majority must find it by periodic polling.
 #[test]
-fn an_idle_majority_that_was_cut_off_learns_at_its_next_look_that_it_was_removed() {
+fn idle_partitioned_majority_learns_of_its_removal() {
     for seed in seeds(1_000, 8) {
         simulate(seed, 0.0, |simulation| async move {
-            let cluster = found(&simulation, 5, false).await;
-            cluster.partition(&[1, 2], &GONE, true);
+            let cluster = start_cluster(&simulation, 5, false).await;
+            cluster.partition(&[1, 2], &MAJORITY, true);
             sleep(Duration::from_secs(20)).await;
-            give_up(&cluster).await;
-            settled_without(&cluster, &GONE).await;
+            remove_majority(&cluster).await;
+            settled_without(&cluster, &MAJORITY).await;
             sleep(Duration::from_secs(60)).await;
 
-            cluster.partition(&[1, 2], &GONE, false);
+            cluster.partition(&[1, 2], &MAJORITY, false);
             sleep(Duration::from_secs(40)).await;
-            assert_eq!(GONE.map(|number| cluster.layout_of(number).layout.version > 0), [true; 3]);
+            assert_eq!(MAJORITY.map(|number| cluster.layout_of(number).layout.version > 0), [true; 3]);
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Faults made on purpose, by somebody who tells the nodes layouts that nobody voted for: the judges must find them.
+//! Verifies that the checks can fail, by injecting unsafe layouts that bypass consensus.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use tokio::time::sleep;
 use crate::cluster::{Cluster, Setup, address};
 use crate::ownership::history::History;
 use crate::ownership::judge::imbalance;
-use crate::ownership::{KEYS, found, found_with, keeping, node};
-use crate::replicas::difference_by;
+use crate::ownership::{KEYS, start_cluster, start_cluster_with, durable_setup, node};
+use crate::replicas::difference_for_view;
 use crate::world::{Simulation, simulate};
 
-fn placed(numbers: &[usize], weight: impl Fn(usize) -> u32) -> Placement {
-    placed_by(64, numbers, weight)
+fn placement(numbers: &[usize], weight: impl Fn(usize) -> u32) -> Placement {
+    placement_with(64, numbers, weight)
 }
 
-/// The same, by so many partitions.
-fn placed_by(partitions: u32, numbers: &[usize], weight: impl Fn(usize) -> u32) -> Placement {
+/// Like [`placement`], with the given number of partitions.
+fn placement_with(partitions: u32, numbers: &[usize], weight: impl Fn(usize) -> u32) -> Placement {
     let partitions = Partitions::new(partitions).unwrap();
     let role = |number: &usize| {
         let (name, quic) = (node(*number), address(*number).to_string());
@@ -31,9 +31,9 @@ fn placed_by(partitions: u32, numbers: &[usize], weight: impl Fn(usize) -> u32) 
     Placement { roles: numbers.iter().map(role).collect(), copies, partitions }
 }
 
-/// The next layout of a cluster of three, by which three others own everything.
-fn others(stage: Option<Stage>) -> Layout {
-    let (now, next) = (placed(&[1, 2, 3], |_| 100), placed(&[4, 5, 6], |_| 100));
+/// Returns a layout that moves everything from n1..n3 to n4..n6.
+fn move_everything(stage: Option<Stage>) -> Layout {
+    let (now, next) = (placement(&[1, 2, 3], |_| 100), placement(&[4, 5, 6], |_| 100));
     match stage {
         Some(stage) => Layout {
             version: 1,
@@ -44,10 +44,10 @@ fn others(stage: Option<Stage>) -> Layout {
     }
 }
 
-/// What is wrong once all nodes of a cluster that so many founded have been told of this layout.
-async fn after(simulation: Simulation, founders: usize, layout: Layout) -> Vec<String> {
+/// Injects a layout into all nodes, and returns the violations that a reader observes.
+async fn violations_after(simulation: Simulation, founders: usize, layout: Layout) -> Vec<String> {
     let copies = layout.current.copies.values().copied().next();
-    let mut cluster = found_with(&simulation, Setup { nodes: founders, copies, ..keeping(false) }).await;
+    let mut cluster = start_cluster_with(&simulation, Setup { nodes: founders, copies, ..durable_setup(false) }).await;
     let client = cluster.client(1).await;
     let history = History::default();
     history.fill(&client, 0..KEYS).await;
@@ -58,60 +58,60 @@ async fn after(simulation: Simulation, founders: usize, layout: Layout) -> Vec<S
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         for number in cluster.running() {
-            let tell = Request::Layout(LayoutRequest::Tell(Box::new(layout.clone())));
-            drop(cluster.request_as("node/n1", number, tell).await.unwrap());
+            let request = Request::Layout(LayoutRequest::Tell(Box::new(layout.clone())));
+            drop(cluster.request_as("node/n1", number, request).await.unwrap());
         }
         sleep(Duration::from_secs(2)).await;
-        history.end();
+        history.stop();
     };
     tokio::join!(faults, history.reader(&client, simulation.rng("reader"), 0..KEYS, 5..20));
-    history.wrong()
+    history.violations()
 }
 
 #[test]
-fn reads_that_move_before_anything_was_copied_are_found() {
-    let wrong = simulate(1, 0.0, |simulation| after(simulation, 3, others(Some(Stage::Reading))));
-    assert!(wrong.iter().any(|wrong| wrong.contains("after 1 had been acknowledged")), "{wrong:?}");
+fn detects_reads_moved_before_copying() {
+    let violations = simulate(1, 0.0, |simulation| violations_after(simulation, 3, move_everything(Some(Stage::Reading))));
+    assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
-/// A namespace with one copy is read as if it had three.
+/// A namespace with one replica is read as if it had three.
 #[test]
-fn reads_that_move_before_more_copies_were_made_are_found() {
-    let (mut now, next) = (placed(&[1, 2, 3], |_| 100), placed(&[1, 2, 3], |_| 100));
+fn detects_reads_before_new_replicas_exist() {
+    let (mut now, next) = (placement(&[1, 2, 3], |_| 100), placement(&[1, 2, 3], |_| 100));
     now.copies = [(Namespace::default(), 1)].into();
     let next = Some(Next { since: 1, placement: next, stage: Stage::Reading, dead: Default::default() });
     let layout = Layout { version: 1, current: now, next };
-    let wrong = simulate(4, 0.0, |simulation| after(simulation, 3, layout));
-    assert!(wrong.iter().any(|wrong| wrong.contains("after 1 had been acknowledged")), "{wrong:?}");
+    let violations = simulate(4, 0.0, |simulation| violations_after(simulation, 3, layout));
+    assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
 #[test]
-fn owners_that_change_at_once_are_found() {
-    let wrong = simulate(2, 0.0, |simulation| after(simulation, 3, others(None)));
-    assert!(wrong.iter().any(|wrong| wrong.contains("after 1 had been acknowledged")), "{wrong:?}");
+fn detects_change_without_stages() {
+    let violations = simulate(2, 0.0, |simulation| violations_after(simulation, 3, move_everything(None)));
+    assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
 #[test]
-fn partitions_that_are_cut_and_owned_by_others_at_once_are_found() {
-    let current = placed_by(128, &[1, 2, 3, 4, 5, 6], |_| 100);
-    let wrong = simulate(4, 0.0, |simulation| after(simulation, 6, Layout { version: 1, current, next: None }));
-    assert!(wrong.iter().any(|wrong| wrong.contains("after 1 had been acknowledged")), "{wrong:?}");
+fn detects_split_without_stages() {
+    let current = placement_with(128, &[1, 2, 3, 4, 5, 6], |_| 100);
+    let violations = simulate(4, 0.0, |simulation| violations_after(simulation, 6, Layout { version: 1, current, next: None }));
+    assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
-/// Judged by a layout that nobody works by, somebody holds what is not its own, and somebody lacks what is.
+/// Compared with a layout that is not in use, some nodes hold foreign records and others lack their own.
 #[test]
-fn a_node_that_lacks_what_it_owns_is_found() {
+fn detects_missing_records() {
     simulate(3, 0.0, |simulation| async move {
-        let mut cluster: Cluster = found(&simulation, 3, false).await;
+        let mut cluster: Cluster = start_cluster(&simulation, 3, false).await;
         let client = cluster.client(1).await;
         History::default().fill(&client, 0..KEYS).await;
         cluster.start_node(4).await;
         sleep(Duration::from_secs(5)).await;
-        let by = |current: Placement| {
+        let view_of = |current: Placement| {
             ClusterView::new(cluster.info.with_layout(Layout { version: 1, current, next: None })).unwrap()
         };
-        let right = by(placed(&[1, 2, 3], |_| 100));
-        assert_eq!((difference_by(&cluster, &right).await, imbalance(&right)), (None, None));
-        assert!(difference_by(&cluster, &by(placed(&[1, 2, 3, 4], |_| 100))).await.is_some());
+        let actual = view_of(placement(&[1, 2, 3], |_| 100));
+        assert_eq!((difference_for_view(&cluster, &actual).await, imbalance(&actual)), (None, None));
+        assert!(difference_for_view(&cluster, &view_of(placement(&[1, 2, 3, 4], |_| 100))).await.is_some());
     });
 }

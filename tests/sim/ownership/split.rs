@@ -1,5 +1,4 @@
-//! Partitions are cut in two while clients read and write, alone and together with a join, with each fault at each
-//! stage.
+//! Partition splits under load, alone or combined with another change, with each fault at each stage.
 
 use std::time::Duration;
 
@@ -11,19 +10,19 @@ use tokio::time::sleep;
 use crate::cluster::Cluster;
 use crate::ownership::history::History;
 use crate::ownership::judge::{converged, settled};
-use crate::ownership::{Course, Fault, KEYS, What, found, node, order, reached, try_course};
+use crate::ownership::{Scenario, Fault, KEYS, ChangeKind, start_cluster, node, commit_change, wait_for_stage, run_scenario};
 use crate::world::{Simulation, rng, seeds, simulate};
 
-/// Partitions of a simulated cluster at its founding.
-const FOUNDED: u32 = 64;
+/// The initial number of partitions.
+const INITIAL_PARTITIONS: u32 = 64;
 
-/// The change that cuts the partitions of a cluster as it was founded.
+/// Returns the change that doubles the initial number of partitions.
 pub(super) fn split() -> Change {
-    Change::Split { partitions: Partitions::new(2 * FOUNDED).unwrap() }
+    Change::Split { partitions: Partitions::new(2 * INITIAL_PARTITIONS).unwrap() }
 }
 
-/// All keys with a prefix, as a client that scans sees them, a few at a time.
-async fn scanned(cluster: &Cluster, prefix: &str, between: impl AsyncFn()) -> Vec<String> {
+/// Scans a prefix in small pages, running `midway` during the scan. Returns the sorted keys.
+async fn scan_keys(cluster: &Cluster, prefix: &str, midway: impl AsyncFn()) -> Vec<String> {
     let client = cluster.client(4).await;
     let options = ScanOptions { page: 5, keys_only: true, ..ScanOptions::default() };
     let mut scan = client.scan(prefix.to_owned(), options);
@@ -31,18 +30,18 @@ async fn scanned(cluster: &Cluster, prefix: &str, between: impl AsyncFn()) -> Ve
     while let Some((key, _)) = scan.next().await.unwrap() {
         keys.push(String::from_utf8(key.to_vec()).unwrap());
         if keys.len() == KEYS / 2 {
-            between().await;
+            midway().await;
         }
     }
     keys.sort();
     keys
 }
 
-/// Every node is restarted when all is over: what it keeps is of the finer partitions.
+/// All nodes restart at the end, which checks that their stored state uses the new partitions.
 #[test]
-fn partitions_are_cut_twice_while_the_cluster_serves_and_a_scan_goes_on_through_it() {
+fn scan_and_load_continue_through_two_splits() {
     simulate(1, 0.0, |simulation: Simulation| async move {
-        let mut cluster = found(&simulation, 6, false).await;
+        let mut cluster = start_cluster(&simulation, 6, false).await;
         let client = cluster.client(1).await;
         let history = History::default();
         history.fill(&client, 0..4 * KEYS).await;
@@ -53,17 +52,17 @@ fn partitions_are_cut_twice_while_the_cluster_serves_and_a_scan_goes_on_through_
             )
         };
         let events = async {
-            let cut = async || {
-                order(&cluster, 1, split()).await;
+            let run_split = async || {
+                commit_change(&cluster, 1, split()).await;
                 settled(&cluster).await;
             };
-            let keys = scanned(&cluster, "key", cut).await;
+            let keys = scan_keys(&cluster, "key", run_split).await;
             let mut all: Vec<String> = (0..4 * KEYS).map(|key| format!("key{key}")).collect();
             all.sort();
-            assert_eq!(keys, all, "each key comes once");
-            order(&cluster, 2, Change::Split { partitions: Partitions::new(4 * FOUNDED).unwrap() }).await;
+            assert_eq!(keys, all, "the scan must return each key once");
+            commit_change(&cluster, 2, Change::Split { partitions: Partitions::new(4 * INITIAL_PARTITIONS).unwrap() }).await;
             settled(&cluster).await;
-            history.end();
+            history.stop();
         };
         tokio::join!(load, events);
         converged(&cluster).await;
@@ -72,65 +71,65 @@ fn partitions_are_cut_twice_while_the_cluster_serves_and_a_scan_goes_on_through_
             cluster.restart_node(number).await;
         }
         sleep(Duration::from_secs(10)).await;
-        let placed = cluster.layout_of(3).layout.current.partitions;
-        assert_eq!(placed.count(), 4 * FOUNDED, "a node forgot that partitions were cut");
+        let partitions = cluster.layout_of(3).layout.current.partitions;
+        assert_eq!(partitions.count(), 4 * INITIAL_PARTITIONS, "a node forgot the split");
         converged(&cluster).await;
-        history.judge(&client).await;
+        history.verify(&client).await;
     });
 }
 
-/// Given up, the partitions are as large as before, and owners are who they were; asked for again, it comes about.
+/// A cancelled split restores the previous partitions and owners, and can be requested again.
 #[test]
-fn a_split_that_is_given_up_leaves_all_as_it_was() {
+fn cancelled_split_changes_nothing() {
     simulate(2, 0.0, |simulation: Simulation| async move {
-        let cluster = found(&simulation, 6, false).await;
+        let cluster = start_cluster(&simulation, 6, false).await;
         let client = cluster.client(1).await;
         let history = History::default();
         history.fill(&client, 0..KEYS).await;
         let before = cluster.layout_of(1).layout.current;
-        order(&cluster, 1, split()).await;
-        reached(&cluster, Stage::Copying).await;
+        commit_change(&cluster, 1, split()).await;
+        wait_for_stage(&cluster, Stage::Copying).await;
         cluster.change_layout(2, Change::Cancel).await.unwrap();
         settled(&cluster).await;
         let after = cluster.layout_of(1).layout;
-        assert_eq!((after.partitions().count(), &after.current), (FOUNDED, &before));
+        assert_eq!((after.partitions().count(), &after.current), (INITIAL_PARTITIONS, &before));
         converged(&cluster).await;
-        history.judge(&client).await;
-        order(&cluster, 1, split()).await;
+        history.verify(&client).await;
+        commit_change(&cluster, 1, split()).await;
         settled(&cluster).await;
         converged(&cluster).await;
-        history.judge(&client).await;
+        history.verify(&client).await;
         assert!(cluster.layout_of(2).layout.current.has(&node(6)));
     });
 }
 
-/// Courses with each fault at each stage, once there are 18 of them.
-fn courses(first: u64, what: impl Fn(u64) -> What) {
+/// Runs one scenario per seed. Eighteen seeds cover every combination of fault and stage.
+fn run_scenarios(first: u64, kind: impl Fn(u64) -> ChangeKind) {
     let faults =
         [Fault::CrashLeader, Fault::CrashGaining, Fault::CrashOwner, Fault::Halves, Fault::Cancel, Fault::Conflict];
     let stages = [Stage::Spreading, Stage::Copying, Stage::Reading];
-    let courses: Vec<(Fault, Stage)> = faults.iter().flat_map(|fault| stages.map(|at| (*fault, at))).collect();
+    let cases: Vec<(Fault, Stage)> = faults.iter().flat_map(|fault| stages.map(|stage| (*fault, stage))).collect();
     for (number, seed) in seeds(first, 3).enumerate() {
-        let mut course = Course::draw(&mut rng(seed, "course"));
-        // With this step neighbours differ in both, and all come about.
-        (course.fault, course.at) = courses[number * 7 % courses.len()];
-        course.what = what(seed);
-        try_course(seed, course);
+        let mut scenario = Scenario::draw(&mut rng(seed, "course"));
+        // With a stride of 7, consecutive runs differ in both fault and stage, and all combinations occur.
+        (scenario.fault, scenario.stage) = cases[number * 7 % cases.len()];
+        scenario.kind = kind(seed);
+        run_scenario(seed, scenario);
     }
 }
 
-/// `SIM_SEEDS` sets how many.
+/// `SIM_SEEDS` sets the number of seeds.
 #[test]
-fn whatever_goes_wrong_while_partitions_are_cut_nothing_is_lost_or_stale() {
-    courses(2_000, |seed| if seed % 2 == 0 { What::Split } else { What::SplitAndJoin });
+fn split_survives_faults() {
+    run_scenarios(2_000, |seed| if seed % 2 == 0 { ChangeKind::Split } else { ChangeKind::SplitAndJoin });
 }
 
-/// Trees of other partitions and of other numbers of copies become due in whatever order. `SIM_SEEDS` sets how many.
+/// The hash trees must follow both changes, in either order. `SIM_SEEDS` sets the number of seeds.
 #[test]
-fn whatever_goes_wrong_while_partitions_are_cut_and_copies_change_nothing_is_lost_or_stale() {
-    courses(2_500, |seed| {
-        let course = Course::draw_copies(&mut rng(seed, "copies"));
-        let (from, to) = course.copies().expect("that is what was drawn");
-        What::SplitAndCopies { from, to }
+fn split_with_replication_factor_change_survives_faults() {
+    run_scenarios(2_500, |seed| {
+        let scenario = Scenario::draw_copies(&mut rng(seed, "copies"));
+        let (from, to) = scenario.copies().expect("the scenario changes the replication factor");
+        ChangeKind::SplitAndCopies { from, to }
     });
 }
