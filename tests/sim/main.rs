@@ -30,25 +30,25 @@ mod duplex;
 mod gossip;
 mod hints;
 mod kv;
-mod late;
+mod dedup;
 mod linearizable;
 mod membership;
-mod namesakes;
+mod duplicate_names;
 mod overload;
 mod ownership;
 mod quorum;
-mod reap;
+mod tombstones;
 mod recovery;
 mod redis_errors;
 mod refill;
-mod replace;
+mod overwrite;
 mod round_trips;
-mod storms;
-mod sync;
-mod together;
+mod chaos;
+mod anti_entropy;
+mod batching;
 mod traces;
 mod transport;
-mod unfailing;
+mod availability;
 mod watch;
 
 /// `SIM_SEED=7 cargo test --release --test sim seed_from_environment -- --exact --nocapture` runs one seed of the chaos
@@ -56,5 +56,5 @@ mod watch;
 #[test]
 fn seed_from_environment() {
     let seed = std::env::var("SIM_SEED must be a number").map_or(1, |text| text.parse().expect("SIM_SEED is a number"));
-    println!("trace {:016x}", storms::run(seed));
+    println!("trace {:016x}", chaos::run(seed));
 }

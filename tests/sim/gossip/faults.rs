@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::net::Net;
-use super::{judge, seeds};
+use super::{checks, seeds};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -17,8 +17,8 @@ fn assert_detected_within(scenario: &str, seed: u64, members: usize, power_off: 
     net.run_for(Duration::from_millis(1_500 + seed * 37 % 997));
     let _disk = if power_off { net.power_off(0) } else { net.kill(0) };
     let elapsed = net.wait_until(MINUTE, |net| net.all_see(0, Liveness::Dead));
-    judge::within(&net, scenario, "detection by all members", elapsed, limit);
-    judge::no_false_death(&net, scenario);
+    checks::within(&net, scenario, "detection by all members", elapsed, limit);
+    checks::no_false_death(&net, scenario);
 }
 
 #[test]
@@ -55,8 +55,8 @@ fn killed_process_is_detected_on_overloaded_machine() {
             let seen = net.hosts[0].swim.is_none() && net.all_see(0, Liveness::Dead);
             elapsed = seen.then(|| net.now - killed_at);
         }
-        judge::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
-        judge::no_false_death(&net, scenario);
+        checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
+        checks::no_false_death(&net, scenario);
     }
 }
 
@@ -83,8 +83,8 @@ fn powered_off_neighbours_are_detected_within_12_s() {
         net.power_off(second);
         let both_dead = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
         let elapsed = net.wait_until(MINUTE, both_dead);
-        judge::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
-        judge::no_false_death(&net, scenario);
+        checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
+        checks::no_false_death(&net, scenario);
     }
 }
 
@@ -95,8 +95,8 @@ fn no_false_deaths_with_40_percent_loss() {
         let mut net = Net::settled(seed, 16);
         net.conditions.loss = 0.4;
         net.run_for(5 * MINUTE);
-        judge::no_false_death(&net, scenario);
-        judge::datagrams_fit(&net, scenario);
+        checks::no_false_death(&net, scenario);
+        checks::datagrams_fit(&net, scenario);
     }
 }
 
@@ -112,7 +112,7 @@ fn check_detects_too_short_suspicion_timeout() {
     net.run_for(Duration::from_secs(5));
     net.conditions.loss = 0.5;
     net.run_for(5 * MINUTE);
-    judge::no_false_death(&net, "faults::check_detects_too_short_suspicion_timeout");
+    checks::no_false_death(&net, "faults::check_detects_too_short_suspicion_timeout");
 }
 
 #[test]
@@ -129,16 +129,16 @@ fn repeatedly_paused_members_do_not_flap() {
             unstable.iter().for_each(|index| net.pause(*index, stopped));
             net.run_until(stopped + Duration::from_millis(50));
         }
-        judge::no_false_death(&net, scenario);
+        checks::no_false_death(&net, scenario);
         let healthy: Vec<usize> = net.healthy().collect();
         for observer in healthy {
             let failures = net.hosts[observer].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
-            judge::at_most(&net, scenario, "deaths that one member saw among four unstable members", failures as f64, 16.0);
+            checks::at_most(&net, scenario, "deaths that one member saw among four unstable members", failures as f64, 16.0);
         }
         let elapsed = net.wait_until(3 * MINUTE, |net| {
             (0..16).all(|observer| (0..16).all(|subject| observer == subject || net.state_of(observer, subject) == Some(Liveness::Alive)))
         });
-        judge::within(&net, scenario, "convergence after the pauses ended", elapsed, Duration::from_secs(25));
+        checks::within(&net, scenario, "convergence after the pauses ended", elapsed, Duration::from_secs(25));
     }
 }
 
@@ -150,7 +150,7 @@ fn one_way_partition_causes_no_deaths() {
             let mut net = Net::settled(seed, members);
             net.blocked.insert((0, 1));
             net.run_for(2 * MINUTE);
-            judge::no_false_death(&net, scenario);
+            checks::no_false_death(&net, scenario);
         }
     }
 }
@@ -164,13 +164,13 @@ fn member_that_receives_nothing_harms_no_others() {
         net.run_for(Duration::from_secs(2));
         net.inbound_loss.insert(3, 1.0);
         let elapsed = net.wait_until(MINUTE, |net| net.all_see(3, Liveness::Dead));
-        judge::within(&net, scenario, "detecting the deaf member", elapsed, Duration::from_secs(5));
+        checks::within(&net, scenario, "detecting the deaf member", elapsed, Duration::from_secs(5));
         net.run_for(MINUTE);
-        judge::no_false_death(&net, scenario);
+        checks::no_false_death(&net, scenario);
         net.inbound_loss.clear();
         net.hosts[3].faulty = false;
         let elapsed = net.wait_until(MINUTE, Net::has_converged);
-        judge::within(&net, scenario, "reconvergence", elapsed, Duration::from_secs(15));
+        checks::within(&net, scenario, "reconvergence", elapsed, Duration::from_secs(15));
     }
 }
 
@@ -182,7 +182,7 @@ fn partly_reachable_member_harms_no_others() {
         net.hosts[0].faulty = true;
         net.partition(&[0], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
         net.run_for(2 * MINUTE);
-        judge::no_false_death(&net, scenario);
+        checks::no_false_death(&net, scenario);
     }
 }
 
@@ -199,9 +199,9 @@ fn forged_port_unreachable_is_ignored() {
             }
             net.run_for(Duration::from_millis(50));
         }
-        judge::no_false_death(&net, scenario);
+        checks::no_false_death(&net, scenario);
         let suspected = net.hosts[1].events.iter().filter(|(_, event)| matches!(event, Event::Suspect(_))).count();
-        judge::at_most(&net, scenario, "suspicions caused by forged messages", suspected as f64, 0.0);
+        checks::at_most(&net, scenario, "suspicions caused by forged messages", suspected as f64, 0.0);
     }
 }
 

@@ -14,8 +14,8 @@ use dynamomini::types::{ClusterName, NodeId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::hostile::capture_traffic;
-use super::judge;
+use super::malformed::capture_traffic;
+use super::checks;
 use super::net::Net;
 
 /// The number of messages injected before the simulation advances.
@@ -203,8 +203,8 @@ fn insider_garbage_causes_no_lasting_damage() {
         net.conditions.loss = 0.0;
         let scenario = "fuzz::insider_garbage_causes_no_lasting_damage";
         let elapsed = net.wait_until(Duration::from_secs(120), Net::has_converged);
-        judge::within(&net, scenario, "recovery", elapsed, Duration::from_secs(90));
-        judge::datagrams_fit(&net, scenario);
+        checks::within(&net, scenario, "recovery", elapsed, Duration::from_secs(90));
+        checks::datagrams_fit(&net, scenario);
     }
     println!("{messages} messages of an insider in {rounds} rounds and {seed} clusters");
 }

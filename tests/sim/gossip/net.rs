@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::conditions::Conditions;
-use super::notary::SimSigner;
+use super::signer::SimSigner;
 
 /// The cluster ID of all members.
 pub(crate) const CLUSTER: u64 = 0x1122_3344_5566_7788;

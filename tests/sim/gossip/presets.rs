@@ -6,7 +6,7 @@ use std::time::Duration;
 use dynamomini::membership::swim::{Config, Event, Liveness};
 
 use super::net::Net;
-use super::{judge, seeds};
+use super::{checks, seeds};
 
 /// The round-trip time and one-way loss rate between continents.
 const WAN_ROUND_TRIP: Duration = Duration::from_millis(150);
@@ -42,8 +42,8 @@ fn wan_preset_suspects_no_healthy_member() {
     for seed in seeds(3) {
         let mut net = wan_cluster(seed, 16);
         net.run_for(Duration::from_secs(600));
-        judge::no_false_death(&net, scenario);
-        judge::at_most(&net, scenario, "suspicions", suspicions(&net) as f64, 0.0);
+        checks::no_false_death(&net, scenario);
+        checks::at_most(&net, scenario, "suspicions", suspicions(&net) as f64, 0.0);
     }
 }
 
@@ -56,8 +56,8 @@ fn lan_preset_rarely_suspects_over_satellite_link() {
         net.conditions.latency = Duration::from_millis(290);
         net.conditions.loss = WAN_LOSS;
         net.run_for(Duration::from_secs(600));
-        judge::no_false_death(&net, scenario);
-        judge::at_most(&net, scenario, "suspicions", suspicions(&net) as f64, 40.0);
+        checks::no_false_death(&net, scenario);
+        checks::at_most(&net, scenario, "suspicions", suspicions(&net) as f64, 40.0);
     }
 }
 
@@ -77,7 +77,7 @@ fn probe_timeout_adapts_to_higher_latency() {
         let baseline = sent_in_a_minute(&mut net);
         net.conditions.latency = Duration::from_millis(25);
         let slower = sent_in_a_minute(&mut net);
-        judge::at_most(&net, scenario, "traffic relative to the fast network", slower / baseline, 1.2);
+        checks::at_most(&net, scenario, "traffic relative to the fast network", slower / baseline, 1.2);
     }
 }
 
@@ -88,7 +88,7 @@ fn wan_preset_detects_death_within_20_s() {
         for (power_off, limit) in [(false, 12), (true, 20)] {
             let mut net = wan_cluster(seed, 16);
             let elapsed = detection_time(&mut net, power_off);
-            judge::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(limit));
+            checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(limit));
         }
     }
 }
@@ -101,7 +101,7 @@ fn local_preset_detects_faster_than_lan() {
         for (power_off, limit) in [(false, 2_000), (true, 3_000)] {
             let mut net = with_preset(Config::local())(seed, 5);
             let elapsed = detection_time(&mut net, power_off);
-            local += judge::within(&net, scenario, "detection by all members", elapsed, Duration::from_millis(limit));
+            local += checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_millis(limit));
             lan += detection_time(&mut with_preset(Config::lan())(seed, 5), power_off).unwrap();
         }
     }
@@ -115,7 +115,7 @@ fn local_preset_has_no_false_deaths_with_20_percent_loss() {
         let mut net = with_preset(Config::local())(seed, 8);
         net.conditions.loss = 0.2;
         net.run_for(Duration::from_secs(120));
-        judge::no_false_death(&net, scenario);
+        checks::no_false_death(&net, scenario);
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dynamomini::membership::swim::Liveness;
 
 use super::net::Net;
-use super::{judge, seeds};
+use super::{checks, seeds};
 
 /// Debug builds use a quarter of the members, to finish within seconds.
 const MEMBERS: usize = if cfg!(debug_assertions) { 250 } else { 1_000 };
@@ -23,7 +23,7 @@ fn thousand_members_stay_within_bounds() {
         let before = bytes(&net);
         net.run_for(Duration::from_secs(10));
         let idle = (bytes(&net) - before) as f64 / 10.0 / MEMBERS as f64;
-        judge::at_most(&net, scenario, "bytes per second of an idle member", idle, 230.0);
+        checks::at_most(&net, scenario, "bytes per second of an idle member", idle, 230.0);
 
         let joiner = net.add();
         let before = bytes(&net);
@@ -32,9 +32,9 @@ fn thousand_members_stay_within_bounds() {
         // With a fan-out of three, five rounds reach a thousand members. The stragglers take as many again.
         let rounds = 2.0 * (MEMBERS as f64).log(4.0) + 1.0;
         let limit = net.config.gossip_interval.mul_f64(rounds);
-        judge::within(&net, scenario, "a join", elapsed, limit);
+        checks::within(&net, scenario, "a join", elapsed, limit);
         net.run_for(Duration::from_secs(5));
-        judge::at_most(
+        checks::at_most(
             &net,
             scenario,
             "kilobytes per member for a join",
@@ -47,9 +47,9 @@ fn thousand_members_stay_within_bounds() {
 
         net.power_off(7);
         let elapsed = net.wait_until(Duration::from_secs(60), |net| net.all_see(7, Liveness::Dead));
-        judge::within(&net, scenario, "detecting a powered-off host", elapsed, Duration::from_secs(5));
-        judge::no_false_death(&net, scenario);
-        judge::datagrams_fit(&net, scenario);
+        checks::within(&net, scenario, "detecting a powered-off host", elapsed, Duration::from_secs(5));
+        checks::no_false_death(&net, scenario);
+        checks::datagrams_fit(&net, scenario);
     }
 }
 
@@ -61,8 +61,8 @@ fn hundred_members_have_no_false_deaths_with_40_percent_loss() {
         let mut net = Net::settled(seed, 100);
         net.conditions.loss = 0.4;
         net.run_for(time);
-        judge::no_false_death(&net, scenario);
-        judge::datagrams_fit(&net, scenario);
+        checks::no_false_death(&net, scenario);
+        checks::datagrams_fit(&net, scenario);
     }
 }
 
@@ -76,7 +76,7 @@ fn thousand_members_converge_within_10_s() {
         net.add_many(MEMBERS);
         (0..MEMBERS).for_each(|index| net.start(index, 0, Vec::new(), &[0, 1, 2]));
         let elapsed = net.wait_until(Duration::from_secs(120), Net::has_converged);
-        let elapsed = judge::within(&net, scenario, "convergence", elapsed, Duration::from_secs(10));
+        let elapsed = checks::within(&net, scenario, "convergence", elapsed, Duration::from_secs(10));
         println!("converged after {elapsed:?}, {} kB per member", bytes(&net) / 1000 / MEMBERS as u64);
     }
 }
@@ -95,6 +95,6 @@ fn large_partition_heals_within_10_s() {
         net.blocked.clear();
         (0..members).for_each(|index| net.hosts[index].faulty = false);
         let elapsed = net.wait_until(Duration::from_secs(120), Net::has_converged);
-        judge::within(&net, scenario, "convergence after the partition", elapsed, Duration::from_secs(10));
+        checks::within(&net, scenario, "convergence after the partition", elapsed, Duration::from_secs(10));
     }
 }

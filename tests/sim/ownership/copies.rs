@@ -6,7 +6,7 @@ use dynamomini::types::Namespace;
 
 use crate::cluster::{Setup, second_namespace};
 use crate::ownership::history::History;
-use crate::ownership::judge::{converged, settled};
+use crate::ownership::checks::{converged, settled};
 use crate::ownership::{Scenario, KEYS, start_cluster_with, durable_setup, commit_change, incomplete_replicas, run_scenario};
 use crate::world::{Simulation, rng, seeds, simulate};
 

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};
 use crate::ownership::history::History;
-use crate::ownership::judge::{converged, settled, settled_without};
+use crate::ownership::checks::{converged, settled, settled_without};
 use crate::ownership::{KEYS, start_cluster, start_cluster_with, durable_setup, node, wait_for_stage};
 use crate::world::{Simulation, seeds, simulate};
 

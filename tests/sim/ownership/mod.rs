@@ -6,12 +6,12 @@
 //! state.
 
 mod copies;
-mod down;
+mod lost_nodes;
 mod history;
-mod judge;
-mod late;
+mod checks;
+mod stale;
 mod minority;
-mod rogue;
+mod unsafe_layouts;
 mod roles;
 mod split;
 
@@ -30,7 +30,7 @@ use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::ownership::copies::{SecondaryLoad, set_copies};
 use crate::ownership::history::History;
-use crate::ownership::judge::{converged, settled, settled_without};
+use crate::ownership::checks::{converged, settled, settled_without};
 use crate::replicas::records;
 use crate::world::{Simulation, env_or, rng, seeds, simulate};
 

@@ -9,7 +9,7 @@ use dynamomini::types::{Copies, PartitionId};
 
 use crate::cluster::Cluster;
 use crate::ownership::history::History;
-use crate::ownership::judge::{converged, settled};
+use crate::ownership::checks::{converged, settled};
 use crate::ownership::{KEYS, start_cluster, node, commit_change};
 use crate::world::{Simulation, simulate};
 

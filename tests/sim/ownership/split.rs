@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::ownership::history::History;
-use crate::ownership::judge::{converged, settled};
+use crate::ownership::checks::{converged, settled};
 use crate::ownership::{Scenario, Fault, KEYS, ChangeKind, start_cluster, node, commit_change, wait_for_stage, run_scenario};
 use crate::world::{Simulation, rng, seeds, simulate};
 

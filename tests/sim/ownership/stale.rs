@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::ownership::history::History;
-use crate::ownership::judge::{converged, settled};
+use crate::ownership::checks::{converged, settled};
 use crate::ownership::{KEYS, STAGE_TIMEOUT, start_cluster, join, node, commit_change};
 use crate::replicas::records;
 use crate::world::{Simulation, seeds, simulate};

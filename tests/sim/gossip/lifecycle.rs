@@ -5,14 +5,14 @@ use std::time::Duration;
 use dynamomini::membership::swim::{Event, Liveness, StorageHealth};
 
 use super::net::Net;
-use super::{judge, seeds};
+use super::{checks, seeds};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const CONVERGENCE_LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
 fn simultaneous_start_converges_within_5_s() {
-    let scenario = "life::simultaneous_start_converges_within_5_s";
+    let scenario = "lifecycle::simultaneous_start_converges_within_5_s";
     for seed in seeds(10) {
         for members in [2, 16, 32] {
             let mut net = Net::new(seed);
@@ -20,28 +20,28 @@ fn simultaneous_start_converges_within_5_s() {
             // The seed node may start last.
             (0..members).rev().for_each(|index| net.start(index, 0, Vec::new(), &[0]));
             let elapsed = net.wait_until(MINUTE, Net::has_converged);
-            judge::within(&net, scenario, "convergence", elapsed, CONVERGENCE_LIMIT);
-            judge::no_false_death(&net, scenario);
+            checks::within(&net, scenario, "convergence", elapsed, CONVERGENCE_LIMIT);
+            checks::no_false_death(&net, scenario);
         }
     }
 }
 
 #[test]
 fn members_join_with_20_percent_loss() {
-    let scenario = "life::members_join_with_20_percent_loss";
+    let scenario = "lifecycle::members_join_with_20_percent_loss";
     for seed in seeds(4) {
         let mut net = Net::new(seed);
         net.conditions.loss = 0.2;
         net.add_many(16);
         (0..16).for_each(|index| net.start(index, 0, Vec::new(), &[0, 1, 2]));
         let elapsed = net.wait_until(MINUTE, Net::has_converged);
-        judge::within(&net, scenario, "convergence", elapsed, Duration::from_secs(8));
+        checks::within(&net, scenario, "convergence", elapsed, Duration::from_secs(8));
     }
 }
 
 #[test]
 fn member_rejoins_after_restart_wipe_or_move() {
-    let scenario = "life::member_rejoins_after_restart_wipe_or_move";
+    let scenario = "lifecycle::member_rejoins_after_restart_wipe_or_move";
     for seed in seeds(4) {
         for (wiped, moved, down) in [
             (false, false, 300),
@@ -66,36 +66,36 @@ fn member_rejoins_after_restart_wipe_or_move() {
             net.start(0, 0, if wiped { Vec::new() } else { disk }, &[3, 4]);
             let elapsed = net.wait_until(MINUTE, Net::has_converged);
             let description = format!("return (wiped {wiped}, moved {moved}, down {down} ms)");
-            judge::within(&net, scenario, &description, elapsed, CONVERGENCE_LIMIT);
-            judge::no_false_death(&net, scenario);
+            checks::within(&net, scenario, &description, elapsed, CONVERGENCE_LIMIT);
+            checks::no_false_death(&net, scenario);
             let conflicts = net.hosts.iter().flat_map(|host| &host.events);
             let conflicts = conflicts.filter(|(_, event)| matches!(event, Event::Conflict { .. })).count();
-            judge::at_most(&net, scenario, "conflicts seen in a restart", conflicts as f64, 0.0);
+            checks::at_most(&net, scenario, "conflicts seen in a restart", conflicts as f64, 0.0);
         }
     }
 }
 
 #[test]
 fn repeated_restarts_are_not_dampened() {
-    let scenario = "life::repeated_restarts_are_not_dampened";
+    let scenario = "lifecycle::repeated_restarts_are_not_dampened";
     for seed in seeds(3) {
         let mut net = Net::settled(seed, 8);
         net.run_for(Duration::from_secs(2));
         for round in 0..6 {
             let restored = net.kill(3);
             let detected = net.wait_until(MINUTE, |net| net.all_see(3, Liveness::Dead));
-            judge::within(&net, scenario, "detection", detected, CONVERGENCE_LIMIT);
+            checks::within(&net, scenario, "detection", detected, CONVERGENCE_LIMIT);
             // Alternate between an intact and a wiped disk.
             net.start(3, 1, if round % 2 == 0 { restored } else { Vec::new() }, &[0]);
             let rejoined = net.wait_until(MINUTE, |net| net.all_see(3, Liveness::Alive));
-            judge::within(&net, scenario, &format!("rejoining after restart {round}"), rejoined, CONVERGENCE_LIMIT);
+            checks::within(&net, scenario, &format!("rejoining after restart {round}"), rejoined, CONVERGENCE_LIMIT);
         }
     }
 }
 
 #[test]
 fn full_restart_without_seeds_converges_within_10_s() {
-    let scenario = "life::full_restart_without_seeds_converges_within_10_s";
+    let scenario = "lifecycle::full_restart_without_seeds_converges_within_10_s";
     for seed in seeds(3) {
         for members in [3, 16, 48] {
             let mut net = Net::settled(seed, members);
@@ -110,14 +110,14 @@ fn full_restart_without_seeds_converges_within_10_s() {
                 net.start(index, 0, old.collect(), &[]);
             }
             let elapsed = net.wait_until(MINUTE, Net::has_converged);
-            judge::within(&net, scenario, "convergence", elapsed, Duration::from_secs(10));
+            checks::within(&net, scenario, "convergence", elapsed, Duration::from_secs(10));
         }
     }
 }
 
 #[test]
 fn ten_minute_partition_heals() {
-    let scenario = "life::ten_minute_partition_heals";
+    let scenario = "lifecycle::ten_minute_partition_heals";
     for seed in seeds(2) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
@@ -130,13 +130,13 @@ fn ten_minute_partition_heals() {
         net.blocked.clear();
         (0..16).for_each(|index| net.hosts[index].faulty = false);
         let elapsed = net.wait_until(5 * MINUTE, Net::has_converged);
-        judge::within(&net, scenario, "reconvergence", elapsed, CONVERGENCE_LIMIT);
+        checks::within(&net, scenario, "reconvergence", elapsed, CONVERGENCE_LIMIT);
     }
 }
 
 #[test]
 fn paused_member_rejoins_quickly() {
-    let scenario = "life::paused_member_rejoins_quickly";
+    let scenario = "lifecycle::paused_member_rejoins_quickly";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
@@ -146,20 +146,20 @@ fn paused_member_rejoins_quickly() {
         assert!(net.all_see(0, Liveness::Dead), "seed {seed}: the pause was not noticed");
         net.run_until(until);
         let elapsed = net.wait_until(MINUTE, Net::has_converged);
-        judge::within(&net, scenario, "rejoining", elapsed, CONVERGENCE_LIMIT);
-        judge::no_false_death(&net, scenario);
+        checks::within(&net, scenario, "rejoining", elapsed, CONVERGENCE_LIMIT);
+        checks::no_false_death(&net, scenario);
     }
 }
 
 #[test]
 fn departure_is_not_a_death_and_member_can_rejoin() {
-    let scenario = "life::departure_is_not_a_death_and_member_can_rejoin";
+    let scenario = "lifecycle::departure_is_not_a_death_and_member_can_rejoin";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
         let end = net.with_member(0, |swim, now| swim.leave(now)).unwrap();
         let elapsed = net.wait_until(MINUTE, |net| (1..16).all(|observer| net.state_of(observer, 0) == Some(Liveness::Left)));
-        judge::within(&net, scenario, "the departure", elapsed, Duration::from_secs(2));
+        checks::within(&net, scenario, "the departure", elapsed, Duration::from_secs(2));
         net.run_until(end);
         net.kill(0);
         net.run_for(Duration::from_secs(10));
@@ -169,7 +169,7 @@ fn departure_is_not_a_death_and_member_can_rejoin() {
         }
         net.start(0, 0, Vec::new(), &[1]);
         let elapsed = net.wait_until(MINUTE, Net::has_converged);
-        judge::within(&net, scenario, "rejoining", elapsed, CONVERGENCE_LIMIT);
+        checks::within(&net, scenario, "rejoining", elapsed, CONVERGENCE_LIMIT);
     }
 }
 
@@ -201,7 +201,7 @@ fn later_process_with_duplicate_name_yields() {
 
 #[test]
 fn storage_health_spreads_within_1_s() {
-    let scenario = "life::storage_health_spreads_within_1_s";
+    let scenario = "lifecycle::storage_health_spreads_within_1_s";
     for seed in seeds(4) {
         let mut net = Net::settled(seed, 64);
         net.run_for(Duration::from_secs(2));
@@ -214,6 +214,6 @@ fn storage_health_spreads_within_1_s() {
             })
         };
         let elapsed = net.wait_until(MINUTE, known);
-        judge::within(&net, scenario, "dissemination", elapsed, Duration::from_secs(1));
+        checks::within(&net, scenario, "dissemination", elapsed, Duration::from_secs(1));
     }
 }

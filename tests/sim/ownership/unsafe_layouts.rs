@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::ownership::history::History;
-use crate::ownership::judge::imbalance;
+use crate::ownership::checks::imbalance;
 use crate::ownership::{KEYS, start_cluster, start_cluster_with, durable_setup, node};
 use crate::replicas::difference_for_view;
 use crate::world::{Simulation, simulate};

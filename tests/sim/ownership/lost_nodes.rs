@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::ownership::history::History;
-use crate::ownership::judge::{converged, settled};
+use crate::ownership::checks::{converged, settled};
 use crate::ownership::{KEYS, STAGE_TIMEOUT, conditions, start_cluster, node, commit_change, wait_for_stage};
 use crate::world::{Simulation, simulate};
 
