@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::{Page, is_recording, path_of};
-use crate::processes::{PROGRAM, command, eventually, has_redis, output, send};
+use crate::processes::{PROGRAM, command, eventually, has_redis, output, send_signal};
 
 /// The first port of `dynamomini dev` as the manual shows it. The tests use whichever ports are free.
 const SHOWN_BASE_PORT: u64 = 7600;
@@ -192,7 +192,7 @@ impl Drop for Workspace {
         for child in self.background.iter_mut().rev() {
             // The process ID of a child that was already reaped may belong to another process by now.
             if child.try_wait().unwrap().is_none() {
-                send(child.id(), Signal::TERM);
+                send_signal(child.id(), Signal::TERM);
                 child.wait().unwrap();
             }
         }
