@@ -1,4 +1,4 @@
-//! Nodes as they are watched: HTTP for Prometheus and for health checks, the log, `status --watch` and `top`.
+//! Observability: the admin HTTP listener, logging, `status --watch` and `top`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -18,35 +18,35 @@ use crate::exposition::Family;
 use crate::processes::{Cluster, stderr, eventually, run, send_signal};
 use crate::{exposition, inprocess};
 
-/// Has the table of metrics.
+/// The page that documents the alerts.
 const PAGE: &str = include_str!("../../docs/monitoring.md");
 const ALERTS: &str = include_str!("../../deploy/alerts.yml");
-const BOARD: &str = include_str!("../../deploy/grafana.json");
-const PATIENCE: Duration = Duration::from_secs(60);
+const DASHBOARD: &str = include_str!("../../deploy/grafana.json");
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Status and body of what an admin listener answers. `None` when it does not answer.
-async fn ask(address: &str, request: &str) -> Option<(u16, String)> {
+/// Sends a raw HTTP request and returns the status code and body, or `None` if there is no response.
+async fn http_request(address: &str, request: &str) -> Option<(u16, String)> {
     let (head, body) = exchange(address, request).await?;
     Some((head.split(' ').nth(1)?.parse().ok()?, body))
 }
 
-/// Head and body of that.
+/// Sends a raw HTTP request and returns the head and body of the response.
 pub(crate) async fn exchange(address: &str, request: &str) -> Option<(String, String)> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     stream.write_all(request.as_bytes()).await.ok()?;
-    let mut answer = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut answer)).await.ok()?.ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    let mut response = String::new();
+    timeout(TIMEOUT, stream.read_to_string(&mut response)).await.ok()?.ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
     Some((head.to_owned(), body.to_owned()))
 }
 
 pub(crate) async fn get(address: &str, path: &str) -> (u16, String) {
-    try_get(address, path).await.unwrap_or_else(|| panic!("no answer to {path}"))
+    try_get(address, path).await.unwrap_or_else(|| panic!("no response to {path}"))
 }
 
-/// The same of a listener that may not be there yet.
+/// Like [`get`], but returns `None` if the listener is not up.
 pub(crate) async fn try_get(address: &str, path: &str) -> Option<(u16, String)> {
-    ask(address, &format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n")).await
+    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n")).await
 }
 
 pub(crate) async fn metrics(address: &str) -> BTreeMap<String, Family> {
@@ -59,8 +59,8 @@ fn log(cluster: &Cluster, node: usize) -> String {
     std::fs::read_to_string(cluster.dir().join(cluster.field(node, "id")).join("node.log")).unwrap()
 }
 
-/// A line that a node has logged. Its log is written beside its work, so the line may come after the answer.
-async fn logged(cluster: &Cluster, node: usize, parts: &[&str]) -> String {
+/// Waits for a log line that contains all `parts`. Logging is asynchronous, so the line may appear after the response.
+async fn wait_for_log(cluster: &Cluster, node: usize, parts: &[&str]) -> String {
     let mut found = None;
     eventually(&format!("node {node} logged {parts:?}"), async || {
         let text = log(cluster, node);
@@ -71,7 +71,7 @@ async fn logged(cluster: &Cluster, node: usize, parts: &[&str]) -> String {
     found.unwrap()
 }
 
-/// Lets Prometheus' own checker read it, where that is installed.
+/// Runs `promtool check metrics`, if it is installed.
 fn promtool(text: &str) {
     let checker =
         Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -80,12 +80,12 @@ fn promtool(text: &str) {
         return;
     };
     checker.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-    let said = checker.wait_with_output().unwrap();
-    assert!(said.status.success() && said.stderr.is_empty(), "promtool: {}", stderr(&said));
+    let output = checker.wait_with_output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "promtool: {}", stderr(&output));
 }
 
 #[tokio::test]
-async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lacks() {
+async fn metrics_and_health_endpoints_reflect_node_state() {
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
     let address = cluster.field(0, "admin").to_owned();
     assert_eq!(get(&address, "/health/live").await, (200, "{\"live\":true}\n".to_owned()));
@@ -105,10 +105,10 @@ async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lack
     let value = |family: &str, series: &str| families[family].samples[&format!("{family}{series}")];
     for kind in ["put", "get"] {
         assert_eq!(value("dynamomini_requests_total", &format!("{{kind=\"{kind}\",outcome=\"ok\"}}")), 20.0);
-        let took = &families["dynamomini_request_duration_seconds"].samples;
-        assert_eq!(took[&format!("dynamomini_request_duration_seconds_count{{kind=\"{kind}\"}}")], 20.0);
+        let durations = &families["dynamomini_request_duration_seconds"].samples;
+        assert_eq!(durations[&format!("dynamomini_request_duration_seconds_count{{kind=\"{kind}\"}}")], 20.0);
     }
-    // There before it happens: else the first failure is no increase.
+    // The series must exist before the first failure, or Prometheus would not see an increase.
     assert_eq!(value("dynamomini_requests_total", "{kind=\"put\",outcome=\"quorum_not_met\"}"), 0.0);
     assert_eq!(value("dynamomini_ready", ""), 1.0);
     assert_eq!(value("dynamomini_peer_up", "{peer=\"n2\"}"), 1.0);
@@ -123,14 +123,14 @@ async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lack
         cluster.kill(node).await;
     }
     eventually("the node is not ready", async || get(&address, "/health/ready").await.0 == 503).await;
-    let why: Value = serde_json::from_str(&get(&address, "/health/ready").await.1).unwrap();
-    assert_eq!(why["ready"], false);
-    eventually("both are missed", async || {
+    let readiness: Value = serde_json::from_str(&get(&address, "/health/ready").await.1).unwrap();
+    assert_eq!(readiness["ready"], false);
+    eventually("both peers are reported as missing", async || {
         let (_, text) = get(&address, "/health/ready").await;
         text.contains("lack a quorum of 2") && text.contains("n2") && text.contains("n3")
     })
     .await;
-    assert_eq!(get(&address, "/health/live").await.0, 200, "it lives all the same");
+    assert_eq!(get(&address, "/health/live").await.0, 200, "a node that is not ready must still be live");
     let config = cluster.client_config();
     let put = run(&["put", "--config", &config, "--node", "n1", "k", "v"]).await;
     assert!(stderr(&put).contains("(request "), "{}", stderr(&put));
@@ -150,22 +150,22 @@ async fn alerts_and_dashboard_use_existing_metrics() {
     let families = metrics(cluster.field(0, "admin")).await;
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_metric = |word: &&str| word.starts_with("dynamomini_") || word.starts_with("process_");
-    for (file, text) in [("alerts.yml", ALERTS), ("grafana.json", BOARD)] {
+    for (file, text) in [("alerts.yml", ALERTS), ("grafana.json", DASHBOARD)] {
         let named: Vec<&str> = text.split(|c| !is_part(c)).filter(is_metric).collect();
         assert!(named.len() >= 6, "{file}: {named:?}");
         for metric in named {
-            assert!(families.contains_key(metric.trim_end_matches("_bucket")), "{file} names {metric}");
+            assert!(families.contains_key(metric.trim_end_matches("_bucket")), "{file} uses the unknown metric {metric}");
         }
     }
-    let board: Value = serde_json::from_str(BOARD).unwrap();
-    assert!(board["panels"].as_array().unwrap().iter().all(|panel| panel["targets"][0]["expr"].is_string()));
+    let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
+    assert!(dashboard["panels"].as_array().unwrap().iter().all(|panel| panel["targets"][0]["expr"].is_string()));
     for name in ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(PAGE.contains(&format!("| {name} |")), "docs/monitoring.md does not say what to do about {name}");
     }
 }
 
 #[tokio::test]
-async fn a_request_has_one_number_in_the_logs_of_all_nodes_and_the_log_changes_while_they_run() {
+async fn logs_carry_request_ids_and_filter_changes_at_runtime() {
     let cluster =
         Cluster::start(&["--storage", "memory", "--", "--set", "log.slow_ms=1", "--set", "gossip.preset=wan"]).await;
     let config = cluster.client_config();
@@ -178,14 +178,14 @@ async fn a_request_has_one_number_in_the_logs_of_all_nodes_and_the_log_changes_w
     let filters = "info,dynamomini::node=debug";
     let set = run(&["log-level", "--config", &config, "--json", filters]).await;
     assert!(set.status.success(), "{}", stderr(&set));
-    let answer: Value = serde_json::from_slice(&set.stdout).unwrap();
-    assert_eq!(answer["nodes"].as_array().unwrap().len(), 3, "{answer}");
+    let response: Value = serde_json::from_slice(&set.stdout).unwrap();
+    assert_eq!(response["nodes"].as_array().unwrap().len(), 3, "{response}");
     assert!(get(cluster.field(2, "admin"), "/log").await.1.contains("dynamomini::node=debug"));
     put("while").await;
-    let line = logged(&cluster, 0, &["request answered", "kind=\"put\""]).await;
-    let number = &line.split("request=").nth(1).unwrap()[..16];
+    let line = wait_for_log(&cluster, 0, &["request answered", "kind=\"put\""]).await;
+    let request_id = &line.split("request=").nth(1).unwrap()[..16];
     for replica in [1, 2] {
-        logged(&cluster, replica, &[number, "kind=\"apply\""]).await;
+        wait_for_log(&cluster, replica, &[request_id, "kind=\"apply\""]).await;
     }
     let set = run(&["log-level", "--config", &config, "--node", "n1", "info"]).await;
     assert!(set.status.success(), "{}", stderr(&set));
@@ -194,11 +194,11 @@ async fn a_request_has_one_number_in_the_logs_of_all_nodes_and_the_log_changes_w
     assert!(set.status.success(), "{}", stderr(&set));
     let read = run(&["get", "--config", &config, "--node", "n1", "after"]).await;
     assert!(read.status.success(), "{}", stderr(&read));
-    logged(&cluster, 0, &["request answered", "kind=\"get\""]).await;
+    wait_for_log(&cluster, 0, &["request answered", "kind=\"get\""]).await;
     let puts = log(&cluster, 0).lines().filter(|line| line.contains("answered") && line.contains("\"put\"")).count();
-    assert_eq!(puts, 1, "n1 was told to be quiet when the second came");
-    let wrong = run(&["log-level", "--config", &config, "loud"]).await;
-    assert_eq!(wrong.status.code(), Some(2), "{}", stderr(&wrong));
+    assert_eq!(puts, 1, "n1 logged a put while debug logging was off");
+    let invalid = run(&["log-level", "--config", &config, "loud"]).await;
+    assert_eq!(invalid.status.code(), Some(2), "{}", stderr(&invalid));
 
     // Two paused replicas make a put slow.
     [1, 2].into_iter().for_each(|node| send_signal(cluster.pid(node, "pid"), Signal::STOP));
@@ -209,25 +209,25 @@ async fn a_request_has_one_number_in_the_logs_of_all_nodes_and_the_log_changes_w
     let before = puts().await;
     let writing = put("slow");
     let resume = async {
-        eventually("the put is under way", async || puts().await != before).await;
-        // From 1 ms on, requests are slow here.
+        eventually("the put is in flight", async || puts().await != before).await;
+        // The slow-request threshold is 1 ms.
         tokio::time::sleep(Duration::from_millis(5)).await;
         [1, 2].into_iter().for_each(|node| send_signal(cluster.pid(node, "pid"), Signal::CONT));
     };
     tokio::join!(writing, resume);
-    let slow = logged(&cluster, 0, &["slow request", "kind=\"put\"", "put_quorum"]).await;
+    let slow = wait_for_log(&cluster, 0, &["slow request", "kind=\"put\"", "put_quorum"]).await;
     assert!(slow.contains("outcome=\"ok\""), "{slow}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_administrator_changes_the_log() {
+async fn only_admin_can_change_log_filter() {
     let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
     let uris = ["dynamomini://client/app", "dynamomini://grant/*/*/"];
     let app = cluster.builder(&uris).connect().await.unwrap();
     let error = app.log_filters(&cluster.name(0), Some("trace".to_owned())).await.unwrap_err();
     assert!(error.to_string().contains("administrator's certificate"), "{error}");
     let admin = cluster.client().await;
-    // Nodes in a test have no log of their own; they say so only to those who may ask.
+    // In-process nodes have no reloadable log filter. Only an administrator gets this error.
     let error = admin.log_filters(&cluster.name(0), None).await.unwrap_err();
     assert!(error.to_string().contains("cannot be changed"), "{error}");
     let long = "a".repeat(limits::LOG_FILTER_MAX + 1);
@@ -236,22 +236,22 @@ async fn only_an_administrator_changes_the_log() {
 }
 
 #[tokio::test]
-async fn slow_and_senseless_http_clients_harm_neither_the_node_nor_the_others() {
+async fn slow_and_malformed_http_clients_are_harmless() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let address = cluster.field(0, "admin").to_owned();
     for garbage in ["\0\u{1}\u{2}\r\n\r\n", "GET\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
-        let answer = ask(&address, garbage).await;
-        assert!(answer.is_none_or(|(status, _)| status >= 400), "{garbage:?}");
+        let response = http_request(&address, garbage).await;
+        assert!(response.is_none_or(|(status, _)| status >= 400), "{garbage:?}");
     }
     let headers = "x: y\r\n".repeat(limits::ADMIN_HEADERS_MAX + 1);
-    let many = ask(&address, &format!("GET / HTTP/1.1\r\n{headers}\r\n")).await;
+    let many = http_request(&address, &format!("GET / HTTP/1.1\r\n{headers}\r\n")).await;
     assert!(many.is_none_or(|(status, _)| status == 431), "too many headers");
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(2 * limits::ADMIN_REQUEST_MAX));
-    assert!(ask(&address, &long).await.is_none_or(|(status, _)| status >= 400), "too long a path");
-    let (status, _) = ask(&address, "POST /log HTTP/1.1\r\nHost: n\r\nContent-Length: 5\r\n\r\ntrace").await.unwrap();
+    assert!(http_request(&address, &long).await.is_none_or(|(status, _)| status >= 400), "too long a path");
+    let (status, _) = http_request(&address, "POST /log HTTP/1.1\r\nHost: n\r\nContent-Length: 5\r\n\r\ntrace").await.unwrap();
     assert_eq!(status, 405);
 
-    // More than are served at once say nothing, or half of something.
+    // Open more connections than the limit, and send nothing or an incomplete request.
     let mut idle = Vec::new();
     for number in 0..limits::ADMIN_CONNECTIONS_MAX + 20 {
         let mut stream = TcpStream::connect(&address).await.unwrap();
@@ -262,16 +262,16 @@ async fn slow_and_senseless_http_clients_harm_neither_the_node_nor_the_others() 
     }
     let client = cluster.client().await;
     client.put("k", "v", PutOptions::default()).await.unwrap();
-    // They are thrown out in time, and whoever waits behind them is served.
+    // The idle connections time out, so a queued request is eventually served.
     assert_eq!(get(&address, "/health/live").await.0, 200);
     let usage = client.status(&cluster.name(0)).await.unwrap().process.unwrap();
-    let most = u64::try_from(limits::ADMIN_CONNECTIONS_MAX).unwrap() + 64;
-    assert!(usage.open_files < most, "{usage:?}");
+    let max_open_files = u64::try_from(limits::ADMIN_CONNECTIONS_MAX).unwrap() + 64;
+    assert!(usage.open_files < max_open_files, "{usage:?}");
     drop(idle);
 }
 
 #[tokio::test]
-async fn an_admin_port_in_use_is_named_and_the_node_does_not_start() {
+async fn admin_port_in_use_prevents_start() {
     let mut cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     cluster.kill(0).await;
     let address = cluster.field(0, "admin").to_owned();
@@ -283,7 +283,7 @@ async fn an_admin_port_in_use_is_named_and_the_node_does_not_start() {
 }
 
 #[tokio::test]
-async fn status_is_shown_again_and_again_and_top_shows_rates() {
+async fn status_watch_repeats_and_top_shows_rates() {
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
     let config = cluster.client_config();
     let watched = run(&["status", "--config", &config, "--watch", "100ms", "--count", "3", "--json"]).await;
@@ -304,15 +304,15 @@ async fn status_is_shown_again_and_again_and_top_shows_rates() {
         }
     };
     let top = ["top", "--config", &config, "--interval", "300ms", "--count", "2", "--sort", "ops", "--json"];
-    let shown = tokio::select! {
+    let output = tokio::select! {
         biased;
-        shown = run(&top) => shown,
-        () = load => unreachable!("it never ends"),
+        output = run(&top) => output,
+        () = load => unreachable!("the load never ends"),
     };
-    assert!(shown.status.success(), "{}", stderr(&shown));
-    let last: Value = serde_json::from_slice(shown.stdout.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap();
+    assert!(output.status.success(), "{}", stderr(&output));
+    let last: Value = serde_json::from_slice(output.stdout.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap();
     let node = |id: &str| last["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).unwrap().clone();
-    assert_eq!(last["nodes"][0]["id"], "n1", "the busiest comes first: {last}");
+    assert_eq!(last["nodes"][0]["id"], "n1", "the busiest node must come first: {last}");
     assert!(node("n1")["rates"]["puts_per_s"].as_f64().unwrap() > 1.0, "{last}");
     assert!(node("n1")["rates"]["put"]["p99_us"].as_u64().unwrap() > 0, "{last}");
     assert!(node("n2")["rates"]["replica_requests_per_s"].as_f64().unwrap() > 1.0, "{last}");

@@ -1,21 +1,21 @@
-//! `dynamomini bench` as its users meet it.
+//! Tests of `dynamomini bench`.
 
 use serde_json::Value;
 
 use crate::processes::{Cluster, stderr, run};
 
-/// Runs `bench` with these arguments on a small data set; its exit status and its report.
+/// Runs `bench` on a small data set, and returns its exit code and JSON report.
 async fn bench(cluster: &Cluster, arguments: &str) -> (Option<i32>, Value) {
     let config = cluster.client_config();
     let mut all: Vec<&str> = arguments.split(' ').collect();
     all.extend(["--config", &config, "--keys", "300", "--value-size", "uniform:24..900", "--json"]);
-    let done = run(&all).await;
-    let report = serde_json::from_slice(&done.stdout);
-    (done.status.code(), report.unwrap_or_else(|error| panic!("{arguments}: {error}: {}", stderr(&done))))
+    let result = run(&all).await;
+    let report = serde_json::from_slice(&result.stdout);
+    (result.status.code(), report.unwrap_or_else(|error| panic!("{arguments}: {error}: {}", stderr(&result))))
 }
 
 #[tokio::test]
-async fn a_data_set_is_filled_put_under_load_and_checked_through_every_node() {
+async fn load_run_and_check_succeed() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
     cluster.wait_until_connected().await;
     let (code, empty) = bench(&cluster, "bench check").await;
@@ -27,7 +27,7 @@ async fn a_data_set_is_filled_put_under_load_and_checked_through_every_node() {
     assert_eq!((code, check["passes"].as_array().unwrap().len()), (Some(0), 3), "{check}");
     assert!(check["passes"].as_array().unwrap().iter().all(|pass| pass["right"] == 300), "{check}");
 
-    // Writes one after the other replace what was loaded, and are what a check expects.
+    // Sequential writes replace the loaded values with values that the check still accepts.
     let (code, report) = bench(&cluster, "bench --mix put --in-flight 1 --count 200 --warmup 0s").await;
     assert_eq!((code, &report["all"]["operations"]), (Some(0), &Value::from(200)), "{report}");
     let (code, check) = bench(&cluster, "bench check").await;
@@ -60,15 +60,15 @@ async fn a_data_set_is_filled_put_under_load_and_checked_through_every_node() {
 }
 
 #[tokio::test]
-async fn values_that_are_missing_wrong_or_concurrent_are_found() {
+async fn check_detects_missing_wrong_and_concurrent_values() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
     cluster.wait_until_connected().await;
     assert_eq!(bench(&cluster, "bench load").await.0, Some(0));
     let config = cluster.client_config();
     for line in ["delete key:000000000001", "put key:000000000002 nonsense", "delete key:000000000003"] {
         let line: Vec<&str> = line.split(' ').chain(["--config", &config, "-w", "all"]).collect();
-        let done = run(&line).await;
-        assert!(done.status.success(), "{}", stderr(&done));
+        let result = run(&line).await;
+        assert!(result.status.success(), "{}", stderr(&result));
     }
     let (code, check) = bench(&cluster, "bench check").await;
     let pass = &check["passes"][0];
@@ -79,7 +79,7 @@ async fn values_that_are_missing_wrong_or_concurrent_are_found() {
     );
     assert!(pass["example"].as_str().unwrap().starts_with("key:000000000001 is missing"), "{check}");
 
-    // Blind writes stand beside what is there; a load replaces all of it.
+    // Blind writes create siblings, and another load replaces them all.
     let blind = "bench --mix put --blind --distribution sequential --count 300 --warmup 0s";
     assert_eq!(bench(&cluster, blind).await.0, Some(0));
     let (code, check) = bench(&cluster, "bench check").await;
@@ -88,13 +88,13 @@ async fn values_that_are_missing_wrong_or_concurrent_are_found() {
     let (code, check) = bench(&cluster, "bench check").await;
     assert_eq!((code, &check["passes"][0]["right"]), (Some(0), &300.into()), "{check}");
 
-    // Another seed has other values under the same keys.
+    // Another seed expects different values for the same keys.
     let (code, check) = bench(&cluster, "bench check --seed 2").await;
     assert_eq!((code, &check["passes"][0]["wrong"]), (Some(1), &300.into()), "{check}");
 }
 
 #[tokio::test]
-async fn a_load_that_fails_says_how_and_exits_with_1() {
+async fn failed_run_reports_errors_and_exits_with_1() {
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
     cluster.wait_until_connected().await;
     cluster.kill(1).await;

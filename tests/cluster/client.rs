@@ -1,4 +1,4 @@
-//! What a client sees of a whole cluster: reads and writes through every node, siblings, namespaces, scans, failures.
+//! The client library against an in-process cluster: reads, writes, siblings, namespaces, scans, batches and failures.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,12 +31,12 @@ async fn all_keys(client: &Client, prefix: &'static str, options: ScanOptions) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_put_through_one_node_is_read_through_each_other_one() {
+async fn write_is_readable_through_every_node() {
     let cluster = Cluster::start(Setup { nodes: 5, ..Setup::default() }).await;
     let clients = cluster.pinned_each().await;
-    for (at, writer) in clients.iter().enumerate() {
+    for (index, writer) in clients.iter().enumerate() {
         for number in 0..10 {
-            let key = format!("key {at} {number}");
+            let key = format!("key {index} {number}");
             let written = writer.put(key.clone(), key.clone(), PutOptions::default()).await.unwrap();
             assert!(written.acks >= 2);
             for reader in &clients {
@@ -47,7 +47,7 @@ async fn a_put_through_one_node_is_read_through_each_other_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_puts_under_one_context_make_two_siblings_at_every_reader_and_their_joint_context_leaves_one() {
+async fn concurrent_puts_create_siblings_and_context_resolves_them() {
     let cluster = Cluster::start(Setup::default()).await;
     let clients = cluster.pinned_each().await;
     let first = clients[0].put("k", "first", PutOptions::default()).await.unwrap();
@@ -55,21 +55,21 @@ async fn two_puts_under_one_context_make_two_siblings_at_every_reader_and_their_
     let (left, right) = tokio::join!(clients[1].put("k", "left", after.clone()), clients[2].put("k", "right", after));
     let (left, right) = (left.unwrap(), right.unwrap());
     assert_ne!(left.dot, right.dot);
-    let mut joint = CausalContext::default();
+    let mut merged = CausalContext::default();
     for reader in &clients {
         let found = reader.get("k").await.unwrap();
         assert_eq!(values(&found), BTreeSet::from([bytes("left"), bytes("right")]));
         assert_eq!(found.single(), None);
-        joint = found.context;
+        merged = found.context;
     }
-    clients[0].put("k", "one", PutOptions::after(&joint)).await.unwrap();
+    clients[0].put("k", "one", PutOptions::after(&merged)).await.unwrap();
     for reader in &clients {
         assert_eq!(reader.get("k").await.unwrap().single(), Some(&bytes("one")));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_context_of_a_put_never_supersedes_what_its_writer_has_not_seen() {
+async fn put_context_does_not_cover_unseen_writes() {
     let cluster = Cluster::start(Setup::default()).await;
     let clients = cluster.pinned_each().await;
     for (key, other) in [("through another node", 1), ("through the same node", 0)] {
@@ -82,7 +82,7 @@ async fn the_context_of_a_put_never_supersedes_what_its_writer_has_not_seen() {
             assert!(found.contains("mine again".as_bytes()), "{key}: {found:?}");
         }
     }
-    // Alone, a writer needs no read between its writes.
+    // A single writer needs no reads between its writes.
     let mut context = CausalContext::default();
     for (number, client) in clients.iter().cycle().take(9).enumerate() {
         context = client.put("alone", format!("{number}"), PutOptions::after(&context)).await.unwrap().context;
@@ -91,14 +91,14 @@ async fn the_context_of_a_put_never_supersedes_what_its_writer_has_not_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delete_leaves_nothing_to_read_and_a_late_writer_beside_it_stays() {
+async fn delete_keeps_concurrent_write() {
     let cluster = Cluster::start(Setup::default()).await;
     let clients = cluster.pinned_each().await;
     clients[0].put("blind", "value", PutOptions::default()).await.unwrap();
     clients[1].delete("blind", PutOptions::default()).await.unwrap();
     for reader in &clients {
         let found = reader.get("blind").await.unwrap();
-        assert!(!found.exists(), "a delete without a context deletes what the coordinator has: {found:?}");
+        assert!(!found.exists(), "a delete without a context must remove the value: {found:?}");
     }
     let seen = clients[0].put("k", "seen", PutOptions::default()).await.unwrap().context;
     clients[1].put("k", "unseen", PutOptions::default()).await.unwrap();
@@ -110,14 +110,14 @@ async fn a_delete_leaves_nothing_to_read_and_a_late_writer_beside_it_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_namespace_that_keeps_the_last_write_has_no_siblings() {
+async fn last_write_wins_namespace_has_no_siblings() {
     let last = NamespacePolicy { conflict: ConflictPolicy::LastWriteWins, ..NamespacePolicy::default() };
     let namespaces = vec![("default", NamespacePolicy::default()), ("last", last)];
     let cluster = Cluster::start(Setup { namespaces, ..Setup::default() }).await;
     let clients: Vec<Client> =
         cluster.pinned_each().await.iter().map(|client| client.in_namespace(namespace("last"))).collect();
-    for (at, writer) in clients.iter().enumerate() {
-        writer.put("k", format!("{at}"), PutOptions::default()).await.unwrap();
+    for (index, writer) in clients.iter().enumerate() {
+        writer.put("k", format!("{index}"), PutOptions::default()).await.unwrap();
     }
     for reader in &clients {
         assert_eq!(reader.get("k").await.unwrap().single(), Some(&bytes("2")));
@@ -129,7 +129,7 @@ async fn a_namespace_that_keeps_the_last_write_has_no_siblings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_is_gone_when_its_time_has_come() {
+async fn values_expire() {
     let brief = NamespacePolicy { ttl: Some(Duration::from_millis(300)), ..NamespacePolicy::default() };
     let namespaces = vec![("default", NamespacePolicy::default()), ("brief", brief)];
     let cluster = Cluster::start(Setup { namespaces, ..Setup::default() }).await;
@@ -143,17 +143,17 @@ async fn a_value_is_gone_when_its_time_has_come() {
     let found = client.get("k").await.unwrap();
     assert!(found.siblings.iter().all(|sibling| sibling.expires_at.is_some()));
     for client in [&client, &brief] {
-        eventually("it is expired", async || (!client.get("k").await.unwrap().exists()).then_some(())).await;
+        eventually("the value expires", async || (!client.get("k").await.unwrap().exists()).then_some(())).await;
     }
     assert!(brief.get("longer").await.unwrap().exists());
     assert_eq!(all_keys(&brief, "", ScanOptions::default()).await, ["longer"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_of_the_greatest_length_survives_the_round_trip() {
+async fn largest_value_round_trips() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
-    let value: Bytes = (0..limits::VALUE_MAX).map(|at| u8::try_from(at * 31 % 251).unwrap()).collect();
+    let value: Bytes = (0..limits::VALUE_MAX).map(|index| u8::try_from(index * 31 % 251).unwrap()).collect();
     let options = PutOptions { timeout: Some(Duration::from_secs(60)), ..PutOptions::default() };
     client.put("large", value.clone(), options).await.unwrap();
     let options =
@@ -162,11 +162,11 @@ async fn a_value_of_the_greatest_length_survives_the_round_trip() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_has_every_key_that_stays_exactly_once_while_writes_go_on() {
+async fn scan_returns_stable_keys_once_during_writes() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
-    let stay: Vec<Bytes> = (0..500).map(|number| Bytes::from(format!("stay/{number:04}"))).collect();
-    let puts = stay.iter().map(|key| batch(key.clone(), "v")).collect();
+    let stable: Vec<Bytes> = (0..500).map(|number| Bytes::from(format!("stay/{number:04}"))).collect();
+    let puts = stable.iter().map(|key| batch(key.clone(), "v")).collect();
     assert!(client.multi_put(puts, PutOptions::default()).await.iter().all(Result::is_ok));
     let mut scan = client.scan("stay/", ScanOptions { page: 7, ..ScanOptions::default() });
     let mut keys = Vec::new();
@@ -180,8 +180,8 @@ async fn a_scan_has_every_key_that_stays_exactly_once_while_writes_go_on() {
         assert!(keys.len() < 10_000, "the scan does not end");
     }
     let set: BTreeSet<Bytes> = keys.iter().cloned().collect();
-    assert_eq!(set.len(), keys.len(), "a key came twice");
-    assert!(stay.iter().all(|key| set.contains(key)));
+    assert_eq!(set.len(), keys.len(), "the scan returned a key twice");
+    assert!(stable.iter().all(|key| set.contains(key)));
     assert!(keys.iter().all(|key| key.starts_with(b"stay/")));
     let options = ScanOptions { keys_only: true, page: 3, ..ScanOptions::default() };
     let again = all_keys(&cluster.pinned(1).await, "stay/0", options).await;
@@ -189,19 +189,19 @@ async fn a_scan_has_every_key_that_stays_exactly_once_while_writes_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_reaches_all_owners_and_comes_back_in_order() {
+async fn batch_results_are_in_request_order() {
     let cluster = Cluster::start(Setup { nodes: 5, ..Setup::default() }).await;
     let client = cluster.client().await;
     let keys: Vec<Bytes> = (0..2_500).map(|number| Bytes::from(format!("k{number}"))).collect();
     let puts = keys.iter().map(|key| batch(key.clone(), key.clone())).collect();
     let written = client.multi_put(puts, PutOptions::default()).await;
     assert!(written.iter().all(Result::is_ok));
-    let mut asked = keys.clone();
-    asked.insert(7, bytes("absent"));
-    asked.insert(8, bytes(""));
+    let mut requested = keys.clone();
+    requested.insert(7, bytes("absent"));
+    requested.insert(8, bytes(""));
     for client in [client, cluster.pinned(4).await] {
-        let found = client.multi_get(&asked, GetOptions::default()).await;
-        for (key, found) in asked.iter().zip(&found) {
+        let found = client.multi_get(&requested, GetOptions::default()).await;
+        for (key, found) in requested.iter().zip(&found) {
             match (&key[..], found) {
                 (b"absent", Ok(found)) => assert!(!found.exists()),
                 (b"", Err(ClientError::Rejected(ServeError::Invalid(_)))) => {}
@@ -213,26 +213,26 @@ async fn a_batch_reaches_all_owners_and_comes_back_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_with_more_bytes_than_one_request_may_hold_is_split_both_ways() {
-    // On a busy machine a replica may take long for so much.
+async fn oversized_batch_is_split() {
+    // A busy machine may need a long time to replicate this much data.
     let cluster = Cluster::start(Setup { replica_timeout: Duration::from_secs(30), ..Setup::default() }).await;
     let client = cluster.client().await;
     let size = 3 * 1024 * 1024;
     let values: Vec<Bytes> = (0..20_u8).map(|fill| Bytes::from(vec![fill; size])).collect();
     assert!(values.len() * size > 3 * limits::BATCH_BYTES_MAX);
-    let puts = values.iter().enumerate().map(|(at, value)| batch(format!("{at}"), value.clone())).collect();
+    let puts = values.iter().enumerate().map(|(index, value)| batch(format!("{index}"), value.clone())).collect();
     let options = PutOptions { timeout: Some(Duration::from_secs(100)), ..PutOptions::default() };
     for written in client.multi_put(puts, options).await {
         written.unwrap();
     }
-    let keys: Vec<Bytes> = (0..values.len()).map(|at| Bytes::from(format!("{at}"))).collect();
+    let keys: Vec<Bytes> = (0..values.len()).map(|index| Bytes::from(format!("{index}"))).collect();
     let options = GetOptions { timeout: Some(Duration::from_secs(100)), ..GetOptions::default() };
     let found: Vec<_> = client.multi_get(&keys, options).await.into_iter().map(Result::unwrap).collect();
     assert!(values.iter().zip(&found).all(|(value, found)| found.single() == Some(value)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_a_batch_each_key_stands_and_fails_alone() {
+async fn batch_keys_fail_independently() {
     let single = NamespacePolicy { n: 1, sloppy: false, ..NamespacePolicy::default() };
     let mut cluster = Cluster::start(Setup { namespaces: vec![("default", single)], ..Setup::default() }).await;
     let client = cluster.pinned(0).await;
@@ -260,25 +260,25 @@ async fn in_a_batch_each_key_stands_and_fails_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_killed_costs_no_error_and_little_time() {
+async fn killed_node_causes_no_errors() {
     let mut cluster = Cluster::start(Setup { nodes: 3, ..Setup::default() }).await;
     let client = cluster.client().await;
     for number in 0..100 {
         client.put(format!("before {number}"), "v", PutOptions::default()).await.unwrap();
     }
     cluster.kill(1).await;
-    let began = Instant::now();
+    let start = Instant::now();
     for number in 0..100 {
         assert!(client.get(format!("before {number}")).await.unwrap().exists());
         client.put(format!("after {number}"), "v", PutOptions::default()).await.unwrap();
         assert!(client.get(format!("after {number}")).await.unwrap().exists());
     }
-    // Without a memory for nodes that fail, each of some hundred requests would wait for the dead one.
-    assert!(began.elapsed() < Duration::from_secs(60), "{:?}", began.elapsed());
+    // If the client did not remember that the node is down, about a hundred requests would each wait for it.
+    assert!(start.elapsed() < Duration::from_secs(60), "{:?}", start.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_nodes_stopped_give_a_clear_error_and_all_is_there_after_their_return() {
+async fn lost_quorum_gives_clear_error_and_data_survives() {
     let mut cluster = Cluster::start(Setup { storage: Storage::Embedded, ..Setup::default() }).await;
     let client = cluster.client().await;
     for number in 0..50 {
@@ -305,19 +305,19 @@ async fn two_nodes_stopped_give_a_clear_error_and_all_is_there_after_their_retur
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deadline_is_kept_when_nobody_answers() {
+async fn deadline_is_kept_when_no_node_responds() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     for key in 0..50 {
-        // Every link is up.
+        // Establish all connections.
         client.put(format!("{key}"), "v", PutOptions::default()).await.unwrap();
     }
-    (0..3).for_each(|at| cluster.mute(at, true));
+    (0..3).for_each(|index| cluster.mute(index, true));
     let timeout = Some(Duration::from_millis(400));
-    let began = Instant::now();
+    let start = Instant::now();
     let error = client.put("k", "v", PutOptions { timeout, ..PutOptions::default() }).await.unwrap_err();
-    let took = began.elapsed();
-    assert!(took >= Duration::from_millis(390) && took < Duration::from_secs(20), "{took:?}");
+    let elapsed = start.elapsed();
+    assert!(elapsed >= Duration::from_millis(390) && elapsed < Duration::from_secs(20), "{elapsed:?}");
     let ClientError::Unreachable(unreachable) = &error else { panic!("{error}") };
     assert!(unreachable.timed_out && unreachable.maybe, "{error}");
     assert!(error.is_retryable() && error.may_have_applied());
@@ -325,16 +325,16 @@ async fn a_deadline_is_kept_when_nobody_answers() {
     let error = client.get_with("k", GetOptions { timeout, ..GetOptions::default() }).await.unwrap_err();
     assert!(error.to_string().starts_with("no answer before the deadline (n"), "{error}");
     assert!(!error.may_have_applied(), "a read applies nothing: {error}");
-    assert!(began.elapsed() < Duration::from_secs(20));
+    assert!(start.elapsed() < Duration::from_secs(20));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_was_dropped_midway_disturbs_no_other() {
+async fn cancelled_request_does_not_affect_others() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     for number in 0..200_u64 {
         let put = client.put(format!("k{number}"), "v", PutOptions::default());
-        // Whether it came through is open; whatever waits beside and after it must not suffer.
+        // The put may or may not be applied, but it must not affect other requests.
         drop(tokio::time::timeout(Duration::from_micros(number * 10), put).await);
         let key = format!("sure {number}");
         client.put(key.clone(), "v", PutOptions::default()).await.unwrap();
@@ -343,7 +343,7 @@ async fn a_request_that_was_dropped_midway_disturbs_no_other() {
     let mut scan = client.scan("sure ", ScanOptions { page: 10, ..ScanOptions::default() });
     let mut count = 0;
     loop {
-        // Dropped again and again while it waits, the scan neither skips nor repeats.
+        // The scan must neither skip nor repeat keys when `next` is cancelled.
         match tokio::time::timeout(Duration::from_micros(300 + count * 20), scan.next()).await {
             Err(_) => {}
             Ok(next) if next.as_ref().unwrap().is_some() => count += 1,
@@ -354,7 +354,7 @@ async fn a_request_that_was_dropped_midway_disturbs_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn running_nodes_take_up_a_member_that_was_added_and_forget_one_that_was_removed() {
+async fn nodes_follow_membership_changes() {
     let mut cluster = Cluster::start(Setup { nodes: 2, ..Setup::default() }).await;
     cluster.add().await;
     let all = PutOptions { w: Some(Consistency::All), sloppy: Some(false), ..PutOptions::default() };
@@ -366,7 +366,7 @@ async fn running_nodes_take_up_a_member_that_was_added_and_forget_one_that_was_r
     assert_eq!(client.view().members().len(), 2);
     assert_eq!(client.get("k").await.unwrap().single(), Some(&bytes("with three")));
     assert_eq!(client.put("l", "with two", PutOptions::default()).await.unwrap().acks, 2);
-    let refused = client.put("l", "with three", all).await.unwrap_err();
-    assert!(refused.to_string().contains("W asks for 3 replicas, and the cluster has 2 nodes"), "{refused}");
-    assert!(!refused.may_have_applied() && !refused.is_retryable(), "{refused:?}");
+    let rejected = client.put("l", "with three", all).await.unwrap_err();
+    assert!(rejected.to_string().contains("W asks for 3 replicas, and the cluster has 2 nodes"), "{rejected}");
+    assert!(!rejected.may_have_applied() && !rejected.is_retryable(), "{rejected:?}");
 }

@@ -1,5 +1,5 @@
-//! Damaged files of the embedded engine under real processes: what is lost comes back from the other owners, and what
-//! the node cannot mend by itself it says, with what to type.
+//! Corrupt log files of the embedded engine, on real processes. Lost data is restored from the other owners. If the
+//! node cannot recover automatically, it prints the command that the operator must run.
 
 use std::path::PathBuf;
 
@@ -7,18 +7,18 @@ use bytes::Bytes;
 use dynamomini::client::{Client, PutOptions};
 
 use crate::processes::{Cluster, counter, eventually};
-use crate::sync::{converged, fill, holds_all, sizes, statuses, value};
+use crate::sync::{converged, fill, assert_has_all_keys, sizes, statuses, value};
 
-/// The node whose files are damaged, by number from 0.
+/// The index of the node whose files are corrupted.
 const VICTIM: usize = 1;
 
-/// The files of the victim's storage.
+/// Returns the victim's log files.
 fn files(cluster: &Cluster) -> Vec<PathBuf> {
-    let folder = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log");
-    std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
+    let dir = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log");
+    std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
-/// A cluster that holds everything, with much in the victim's files that was written after that, and its client.
+/// Starts a cluster and fills it. Large values are written last, so the test data is not at the tail of the log.
 async fn with_data() -> (Cluster, Client) {
     let cluster = Cluster::start(&[]).await;
     let client = cluster.client().await;
@@ -31,8 +31,8 @@ async fn with_data() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// Changes the files of the victim while it is down.
-async fn damage(cluster: &mut Cluster, change: impl Fn(&mut Vec<u8>)) {
+/// Kills the victim, modifies each of its log files, and restarts it.
+async fn corrupt_log(cluster: &mut Cluster, change: impl Fn(&mut Vec<u8>)) {
     cluster.kill(VICTIM).await;
     for path in files(cluster) {
         let mut bytes = std::fs::read(&path).unwrap();
@@ -43,57 +43,57 @@ async fn damage(cluster: &mut Cluster, change: impl Fn(&mut Vec<u8>)) {
 }
 
 #[tokio::test]
-async fn a_damaged_record_is_told_and_repaired_from_the_other_owners() {
+async fn corrupt_record_is_reported_and_repaired() {
     let (mut cluster, client) = with_data().await;
     let marked = value(sizes().0 - 100);
-    damage(&mut cluster, |bytes| {
-        let places = bytes.windows(marked.len()).enumerate().filter(|(_, window)| *window == marked.as_bytes());
-        let places: Vec<_> = places.map(|(place, _)| place).collect();
-        places.into_iter().for_each(|place| bytes[place] ^= 1);
+    corrupt_log(&mut cluster, |bytes| {
+        let offsets = bytes.windows(marked.len()).enumerate().filter(|(_, window)| *window == marked.as_bytes());
+        let offsets: Vec<_> = offsets.map(|(offset, _)| offset).collect();
+        offsets.into_iter().for_each(|offset| bytes[offset] ^= 1);
     })
     .await;
     cluster.wait_until_connected().await;
     converged(&client, &cluster, "after damage").await;
-    assert!(counter(&statuses(&client, &cluster).await[VICTIM], "records_damaged") > 0, "nobody was told");
-    holds_all(&mut cluster, VICTIM).await;
+    assert!(counter(&statuses(&client, &cluster).await[VICTIM], "records_damaged") > 0, "the corruption was not reported");
+    assert_has_all_keys(&mut cluster, VICTIM).await;
 }
 
 #[tokio::test]
-async fn a_file_of_which_a_part_is_gone_costs_the_epoch_and_is_filled_by_the_others() {
+async fn lost_log_region_starts_new_epoch_and_is_refilled() {
     let (mut cluster, client) = with_data().await;
     let epoch = statuses(&client, &cluster).await[VICTIM].epoch;
-    damage(&mut cluster, |bytes| {
-        // The first frames and what stands for them.
+    corrupt_log(&mut cluster, |bytes| {
+        // Zero the first frames and their metadata.
         let end = bytes.len().min(200_000);
         bytes[end.min(4096)..end].fill(0);
     })
     .await;
     cluster.wait_until_connected().await;
     converged(&client, &cluster, "after damage").await;
-    assert!(statuses(&client, &cluster).await[VICTIM].epoch != epoch, "it names versions as before");
-    eventually("the node is well", async || statuses(&client, &cluster).await[VICTIM].health == "ok").await;
-    holds_all(&mut cluster, VICTIM).await;
+    assert!(statuses(&client, &cluster).await[VICTIM].epoch != epoch, "the node kept its epoch");
+    eventually("the node is healthy", async || statuses(&client, &cluster).await[VICTIM].health == "ok").await;
+    assert_has_all_keys(&mut cluster, VICTIM).await;
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_open_its_storage_says_what_to_type_and_is_filled_after_that() {
+async fn unopenable_storage_prints_recovery_command() {
     let (mut cluster, client) = with_data().await;
-    damage(&mut cluster, |bytes| bytes.fill(b'x')).await;
+    corrupt_log(&mut cluster, |bytes| bytes.fill(b'x')).await;
     let log = PathBuf::from(cluster.field(VICTIM, "dir")).join("node.log");
-    let mut said = None;
-    eventually("the node says what to type", async || {
+    let mut suggested = None;
+    eventually("the node prints the recovery command", async || {
         let text = std::fs::read_to_string(&log).unwrap();
         let command = text.rsplit_once("run ").and_then(|(_, rest)| rest.split_once(" and restart"));
-        said = command.map(|(command, _)| command.to_owned());
-        said.is_some()
+        suggested = command.map(|(command, _)| command.to_owned());
+        suggested.is_some()
     })
     .await;
-    let said = said.unwrap();
-    assert!(std::process::Command::new("sh").args(["-c", &said]).status().unwrap().success(), "{said}");
+    let suggested = suggested.unwrap();
+    assert!(std::process::Command::new("sh").args(["-c", &suggested]).status().unwrap().success(), "{suggested}");
     cluster.launch(VICTIM);
     cluster.wait_until_connected().await;
     converged(&client, &cluster, "moved away").await;
-    let folder = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log.damaged");
-    assert!(folder.is_dir(), "what was there is gone");
-    holds_all(&mut cluster, VICTIM).await;
+    let dir = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log.damaged");
+    assert!(dir.is_dir(), "the corrupt files were not kept");
+    assert_has_all_keys(&mut cluster, VICTIM).await;
 }

@@ -1,4 +1,4 @@
-//! `dynamomini dev` as its users meet it.
+//! Tests of `dynamomini dev`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -14,7 +14,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[tokio::test]
-async fn one_command_gives_a_cluster_that_the_verbs_find() {
+async fn starts_usable_cluster() {
     let mut cluster = Cluster::start(&["--zones", "3", "--", "--set", "net.lanes=2"]).await;
     for (node, name) in ["n1", "n2", "n3"].into_iter().enumerate() {
         assert_eq!(cluster.field(node, "id"), name);
@@ -43,10 +43,10 @@ async fn one_command_gives_a_cluster_that_the_verbs_find() {
     assert!(status.status.success(), "{}", stderr(&status));
 
     assert!(cluster.terminate().await.success());
-    assert!(!cluster.dir().join("cluster.json").exists(), "it names processes that are gone");
+    assert!(!cluster.dir().join("cluster.json").exists(), "cluster.json still lists stopped processes");
     let stopped = cluster.events().iter().filter(|event| event["how"] == "exit status 0").count();
     assert_eq!(stopped, 3, "{}", cluster.dev_output());
-    // Started again, it is the same cluster, with its settings and its data.
+    // A restart keeps the cluster's settings and data.
     cluster.restart_dev(&[]).await;
     let got = run(&["get", "--config", &config, "greeting"]).await;
     assert_eq!(got.stdout, b"hello", "{}", stderr(&got));
@@ -55,18 +55,18 @@ async fn one_command_gives_a_cluster_that_the_verbs_find() {
 }
 
 #[tokio::test]
-async fn what_people_read_begins_its_last_part_with_ready_and_says_what_to_type() {
+async fn text_output_shows_ready_and_next_steps() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
-    // The folder's name is part of the URL of a Redis.
+    // The directory's name becomes part of the Redis URL.
     let storage = if has_redis() { "redis" } else { "memory" };
     let mut command = program(&["dev", "--nodes", "1", "--storage", storage, "--dir"]);
     let mut dev = command.arg(dir.path().join("c%41#?")).stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
-    let said = || std::fs::read_to_string(&out).unwrap();
-    eventually("dev is ready", async || said().lines().any(|line| line.starts_with("ready"))).await;
-    eventually("all is said", async || said().contains("restarts it with its data")).await;
-    let text = said();
-    // As it was called: a shell finds that.
+    let printed = || std::fs::read_to_string(&out).unwrap();
+    eventually("dev is ready", async || printed().lines().any(|line| line.starts_with("ready"))).await;
+    eventually("the instructions are complete", async || printed().contains("restarts it with its data")).await;
+    let text = printed();
+    // The commands use the path that the program was started with, so that a shell can find it.
     let commands = ["set", "get", "node"].map(|verb| format!("{PROGRAM} {verb} --config"));
     for part in commands.iter().map(String::as_str).chain(["kill -9", "Ctrl-C stops"]) {
         assert!(text.contains(part), "{part}: {text}");
@@ -76,34 +76,34 @@ async fn what_people_read_begins_its_last_part_with_ready_and_says_what_to_type(
 }
 
 #[test]
-fn a_folder_that_no_configuration_can_name_is_refused() {
+fn non_utf8_directory_is_rejected() {
     use std::os::unix::ffi::OsStrExt;
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join(std::ffi::OsStr::from_bytes(b"c\xff"));
-    let refused = program(&["dev", "--dir"]).arg(folder).output().unwrap();
-    assert!(!refused.status.success());
-    assert!(stderr(&refused).contains("must be UTF-8"), "{}", stderr(&refused));
+    let path = dir.path().join(std::ffi::OsStr::from_bytes(b"c\xff"));
+    let result = program(&["dev", "--dir"]).arg(path).output().unwrap();
+    assert!(!result.status.success());
+    assert!(stderr(&result).contains("must be UTF-8"), "{}", stderr(&result));
 }
 
 #[tokio::test]
-async fn a_node_that_dies_is_reported_and_started_again_by_hand_alone() {
+async fn dead_node_is_reported_and_not_restarted() {
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
     let pid = cluster.pid(1, "pid");
     cluster.kill(1).await;
-    let ended = |cluster: &Cluster| cluster.events().into_iter().find(|event| event["event"] == "ended");
-    eventually("the end is reported", async || ended(&cluster).is_some()).await;
-    let event = ended(&cluster).unwrap();
+    let exit_event = |cluster: &Cluster| cluster.events().into_iter().find(|event| event["event"] == "ended");
+    eventually("the exit is reported", async || exit_event(&cluster).is_some()).await;
+    let event = exit_event(&cluster).unwrap();
     assert_eq!((event["id"].as_str(), event["pid"].as_u64()), (Some("n2"), Some(u64::from(pid))));
     assert_eq!(event["how"], "signal 9 (SIGKILL)");
     assert!(event["log_tail"].to_string().contains("node started"), "{event}");
     assert!(event["restart"].as_str().unwrap().contains(cluster.field(1, "config")), "{event}");
     let file = std::fs::read_to_string(cluster.dir().join("cluster.json")).unwrap();
     let file: serde_json::Value = serde_json::from_str(&file).unwrap();
-    assert!(file["nodes"][1]["pid"].is_null() && file["nodes"][0]["pid"].is_u64(), "it names a dead process: {file}");
+    assert!(file["nodes"][1]["pid"].is_null() && file["nodes"][0]["pid"].is_u64(), "cluster.json lists a dead process: {file}");
     cluster.launch(1);
     cluster.wait_until_connected().await;
-    assert!(cluster.terminate().await.success(), "a node that dev did not start is none of its business");
-    // It still runs, so another start would give its data to two processes.
+    assert!(cluster.terminate().await.success(), "dev must ignore a node that it did not start");
+    // That node is still running, so another start would give its data directory to two processes.
     let again = run(&["dev", "--dir", cluster.dir().to_str().unwrap()]).await;
     assert_eq!(again.status.code(), Some(1), "{}", stderr(&again));
     assert!(
@@ -114,12 +114,12 @@ async fn a_node_that_dies_is_reported_and_started_again_by_hand_alone() {
 }
 
 #[tokio::test]
-async fn nothing_outlives_a_dev_that_is_killed() {
+async fn children_exit_when_dev_is_killed() {
     let redis = has_redis();
     let mut cluster = Cluster::start(&["--nodes", "1", "--storage", if redis { "redis" } else { "embedded" }]).await;
     let client = cluster.client().await;
     let fields = if redis { vec!["pid", "redis_pid"] } else { vec!["pid"] };
-    // One node alone keeps one copy.
+    // A single node keeps one replica.
     client.put("k", "v", dynamomini::client::PutOptions::default()).await.unwrap();
     send_signal(cluster.dev_pid(), Signal::KILL);
     cluster.wait_for_dev_exit().await;
@@ -128,23 +128,23 @@ async fn nothing_outlives_a_dev_that_is_killed() {
         eventually(&format!("the {field} of the node is gone"), async || !is_running(pid)).await;
     }
     let log = std::fs::read_to_string(cluster.dir().join("n1/node.log")).unwrap();
-    assert!(log.contains("node stopped"), "it did not stop in order: {log}");
+    assert!(log.contains("node stopped"), "the node did not shut down gracefully: {log}");
     cluster.restart_dev(&[]).await;
     let client = cluster.client().await;
     assert_eq!(client.get("k").await.unwrap().single().unwrap(), "v");
 }
 
 #[tokio::test]
-async fn a_node_that_could_not_be_added_is_forgotten() {
+async fn failed_add_is_rolled_back() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let dir = cluster.dir().display().to_string();
-    // Where the new node's log belongs.
+    // Block the path of the new node's log file.
     std::fs::create_dir_all(cluster.dir().join("n2/node.log")).unwrap();
-    let refused = run(&["dev", "add", "--dir", &dir, "--no-wait"]).await;
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(stderr(&refused).contains("node.log"), "{}", stderr(&refused));
-    let kept = std::fs::read_to_string(cluster.dir().join("dev.json")).unwrap();
-    assert!(kept.contains("\"added\": []"), "the next start would have it: {kept}");
+    let result = run(&["dev", "add", "--dir", &dir, "--no-wait"]).await;
+    assert_eq!(result.status.code(), Some(1));
+    assert!(stderr(&result).contains("node.log"), "{}", stderr(&result));
+    let state = std::fs::read_to_string(cluster.dir().join("dev.json")).unwrap();
+    assert!(state.contains("\"added\": []"), "the next start would include the node: {state}");
     std::fs::remove_dir_all(cluster.dir().join("n2")).unwrap();
     let added = run(&["dev", "add", "--dir", &dir, "--no-wait"]).await;
     assert!(added.status.success(), "{}", stderr(&added));
@@ -152,60 +152,60 @@ async fn a_node_that_could_not_be_added_is_forgotten() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn under_nohup_a_cluster_outlives_its_terminal_and_its_program_may_be_replaced() {
+async fn survives_nohup_and_binary_replacement() {
     let dir = tempfile::tempdir().unwrap();
-    let (own, out) = (dir.path().join("dynamomini"), dir.path().join("out"));
-    // By another process: one that another test starts meanwhile would inherit the open file, and what is open for
-    // writing cannot be run.
-    assert!(std::process::Command::new("cp").arg(crate::processes::PROGRAM).arg(&own).status().unwrap().success());
+    let (binary, out) = (dir.path().join("dynamomini"), dir.path().join("out"));
+    // Copy in a separate process. A process that another test spawns meanwhile would inherit our open file, and a file
+    // that is open for writing cannot be executed.
+    assert!(std::process::Command::new("cp").arg(crate::processes::PROGRAM).arg(&binary).status().unwrap().success());
     let mut command = std::process::Command::new("nohup");
-    command.arg(&own).args(["dev", "--nodes", "1", "--storage", "memory", "--dir"]).arg(dir.path().join("c"));
+    command.arg(&binary).args(["dev", "--nodes", "1", "--storage", "memory", "--dir"]).arg(dir.path().join("c"));
     let out_file = std::fs::File::create(&out).unwrap();
     let mut dev = command.stdin(std::process::Stdio::null()).stdout(out_file).spawn().unwrap();
-    let said = || std::fs::read_to_string(&out).unwrap();
-    eventually("dev is ready", async || said().lines().any(|line| line.starts_with("ready"))).await;
+    let printed = || std::fs::read_to_string(&out).unwrap();
+    eventually("dev is ready", async || printed().lines().any(|line| line.starts_with("ready"))).await;
     let status = std::fs::read_to_string(format!("/proc/{}/status", dev.id())).unwrap();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
     assert_eq!(u64::from_str_radix(ignored.trim(), 16).unwrap() & 1, 1, "SIGHUP is handled: {status}");
 
-    // As a build does: the file is another one then.
-    std::fs::remove_file(&own).unwrap();
+    // Unlink the binary, as a rebuild does.
+    std::fs::remove_file(&binary).unwrap();
     let added = run(&["dev", "add", "--no-wait", "--dir", dir.path().join("c").to_str().unwrap()]).await;
     assert!(added.status.success(), "{}", stderr(&added));
     send_signal(dev.id(), Signal::TERM);
     assert!(dev.wait().unwrap().success());
 }
 
-/// The parent of a process.
+/// Returns the ID of a process's parent.
 fn parent(pid: u32) -> u32 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()).unwrap()
 }
 
 #[tokio::test]
-async fn a_redis_server_ends_with_the_cluster_whatever_becomes_of_its_guard() {
+async fn redis_server_stops_even_without_its_guard() {
     if !has_redis() {
         return;
     }
     let mut cluster = Cluster::start(&["--nodes", "2", "--storage", "redis"]).await;
     let servers = [cluster.pid(0, "redis_pid"), cluster.pid(1, "redis_pid")];
     let guards = servers.map(parent);
-    assert!(guards.iter().all(|guard| parent(*guard) == cluster.dev_pid()), "each server has a guard of dev's");
+    assert!(guards.iter().all(|guard| parent(*guard) == cluster.dev_pid()), "each server must have a guard that is a child of dev");
     cluster.kill(0).await;
     send_signal(guards[0], Signal::INT);
-    eventually("a guard that is interrupted ends its server", async || !is_running(servers[0])).await;
+    eventually("the interrupted guard stops its server", async || !is_running(servers[0])).await;
     send_signal(guards[1], Signal::KILL);
-    let is_said =
+    let is_reported =
         async || cluster.dev_output().contains("only its guard exited (signal 9 (SIGKILL)), and the server is still running");
-    eventually("dev says that the guard is gone", is_said).await;
+    eventually("dev reports that the guard has exited", is_reported).await;
     assert!(is_running(servers[1]));
     send_signal(cluster.dev_pid(), Signal::TERM);
     assert!(cluster.wait_for_dev_exit().await.success(), "{}", cluster.dev_output());
-    eventually("dev ends the server all the same", async || !is_running(servers[1])).await;
+    eventually("dev stops the unguarded server", async || !is_running(servers[1])).await;
 }
 
 #[tokio::test]
-async fn a_second_dev_in_the_folder_and_another_cluster_in_it_are_refused() {
+async fn second_dev_and_different_cluster_are_rejected() {
     let mut cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let dir = cluster.dir().display().to_string();
     let second = run(&["dev", "--dir", &dir]).await;
@@ -219,13 +219,13 @@ async fn a_second_dev_in_the_folder_and_another_cluster_in_it_are_refused() {
 }
 
 #[tokio::test]
-async fn a_wrong_call_is_refused_before_anything_is_made() {
+async fn invalid_arguments_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let inner = dir.path().join("c");
     let inner = inner.to_str().unwrap();
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
-    for (arguments, status, says) in [
+    for (arguments, status, expected) in [
         (vec!["--", "--set", "net.lanes=many"], 2, "net.lanes"),
         (vec!["--", "--set", "node.name=x"], 2, "this setting is managed by dev"),
         (vec!["--nodes", "0"], 2, "0 is not in 1..=32"),
@@ -235,7 +235,7 @@ async fn a_wrong_call_is_refused_before_anything_is_made() {
     ] {
         let output = run(&[&["dev", "--dir", inner][..], &arguments].concat()).await;
         assert_eq!(output.status.code(), Some(status), "{arguments:?}: {}", stderr(&output));
-        assert!(stderr(&output).contains(says), "{arguments:?}: {}", stderr(&output));
+        assert!(stderr(&output).contains(expected), "{arguments:?}: {}", stderr(&output));
     }
     let other = dir.path().join("other");
     std::fs::create_dir(&other).unwrap();
@@ -246,7 +246,7 @@ async fn a_wrong_call_is_refused_before_anything_is_made() {
 }
 
 #[tokio::test]
-async fn a_missing_temporary_folder_is_named_whatever_the_ports() {
+async fn missing_temp_dir_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (inner, missing) = (dir.path().join("c"), dir.path().join("missing"));
     for more in [&[][..], &["--base-port", "7600"]] {
@@ -261,7 +261,7 @@ async fn a_missing_temporary_folder_is_named_whatever_the_ports() {
 }
 
 #[tokio::test]
-async fn a_full_temporary_folder_is_named() {
+async fn full_temp_dir_is_reported() {
     let [dir, full] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mount = "mount -t tmpfs -o nr_inodes=1 none \"$0\"";
     let Some(mut inside) = unshared('m', mount, "exec \"$@\"", full.path()) else { return };
@@ -271,7 +271,7 @@ async fn a_full_temporary_folder_is_named() {
 }
 
 #[tokio::test]
-async fn a_missing_redis_server_is_said_with_how_to_install_it() {
+async fn missing_redis_server_suggests_installation() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = program(&["dev", "--storage", "redis", "--dir"]);
     command.arg(dir.path().join("c")).env("PATH", "/nowhere");
@@ -281,7 +281,7 @@ async fn a_missing_redis_server_is_said_with_how_to_install_it() {
 }
 
 #[tokio::test]
-async fn a_start_that_fails_shows_the_log_of_that_node_and_stops_the_others() {
+async fn failed_start_shows_log_and_stops_other_nodes() {
     let mut cluster = Cluster::start(&["--nodes", "2"]).await;
     assert!(cluster.terminate().await.success());
     let store = cluster.dir().join("n2/data");
@@ -292,6 +292,6 @@ async fn a_start_that_fails_shows_the_log_of_that_node_and_stops_the_others() {
     let text = stderr(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("node of n2 exited") && text.contains("endpoint.keys"), "{text}");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(said.contains("stopped the node of n1") && !said.contains("ready:"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(printed.contains("stopped the node of n1") && !printed.contains("ready:"), "{printed}");
 }

@@ -1,5 +1,5 @@
-//! What is done to a cluster is found: by `doctor`, at `/health`, in metrics and on the page. And what `key inspect`
-//! and `--explain` tell of a key and of a request.
+//! Injected problems are reported by `doctor`, `/health`, the metrics and the status page. Also tests `key inspect` and
+//! `--explain`.
 
 use bytes::Bytes;
 use dynamomini::client::{GetOptions, PutOptions, SetOptions};
@@ -10,33 +10,33 @@ use crate::admin::{exchange, get, metrics};
 use crate::inprocess;
 use crate::processes::{Cluster, stderr, eventually, run};
 
-/// The findings in an answer, but for those about the disk of whoever runs this.
-fn findings(said: &Value) -> Vec<Value> {
-    let findings = said["findings"].as_array().unwrap_or_else(|| panic!("{said}")).iter();
+/// Returns the findings in a report, except those about the test machine's own disk.
+fn findings(report: &Value) -> Vec<Value> {
+    let findings = report["findings"].as_array().unwrap_or_else(|| panic!("{report}")).iter();
     findings.filter(|finding| finding["finding"] != "disk_fills").cloned().collect()
 }
 
-/// What `doctor` finds.
+/// Runs `doctor` and returns its findings.
 async fn doctor(cluster: &Cluster) -> Vec<Value> {
-    let done = run(&["doctor", "--json", "--config", &cluster.client_config()]).await;
-    let said: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{}", stderr(&done)));
-    assert_eq!(said["healthy"], done.status.success(), "{said}");
-    findings(&said)
+    let result = run(&["doctor", "--json", "--config", &cluster.client_config()]).await;
+    let report: Value = serde_json::from_slice(&result.stdout).unwrap_or_else(|_| panic!("{}", stderr(&result)));
+    assert_eq!(report["healthy"], result.status.success(), "{report}");
+    findings(&report)
 }
 
 fn is_about(finding: &Value, kind: &str, node: &str) -> bool {
     finding["finding"] == kind && finding["nodes"].as_array().is_some_and(|nodes| nodes.contains(&json!(node)))
 }
 
-/// The page comes with its headers, and what it shows has what it needs.
-async fn look_at_the_page(address: &str) {
+/// Checks the headers of the status page and the data that it displays.
+async fn check_status_page(address: &str) {
     let browser = "GET / HTTP/1.1\r\nHost: node\r\nAccept: text/html,*/*;q=0.8\r\n\r\n";
     let (head, body) = exchange(address, browser).await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && body.starts_with("<!doctype html>"), "{head}");
     for header in ["content-security-policy: default-src 'none'", "x-content-type-options: nosniff", "text/html"] {
         assert!(head.to_lowercase().contains(header), "{header}: {head}");
     }
-    // A node asks the others now and then, and may have last done so before they were there.
+    // The node polls its peers periodically, and may last have done so before they were up.
     let mut seen = Value::Null;
     eventually("the page shows all members", async || {
         seen = serde_json::from_str(&get(address, "/cluster").await.1).unwrap();
@@ -62,60 +62,60 @@ async fn look_at_the_page(address: &str) {
 }
 
 #[tokio::test]
-async fn a_healthy_cluster_has_no_findings_and_what_is_done_to_it_is_found_everywhere() {
-    // On disk: a node that lost everything answers no reads until all others have told it what it had.
+async fn healthy_cluster_has_no_findings_and_problems_are_reported() {
+    // Use disk storage, because a node that lost its data serves no reads until it has heard from all of its peers.
     let mut cluster = Cluster::start(&[]).await;
     cluster.wait_until_connected().await;
     assert_eq!(doctor(&cluster).await, Vec::<Value>::new());
     let address = cluster.field(0, "admin").to_owned();
-    look_at_the_page(&address).await;
+    check_status_page(&address).await;
 
     let client = cluster.pinned(0).await;
     for number in 0..10 {
         client.put("crowd", number.to_string(), PutOptions::default()).await.unwrap();
     }
     cluster.kill(1).await;
-    let careless = "ulimit -n 1024 && exec \"$0\" \"$@\" --set namespaces.default.r=one";
-    cluster.launch_wrapped(1, &["sh", "-c", careless]);
+    let misconfigured = "ulimit -n 1024 && exec \"$0\" \"$@\" --set namespaces.default.r=one";
+    cluster.launch_wrapped(1, &["sh", "-c", misconfigured]);
     cluster.wait_until_connected().await;
-    let done = [("siblings_pile_up", "n1"), ("few_open_files", "n2"), ("settings_differ", "n2")];
+    let expected = [("siblings_pile_up", "n1"), ("few_open_files", "n2"), ("settings_differ", "n2")];
     let found = doctor(&cluster).await;
-    for (kind, node) in done {
+    for (kind, node) in expected {
         assert!(found.iter().any(|finding| is_about(finding, kind, node)), "{kind}: {found:#?}");
     }
 
     cluster.kill(2).await;
-    let is_told = |found: &[Value]| found.first().is_some_and(|worst| is_about(worst, "member_down", "n3"));
-    eventually("the dead member is told, and first", async || is_told(&doctor(&cluster).await)).await;
-    eventually("a node finds the same", async || {
+    let is_reported = |found: &[Value]| found.first().is_some_and(|worst| is_about(worst, "member_down", "n3"));
+    eventually("the dead member is the first finding", async || is_reported(&doctor(&cluster).await)).await;
+    eventually("/health reports the same finding", async || {
         let health: Value = serde_json::from_str(&get(&address, "/health").await.1).unwrap();
-        is_told(&findings(&health))
+        is_reported(&findings(&health))
     })
     .await;
     let metric = &metrics(&address).await["dynamomini_findings"].samples;
     assert_eq!(metric["dynamomini_findings{finding=\"member_down\"}"], 1.0, "{metric:?}");
-    look_at_a_key(&cluster).await;
+    check_key_diagnostics(&cluster).await;
 }
 
-/// With n3 down.
-async fn look_at_a_key(cluster: &Cluster) {
+/// Checks `--explain` and `key inspect` while n3 is down.
+async fn check_key_diagnostics(cluster: &Cluster) {
     let config = cluster.client_config();
     let set = run(&["set", "--config", &config, "k", "v", "--explain", "--json"]).await;
     assert!(set.status.success(), "{}", stderr(&set));
-    let told = stderr(&set);
-    let told: Value = serde_json::from_str(told.lines().find(|line| line.starts_with('{')).unwrap()).unwrap();
-    let asked = told["asked"].as_array().unwrap();
-    assert!(asked.iter().any(|peer| peer["answered_us"].is_u64() && peer["error"].is_null()), "{told}");
+    let explanation = stderr(&set);
+    let explanation: Value = serde_json::from_str(explanation.lines().find(|line| line.starts_with('{')).unwrap()).unwrap();
+    let peers = explanation["asked"].as_array().unwrap();
+    assert!(peers.iter().any(|peer| peer["answered_us"].is_u64() && peer["error"].is_null()), "{explanation}");
     let read = run(&["get", "--config", &config, "k", "--explain"]).await;
     assert_eq!(read.stdout, b"v");
     assert!(stderr(&read).contains("coordinated by"), "{}", stderr(&read));
 
-    eventually("two hold it, and one of them knows that the third lacks it", async || {
-        let shown = run(&["key", "inspect", "--config", &config, "k", "--json"]).await;
-        assert_eq!(shown.status.code(), Some(1), "n3 does not answer");
-        let shown: Value = serde_json::from_slice(&shown.stdout).unwrap();
-        let nodes = shown["nodes"].as_array().unwrap();
-        assert!(nodes.iter().any(|node| node["id"] == "n3" && node["error"].is_string()), "{shown}");
+    eventually("two nodes have the key, and one has a hint for the third", async || {
+        let inspection = run(&["key", "inspect", "--config", &config, "k", "--json"]).await;
+        assert_eq!(inspection.status.code(), Some(1), "the command must fail because n3 is down");
+        let inspection: Value = serde_json::from_slice(&inspection.stdout).unwrap();
+        let nodes = inspection["nodes"].as_array().unwrap();
+        assert!(nodes.iter().any(|node| node["id"] == "n3" && node["error"].is_string()), "{inspection}");
         let holders = nodes.iter().filter(|node| node["versions"][0]["state"] == "value");
         holders.count() == 2 && nodes.iter().any(|node| node["hints_for"] == json!(["n3"]))
     })
@@ -123,7 +123,7 @@ async fn look_at_a_key(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_administrator_is_told_more_than_the_status() {
+async fn diagnostics_require_admin() {
     let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
     let app = cluster.builder(&["dynamomini://client/app", "dynamomini://grant/*/*/"]).connect().await.unwrap();
     let key = Bytes::from_static(b"k");
@@ -135,9 +135,9 @@ async fn only_an_administrator_is_told_more_than_the_status() {
     assert!(error.to_string().contains("app is not an administrator"), "{error}");
 
     let admin = cluster.client().await;
-    let told = admin.explain_set(key.clone(), Bytes::from_static(b"v"), SetOptions::default()).await.unwrap();
-    told.outcome.unwrap();
-    assert!(told.explained.asked.iter().any(|peer| peer.answered_us.is_some()), "{:?}", told.explained);
-    let told = admin.explain_get(key, GetOptions::default()).await.unwrap();
-    assert_eq!(told.outcome.unwrap().value().unwrap().unwrap(), "v");
+    let explanation = admin.explain_set(key.clone(), Bytes::from_static(b"v"), SetOptions::default()).await.unwrap();
+    explanation.outcome.unwrap();
+    assert!(explanation.explained.asked.iter().any(|peer| peer.answered_us.is_some()), "{:?}", explanation.explained);
+    let explanation = admin.explain_get(key, GetOptions::default()).await.unwrap();
+    assert_eq!(explanation.outcome.unwrap().value().unwrap().unwrap(), "v");
 }

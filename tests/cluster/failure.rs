@@ -1,4 +1,4 @@
-//! Nodes that are killed under their clients.
+//! Node processes are killed while clients use them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::processes::{Cluster, counter, eventually};
 
 #[tokio::test]
-async fn what_one_node_took_every_other_one_gives() {
+async fn write_is_readable_through_every_node() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
     let mut clients = Vec::new();
     for node in 0..cluster.size() {
@@ -27,40 +27,40 @@ async fn what_one_node_took_every_other_one_gives() {
     }
 }
 
-/// Puts and gets a key; panics with the error that reached this client.
-async fn operate(client: &Client, key: String) -> Duration {
-    let begun = Instant::now();
+/// Writes and reads a key, and returns the time that took. Panics on any error.
+async fn put_and_get(client: &Client, key: String) -> Duration {
+    let start = Instant::now();
     let put = client.put(key.clone(), key.clone(), PutOptions::default()).await;
     put.unwrap_or_else(|error| panic!("put {key}: {error}"));
     let found = client.get(key.clone()).await.unwrap_or_else(|error| panic!("get {key}: {error}"));
     assert_eq!(found.single().map(|value| value.as_ref()), Some(key.as_bytes()), "{key}");
-    begun.elapsed()
+    start.elapsed()
 }
 
 #[tokio::test]
-async fn any_one_node_may_be_killed_and_no_error_reaches_a_client() {
+async fn killing_any_node_causes_no_errors() {
     let mut cluster = Cluster::start(&[]).await;
     for victim in 0..cluster.size() {
         let client = cluster.client().await;
         let load = async {
             let keys = stream::iter((0..400).map(|key| format!("{victim}/{key}")));
-            let times = keys.map(|key| operate(&client, key)).buffer_unordered(4).collect::<Vec<_>>().await;
+            let times = keys.map(|key| put_and_get(&client, key)).buffer_unordered(4).collect::<Vec<_>>().await;
             times.into_iter().max().unwrap()
         };
         let kill = async {
-            // In the midst of it, which is when some of the writes are there.
-            let seen = cluster.client().await;
+            // Kill the node once part of the writes has completed.
+            let observer = cluster.client().await;
             let key = format!("{victim}/40");
-            eventually("the load is under way", async || seen.get(key.clone()).await.is_ok_and(|found| found.exists()))
+            eventually("the load is in progress", async || observer.get(key.clone()).await.is_ok_and(|found| found.exists()))
                 .await;
             cluster.kill(victim).await;
         };
         let (longest, ()) = tokio::join!(load, kill);
         eprintln!("n{} killed under 800 operations: the longest put and get took {longest:?}", victim + 1);
         assert!(longest < Duration::from_secs(10), "{longest:?}");
-        // It goes on while the node stays away, and at no worse a pace than that.
+        // Requests keep succeeding while the node stays down.
         for key in 0..50 {
-            operate(&client, format!("{victim}/without/{key}")).await;
+            put_and_get(&client, format!("{victim}/without/{key}")).await;
         }
         cluster.launch(victim);
         cluster.wait_until_connected().await;
@@ -68,7 +68,7 @@ async fn any_one_node_may_be_killed_and_no_error_reaches_a_client() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_the_error_tells_all_and_the_data_comes_back_with_the_nodes() {
+async fn quorum_error_is_detailed_and_data_survives() {
     let mut cluster = Cluster::start(&[]).await;
     let client = cluster.client().await;
     for key in 0..100 {
@@ -76,11 +76,11 @@ async fn without_a_quorum_the_error_tells_all_and_the_data_comes_back_with_the_n
     }
     cluster.kill(1).await;
     cluster.kill(2).await;
-    let alone = cluster.pinned(0).await;
+    let survivor = cluster.pinned(0).await;
     let options = PutOptions { timeout: Some(Duration::from_secs(3)), ..PutOptions::default() };
-    let put = alone.put("k0", "new", options).await.unwrap_err();
+    let put = survivor.put("k0", "new", options).await.unwrap_err();
     let options = GetOptions { timeout: Some(Duration::from_secs(3)), ..GetOptions::default() };
-    let get = alone.get_with("k0", options).await.unwrap_err();
+    let get = survivor.get_with("k0", options).await.unwrap_err();
     for error in [put, get] {
         let text = error.to_string();
         let ClientError::Quorum(quorum) = &error else { panic!("not a quorum error: {error:?}") };
@@ -88,7 +88,7 @@ async fn without_a_quorum_the_error_tells_all_and_the_data_comes_back_with_the_n
         for part in ["needed 2, got 1 from n1", "n2 (", "n3 ("] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        assert!(quorum.missing.iter().all(|(_, why)| !why.is_empty()), "{text}");
+        assert!(quorum.missing.iter().all(|(_, reason)| !reason.is_empty()), "{text}");
         assert!(error.is_retryable());
     }
     cluster.launch(1);
@@ -102,7 +102,7 @@ async fn without_a_quorum_the_error_tells_all_and_the_data_comes_back_with_the_n
     assert!(found.siblings.iter().any(|sibling| sibling.value == "v0"), "{found:?}");
 }
 
-/// The owners of a key, best first.
+/// Returns the preference list of a key.
 fn owners(client: &Client, key: &str) -> Vec<NodeName> {
     let view = client.view();
     let (_, partition) = view.place(&Namespace::default(), key.as_bytes());
@@ -111,30 +111,30 @@ fn owners(client: &Client, key: &str) -> Vec<NodeName> {
 }
 
 #[tokio::test]
-async fn stand_ins_take_a_write_and_hand_it_to_its_owners_when_they_return() {
+async fn fallback_nodes_accept_writes_and_hand_them_off() {
     let mut cluster = Cluster::start(&["--nodes", "5"]).await;
     let client = cluster.client().await;
-    // Keys of the same owners, so that killing two of them concerns each.
-    let three = owners(&client, "first");
-    let alike: Vec<String> =
-        (0..).map(|number| format!("key{number}")).filter(|key| owners(&client, key) == three).take(10).collect();
-    let away: Vec<usize> = three[1..].iter().map(|name| cluster.index_of(name)).collect();
-    for node in &away {
+    // Choose keys with the same owners, so that killing two of the owners affects every key.
+    let preference_list = owners(&client, "first");
+    let keys: Vec<String> =
+        (0..).map(|number| format!("key{number}")).filter(|key| owners(&client, key) == preference_list).take(10).collect();
+    let down: Vec<usize> = preference_list[1..].iter().map(|name| cluster.index_of(name)).collect();
+    for node in &down {
         cluster.kill(*node).await;
     }
     let all = PutOptions { w: Some(Consistency::All), timeout: Some(Duration::from_secs(20)), ..PutOptions::default() };
-    for key in &alike {
+    for key in &keys {
         let written = client.put(key.clone(), format!("of {key}"), all.clone()).await;
         assert_eq!(written.unwrap_or_else(|error| panic!("{key}: {error}")).acks, 3);
     }
-    for node in &away {
+    for node in &down {
         cluster.launch(*node);
     }
     cluster.wait_until_connected().await;
     let others: Vec<NodeName> =
-        (0..cluster.size()).filter(|node| !away.contains(node)).map(|node| cluster.name(node)).collect();
-    let names: Vec<NodeName> = away.iter().map(|node| cluster.name(*node)).collect();
-    eventually("the owners hold what they missed", async || {
+        (0..cluster.size()).filter(|node| !down.contains(node)).map(|node| cluster.name(node)).collect();
+    let names: Vec<NodeName> = down.iter().map(|node| cluster.name(*node)).collect();
+    eventually("the owners have received the missed writes", async || {
         for name in &names {
             if !client.status(name).await.is_ok_and(|status| status.keys >= 10) {
                 return false;
@@ -158,13 +158,13 @@ async fn stand_ins_take_a_write_and_hand_it_to_its_owners_when_they_return() {
         delivered += counter(&status, "hints_delivered");
         repairs += counter(&status, "read_repairs");
     }
-    assert!(delivered >= 20, "each of the two was handed each of the ten, but only {delivered} hints were delivered");
-    assert_eq!(repairs, 0, "nobody has read anything");
-    // At R = 1 an owner answers from its own storage.
+    assert!(delivered >= 20, "expected 10 hints for each of 2 owners, but only {delivered} were delivered");
+    assert_eq!(repairs, 0, "no read can have triggered a repair");
+    // With R = 1, an owner reads from its own storage.
     let one = GetOptions { r: Some(Consistency::One), ..GetOptions::default() };
-    for node in &away {
+    for node in &down {
         let owner = cluster.pinned(*node).await;
-        for key in &alike {
+        for key in &keys {
             let found = owner.get_with(key.clone(), one.clone()).await.unwrap();
             assert_eq!(found.single().unwrap(), &format!("of {key}"));
         }

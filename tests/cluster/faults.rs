@@ -1,4 +1,5 @@
-//! What an application sees of nodes that fail, move and come back while its client is busy: nothing.
+//! A busy client sees no errors while nodes crash, stall, move and restart. Also tests the client's concurrency
+//! features.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -30,7 +31,7 @@ fn check(report: &Report, requests: usize) {
 const LOAD: Load = Load { requests: 1_500, per_second: 200, keys: 300 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_fall_silent_and_are_restarted_cost_neither_an_error_nor_a_wrong_answer() {
+async fn killed_and_muted_nodes_cause_no_errors() {
     let mut cluster = Cluster::start(Setup { storage: Storage::Embedded, ..Setup::default() }).await;
     let client = cluster.client().await;
     let mut phases = Phases::new();
@@ -42,10 +43,10 @@ async fn nodes_that_fall_silent_and_are_restarted_cost_neither_an_error_nor_a_wr
         phases.begin("restarted");
         cluster.start_node(0).await;
         sleep(Duration::from_secs(1)).await;
-        phases.begin("silent");
+        phases.begin("muted");
         cluster.mute(2, true);
         sleep(Duration::from_secs(1)).await;
-        phases.begin("heard again");
+        phases.begin("unmuted");
         cluster.mute(2, false);
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
@@ -54,19 +55,19 @@ async fn nodes_that_fall_silent_and_are_restarted_cost_neither_an_error_nor_a_wr
     assert!(client.metrics().failovers > 0, "{:?}", client.metrics());
 }
 
-/// What is left of the endpoint of a killed node must not stand in the way of its next life.
+/// The leftover endpoint of a killed node must not interfere with its next incarnation.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_killed_is_seen_by_all_soon_after_each_start() {
+async fn killed_node_reconnects_after_each_restart() {
     let mut cluster = Cluster::start(Setup::default()).await;
-    for at in [0, 1, 2, 0, 1, 2] {
-        cluster.kill(at).await;
-        cluster.start_node(at).await;
+    for index in [0, 1, 2, 0, 1, 2] {
+        cluster.kill(index).await;
+        cluster.start_node(index).await;
         cluster.wait_until_connected().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn processes_that_are_killed_stopped_and_started_again_cost_neither_an_error_nor_a_wrong_answer() {
+async fn killed_and_paused_processes_cause_no_errors() {
     let mut cluster = Processes::start(&["--nodes", "3"]).await;
     let client = cluster.client().await;
     let mut phases = Phases::new();
@@ -91,7 +92,7 @@ async fn processes_that_are_killed_stopped_and_started_again_cost_neither_an_err
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_and_a_client_that_move_to_other_addresses_cost_neither_an_error_nor_a_wrong_answer() {
+async fn address_changes_cause_no_errors() {
     let mut cluster = Cluster::start(Setup { storage: Storage::Embedded, ..Setup::default() }).await;
     let env = Env::real();
     let bind = BindConfig {
@@ -110,23 +111,23 @@ async fn a_node_and_a_client_that_move_to_other_addresses_cost_neither_an_error_
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         cluster.relocate(1).await;
-        eventually("the client is told", async || (address(&client) == Some(cluster.address(1))).then_some(())).await;
+        eventually("the client learns the new address", async || (address(&client) == Some(cluster.address(1))).then_some(())).await;
         sleep(Duration::from_millis(500)).await;
         endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     check(&report, LOAD.requests);
-    assert!(client.status(&name).await.is_ok(), "the node is reached where it is now");
+    assert!(client.status(&name).await.is_ok(), "the node is unreachable at its new address");
     assert_eq!(client.metrics().connections, 3, "one connection to each node");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_application_hears_who_joins_leaves_falls_silent_and_answers_again() {
+async fn member_events_report_changes() {
     let mut cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     let mut events = client.member_events();
     let mut next = async || timeout(Duration::from_secs(30), events.next()).await.unwrap().unwrap();
-    // A client that was just made waits a moment before it asks for news.
+    // A new client waits briefly before it polls for membership changes.
     cluster.add().await;
     assert_eq!(next().await, MemberEvent::Joined(cluster.name(3)));
     let left = cluster.name(3);
@@ -142,23 +143,23 @@ async fn an_application_hears_who_joins_leaves_falls_silent_and_answers_again() 
             sleep(Duration::from_millis(2)).await;
         }
     };
-    let hears = async {
-        // On a busy machine others may be doubted for a moment, too.
+    let observe = async {
+        // On a busy machine, other nodes may be suspected briefly too.
         while next().await != MemberEvent::Silent(cluster.name(1)) {}
         cluster.mute(1, false);
         while next().await != MemberEvent::Answers(cluster.name(1)) {}
     };
     tokio::select! {
         biased;
-        () = hears => {}
+        () = observe => {}
         () = busy => {}
     }
-    let waits = tokio::join!(events.next(), client.close()).0;
-    assert_eq!(waits, None);
+    let last_event = tokio::join!(events.next(), client.close()).0;
+    assert_eq!(last_event, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_requests_in_flight_from_one_task_share_packets_and_all_are_answered() {
+async fn ten_thousand_concurrent_requests_share_packets() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     let put = |number: usize| BatchPut {
@@ -168,12 +169,12 @@ async fn ten_thousand_requests_in_flight_from_one_task_share_packets_and_all_are
         ttl: None,
         condition: None,
     };
-    let patient = Some(Duration::from_secs(120));
-    let all = PutOptions { w: Some(Consistency::All), timeout: patient, ..PutOptions::default() };
+    let long_timeout = Some(Duration::from_secs(120));
+    let all = PutOptions { w: Some(Consistency::All), timeout: long_timeout, ..PutOptions::default() };
     let written = client.multi_put((0..10_000).map(put).collect(), all).await;
     written.into_iter().for_each(|written| drop(written.unwrap()));
     let before = client.metrics();
-    let options = || GetOptions { timeout: patient, r: Some(Consistency::One), ..GetOptions::default() };
+    let options = || GetOptions { timeout: long_timeout, r: Some(Consistency::One), ..GetOptions::default() };
     let gets = (0..10_000).map(|number| client.get_with(format!("k{number}"), options()));
     for (number, found) in futures_util::future::join_all(gets).await.into_iter().enumerate() {
         assert_eq!(found.unwrap().single(), Some(&Bytes::from(number.to_string())));
@@ -185,7 +186,7 @@ async fn ten_thousand_requests_in_flight_from_one_task_share_packets_and_all_are
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn futures_that_are_dropped_leave_nothing_under_way() {
+async fn dropped_futures_leave_nothing_in_flight() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     for number in 0..300_u64 {
@@ -199,16 +200,16 @@ async fn futures_that_are_dropped_leave_nothing_under_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn closing_waits_for_what_is_under_way_and_refuses_what_comes_later() {
+async fn close_drains_requests_and_rejects_new_ones() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     let busy = client.clone();
     let puts = (0..500).map(|number| busy.put(format!("k{number}"), "v", PutOptions::default()));
     let puts = stream::iter(puts).buffer_unordered(500).collect::<Vec<_>>();
     let other = client.clone();
-    // Polled first, the puts are under way when it closes.
-    let (written, ended) = tokio::join!(puts, client.close_within(Duration::from_secs(30)));
-    assert!(ended);
+    // The puts are polled first, so they are in flight when the client closes.
+    let (written, drained) = tokio::join!(puts, client.close_within(Duration::from_secs(30)));
+    assert!(drained);
     written.into_iter().for_each(|written| drop(written.unwrap()));
     assert!(matches!(other.get("k1").await, Err(ClientError::Closed)));
     let reader = cluster.client().await;
@@ -218,7 +219,7 @@ async fn closing_waits_for_what_is_under_way_and_refuses_what_comes_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_operations_than_may_be_under_way_wait_for_their_turn() {
+async fn excess_operations_are_queued() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     let options =
@@ -227,12 +228,12 @@ async fn more_operations_than_may_be_under_way_wait_for_their_turn() {
     let gets = (0..count).map(|number| client.get_with(format!("k{number}"), options()));
     let found = futures_util::future::join_all(gets).await;
     assert!(found.iter().all(Result::is_ok));
-    // Some may have been answered before the last ones began.
+    // Some requests may have completed before the last ones started.
     assert!(client.metrics().waits >= 100, "{:?}", client.metrics().waits);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_reads_its_writes_and_never_goes_back_at_one_replica() {
+async fn session_reads_its_writes_with_quorum_of_one() {
     let one = NamespacePolicy { w: Consistency::Count(1), r: Consistency::Count(1), ..NamespacePolicy::default() };
     let cluster = Cluster::start(Setup { namespaces: vec![("default", one)], ..Setup::default() }).await;
     let client = cluster.client().await;
@@ -248,7 +249,7 @@ async fn a_session_reads_its_writes_and_never_goes_back_at_one_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resolver_makes_one_value_of_siblings_in_gets_batches_and_scans() {
+async fn resolver_merges_siblings_in_gets_batches_and_scans() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     for value in ["milk\napples", "milk\npears"] {
@@ -265,13 +266,13 @@ async fn a_resolver_makes_one_value_of_siblings_in_gets_batches_and_scans() {
     assert_eq!(scanned[0].as_ref().unwrap().1.single(), Some(&all));
     let last = client.with_resolver(LastWriteWins).get("cart").await.unwrap();
     assert!(last.single().is_some());
-    // The context of what was found names all siblings, so that the union replaces them.
+    // The context covers all siblings, so the union replaces them.
     union.put("cart", all.clone(), PutOptions::after(&found.context)).await.unwrap();
     assert_eq!(client.get("cart").await.unwrap().single(), Some(&all));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_as_a_stream_survives_a_restart_of_each_node_and_a_change_of_members() {
+async fn scan_stream_survives_restarts_and_membership_change() {
     let mut cluster = Cluster::start(Setup { storage: Storage::Embedded, ..Setup::default() }).await;
     let client = cluster.client().await;
     let put = |number: usize| BatchPut {
@@ -303,7 +304,7 @@ async fn a_scan_as_a_stream_survives_a_restart_of_each_node_and_a_change_of_memb
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_runtime_of_one_thread_is_enough_for_a_client() {
+async fn client_works_on_current_thread_runtime() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.builder(&[ADMIN]).zone("z".parse().unwrap()).connect().await.unwrap();
     client.put("k", "v", PutOptions::default()).await.unwrap();

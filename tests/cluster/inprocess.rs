@@ -431,7 +431,7 @@ pub(crate) fn namespace(name: &str) -> Namespace {
 }
 
 /// Asks again and again until there is an answer.
-pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, ask: impl Fn() -> F) -> T {
+pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(description: &str, ask: impl Fn() -> F) -> T {
     let waiting = async {
         loop {
             if let Some(answer) = ask().await {
@@ -440,7 +440,7 @@ pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, ask
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("waited in vain until {what}"))
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("waited in vain until {description}"))
 }
 
 pub(crate) fn bytes(text: &'static str) -> Bytes {

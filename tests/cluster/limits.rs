@@ -1,4 +1,4 @@
-//! Each limit and rule has an error of its own that says what is wrong, whether the client or the node finds it.
+//! Every limit has a specific error message, whether the client or the node enforces it.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn get(keys: Vec<Blob>) -> Request {
     Request::Get(GetRequest { namespace: Namespace::default(), keys, r: None, strict: false })
 }
 
-/// The one error in a reply.
+/// Returns the first error in a reply.
 fn error(reply: Reply) -> ServeError {
     match reply {
         Reply::Error(error) => error,
@@ -41,18 +41,18 @@ fn error(reply: Reply) -> ServeError {
     }
 }
 
-async fn refusal(wire: &RawLink, request: Request) -> String {
-    error(wire.request(&request).await).to_string()
+async fn rejection(link: &RawLink, request: Request) -> String {
+    error(link.request(&request).await).to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_client_refuses_what_breaks_a_limit_before_it_is_sent() {
+async fn client_rejects_oversized_input() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     let options = PutOptions::default;
     let long = vec![b'k'; limits::KEY_MAX + 1];
     let large = vec![0; limits::VALUE_MAX + 1];
-    let refused = [
+    let cases = [
         (client.put("", "v", options()).await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
         (client.delete("", options()).await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
         (client.get("").await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
@@ -60,7 +60,7 @@ async fn the_client_refuses_what_breaks_a_limit_before_it_is_sent() {
         (client.get(long).await.unwrap_err(), "the key has 4097 bytes, the limit is 4096"),
         (client.put("k", large, options()).await.unwrap_err(), "the value has 8388609 bytes, the limit is 8388608"),
     ];
-    for (error, text) in refused {
+    for (error, text) in cases {
         assert_eq!(error.to_string(), text);
         assert!(!error.is_retryable() && !error.may_have_applied());
     }
@@ -69,29 +69,29 @@ async fn the_client_refuses_what_breaks_a_limit_before_it_is_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_refuses_what_a_client_should_not_have_sent() {
+async fn node_rejects_oversized_input() {
     let cluster = Cluster::start(Setup::default()).await;
-    let wire = &cluster.raw_links()[0];
+    let link = &cluster.raw_links()[0];
     let long = [b'k'; limits::KEY_MAX + 1];
-    assert_eq!(refusal(wire, put(vec![item(b"", 1, 1)])).await, "the key is empty; keys must have at least 1 byte");
-    assert_eq!(refusal(wire, put(vec![item(&long, 1, 2)])).await, "the key has 4097 bytes, the limit is 4096");
-    let text = refusal(wire, put(vec![item(b"k", limits::VALUE_MAX + 1, 3)])).await;
+    assert_eq!(rejection(link, put(vec![item(b"", 1, 1)])).await, "the key is empty; keys must have at least 1 byte");
+    assert_eq!(rejection(link, put(vec![item(&long, 1, 2)])).await, "the key has 4097 bytes, the limit is 4096");
+    let text = rejection(link, put(vec![item(b"k", limits::VALUE_MAX + 1, 3)])).await;
     assert_eq!(text, "the value has 8388609 bytes, the limit is 8388608");
-    assert_eq!(refusal(wire, get(vec![Blob::copy(b"")])).await, "the key is empty; keys must have at least 1 byte");
-    assert_eq!(refusal(wire, get(vec![Blob::copy(&long)])).await, "the key has 4097 bytes, the limit is 4096");
-    let text = refusal(wire, get(vec![Blob::copy(&vec![b'k'; 1 << 20])])).await;
+    assert_eq!(rejection(link, get(vec![Blob::copy(b"")])).await, "the key is empty; keys must have at least 1 byte");
+    assert_eq!(rejection(link, get(vec![Blob::copy(&long)])).await, "the key has 4097 bytes, the limit is 4096");
+    let text = rejection(link, get(vec![Blob::copy(&vec![b'k'; 1 << 20])])).await;
     assert_eq!(text, "the key has 1048576 bytes, the limit is 4096");
     let many = u64::try_from(limits::BATCH_KEYS_MAX).unwrap() + 1;
-    let text = refusal(wire, put((0..many).map(|at| item(&at.to_be_bytes(), 1, at)).collect())).await;
+    let text = rejection(link, put((0..many).map(|index| item(&index.to_be_bytes(), 1, index)).collect())).await;
     assert_eq!(text, "1001 keys in one request, the limit is 1000");
-    let text = refusal(wire, get((0..many).map(|at| Blob::copy(&at.to_be_bytes())).collect())).await;
+    let text = rejection(link, get((0..many).map(|index| Blob::copy(&index.to_be_bytes())).collect())).await;
     assert_eq!(text, "1001 keys in one request, the limit is 1000");
-    let text = refusal(wire, put((0..3).map(|at| item(b"b", limits::VALUE_MAX, at)).collect())).await;
+    let text = rejection(link, put((0..3).map(|index| item(b"b", limits::VALUE_MAX, index)).collect())).await;
     assert_eq!(text, "the keys and values of one request hold 25165827 bytes, the limit is 16777216: send fewer");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn siblings_are_limited_in_number_and_bytes_until_somebody_resolves_them() {
+async fn siblings_are_limited_in_count_and_size() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     for number in 0..limits::SIBLINGS_MAX {
@@ -108,30 +108,30 @@ async fn siblings_are_limited_in_number_and_bytes_until_somebody_resolves_them()
     client.put("many", "resolved", PutOptions::after(&found.context)).await.unwrap();
     assert!(client.get("many").await.unwrap().single().is_some());
 
-    let patient = || PutOptions { timeout: Some(Duration::from_secs(60)), ..PutOptions::default() };
+    let long_timeout = || PutOptions { timeout: Some(Duration::from_secs(60)), ..PutOptions::default() };
     for _ in 0..2 {
-        client.put("heavy", vec![0; limits::VALUE_MAX], patient()).await.unwrap();
+        client.put("heavy", vec![0; limits::VALUE_MAX], long_timeout()).await.unwrap();
     }
-    let error = client.put("heavy", "x", patient()).await.unwrap_err();
-    // On a busy machine an earlier attempt may have met silence, and the error says so first.
+    let error = client.put("heavy", "x", long_timeout()).await.unwrap_err();
+    // On a busy machine, an earlier attempt may have timed out, which the error mentions first.
     assert!(error.to_string().contains("the key's siblings would hold 16777217 bytes"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_context_of_another_key_is_refused() {
+async fn context_of_another_key_is_rejected() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     let other = client.put("one", "v", PutOptions::default()).await.unwrap().context;
     let error = client.put("two", "v", PutOptions::after(&other)).await.unwrap_err();
     assert_eq!(error.to_string(), "the causal context belongs to another key: read this key first");
     assert!(!error.is_retryable());
-    let told = other.to_string().parse().unwrap();
-    client.put("one", "w", PutOptions::after(&told)).await.unwrap();
+    let parsed = other.to_string().parse().unwrap();
+    client.put("one", "w", PutOptions::after(&parsed)).await.unwrap();
     assert!(client.get("one").await.unwrap().single().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r_and_w_above_n_are_refused_and_all_up_to_n_served() {
+async fn quorums_above_n_are_rejected() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await;
     let w = |w| PutOptions { w: Some(w), ..PutOptions::default() };
@@ -146,14 +146,14 @@ async fn r_and_w_above_n_are_refused_and_all_up_to_n_served() {
     for (level, count) in [(Consistency::One, 1), (Consistency::Quorum, 2), (Consistency::All, 3)] {
         let written = client.put("k", "v", w(level)).await.unwrap();
         assert!(written.acks >= count, "{level}: {}", written.acks);
-        // One replica that is asked need not be the one that was written, at first.
-        let what = format!("it is read at {level}");
-        eventually(&what, async || client.get_with("k", r(level)).await.unwrap().exists().then_some(())).await;
+        // With R = 1, the read may at first go to a replica that does not have the write yet.
+        let description = format!("the key is readable with R = {level}");
+        eventually(&description, async || client.get_with("k", r(level)).await.unwrap().exists().then_some(())).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_namespace_is_named_with_those_there_are() {
+async fn unknown_namespace_error_lists_existing_ones() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await.in_namespace(namespace("nowhere"));
     let text = "there is no namespace nowhere: this cluster has default; more are added in every node's configuration";
@@ -163,7 +163,7 @@ async fn an_unknown_namespace_is_named_with_those_there_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_of_many_partitions_comes_through_under_a_short_deadline() {
+async fn scan_of_many_partitions_meets_short_deadline() {
     let cluster = Cluster::start(Setup { partitions: 16_384, ..Setup::default() }).await;
     let client = cluster.client().await;
     client.put("only", "v", PutOptions::default()).await.unwrap();
@@ -174,15 +174,15 @@ async fn a_scan_of_many_partitions_comes_through_under_a_short_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_gossip_name_does_not_resolve_still_tells_its_status() {
+async fn status_works_when_gossip_address_does_not_resolve() {
     let cluster = Cluster::start(Setup { gossip: Some("nowhere.invalid:7"), ..Setup::default() }).await;
-    let wire = &cluster.raw_links()[0];
-    let patience = Duration::from_secs(10);
-    let asked = tokio::time::timeout(patience, wire.request(&Request::Status)).await;
-    let Reply::Status(status) = asked.expect("the status hangs") else { panic!("no status") };
+    let link = &cluster.raw_links()[0];
+    let timeout = Duration::from_secs(10);
+    let reply = tokio::time::timeout(timeout, link.request(&Request::Status)).await;
+    let Reply::Status(status) = reply.expect("the status request timed out") else { panic!("no status") };
     assert!(status.gossip.contains("has not started"), "{}", status.gossip);
-    let asked = tokio::time::timeout(patience, wire.request(&Request::Members)).await;
-    assert!(error(asked.expect("the members hang")).to_string().contains("has not started"));
+    let reply = tokio::time::timeout(timeout, link.request(&Request::Members)).await;
+    assert!(error(reply.expect("the members request timed out")).to_string().contains("has not started"));
     let client = cluster.client().await;
     client.put("k", "v", PutOptions::default()).await.unwrap();
 }

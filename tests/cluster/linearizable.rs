@@ -72,8 +72,8 @@ async fn model_matches_real_redis() {
     if !has_redis() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let server = Server::start(folder.path().to_owned());
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path().to_owned());
     let socket = RedisSocket(server.socket());
     eventually("redis-server accepts connections", async || socket.connect(1).await.is_ok()).await;
     let mut control = socket.connect(1).await.unwrap();
@@ -244,7 +244,7 @@ async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) 
     let mut rng = || StdRng::from_rng(&mut seeds);
     let options = options(Duration::from_secs(6));
     let workload = Workload::new(options, &mut rng());
-    let mut redis: Vec<_> = (1..=REDIS_CLIENTS).map(|at| RedisClient::new(&workload, &listeners, at, rng())).collect();
+    let mut redis: Vec<_> = (1..=REDIS_CLIENTS).map(|index| RedisClient::new(&workload, &listeners, index, rng())).collect();
     let mut native = clients.map(|(name, client)| NativeClient::new(&workload, client, name, rng()));
 
     let start = Instant::now();

@@ -1,5 +1,5 @@
-//! Membership of node processes: killed, ended, restarted, joined, with keys changed under way, and beside another
-//! cluster.
+//! Membership of real processes: crashes, shutdowns, restarts, joins, gossip key rotation and isolation between
+//! clusters.
 
 use std::path::PathBuf;
 use std::process::Child;
@@ -15,26 +15,26 @@ use tokio::time::Instant;
 
 use crate::processes::{Cluster, stderr, eventually, has_redis, is_running, program, run, send_signal};
 
-/// What one node holds of a member.
-pub(crate) async fn held(client: &Client, name: &str) -> Option<MemberStatus> {
+/// Returns the status of a member as the client's node sees it.
+pub(crate) async fn member_status(client: &Client, name: &str) -> Option<MemberStatus> {
     let report = client.members().await.ok()?;
     report.members.into_iter().find(|member| member.name.as_str() == name)
 }
 
-/// Waits until these nodes hold this of a member.
-async fn all_hold(cluster: &Cluster, nodes: &[usize], name: &str, state: MemberState) {
+/// Waits until each of `nodes` sees a member in this state.
+async fn wait_for_state(cluster: &Cluster, nodes: &[usize], name: &str, state: MemberState) {
     for node in nodes {
         let client = cluster.pinned(*node).await;
-        let what = format!("{} holds {name} {state:?}", cluster.name(*node));
-        eventually(&what, async || held(&client, name).await.is_some_and(|member| member.state == state)).await;
+        let description = format!("{} sees {name} as {state:?}", cluster.name(*node));
+        eventually(&description, async || member_status(&client, name).await.is_some_and(|member| member.state == state)).await;
         client.close().await;
     }
 }
 
-async fn all_alive(cluster: &Cluster) {
+async fn wait_until_all_alive(cluster: &Cluster) {
     let nodes: Vec<usize> = (0..cluster.size()).collect();
     for name in &nodes {
-        all_hold(cluster, &nodes, cluster.name(*name).as_str(), MemberState::Alive).await;
+        wait_for_state(cluster, &nodes, cluster.name(*name).as_str(), MemberState::Alive).await;
     }
 }
 
@@ -42,8 +42,8 @@ fn log(cluster: &Cluster, node: usize) -> String {
     std::fs::read_to_string(PathBuf::from(cluster.field(node, "dir")).join("node.log")).unwrap()
 }
 
-/// Runs a verb as the administrator, and returns what it printed.
-async fn ask(cluster: &Cluster, arguments: &[&str]) -> Result<Value, String> {
+/// Runs a subcommand as the administrator, and returns its JSON output or its error text.
+async fn try_cli(cluster: &Cluster, arguments: &[&str]) -> Result<Value, String> {
     let config = cluster.client_config();
     let output = run(&[arguments, &["--json", "--config", &config]].concat()).await;
     if !output.status.success() {
@@ -53,27 +53,27 @@ async fn ask(cluster: &Cluster, arguments: &[&str]) -> Result<Value, String> {
 }
 
 #[tokio::test]
-async fn a_killed_node_is_failed_soon_and_alive_again_with_an_empty_disk() {
+async fn killed_node_is_detected_and_rejoins_with_empty_disk() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    all_alive(&cluster).await;
+    wait_until_all_alive(&cluster).await;
     cluster.kill(1).await;
-    let began = Instant::now();
-    all_hold(&cluster, &[0, 2], "n2", MemberState::Failed).await;
-    let took = began.elapsed();
-    // The aim is 3 s; a machine that runs all tests at once gets more.
-    assert!(took < Duration::from_secs(15), "{took:?}");
+    let start = Instant::now();
+    wait_for_state(&cluster, &[0, 2], "n2", MemberState::Failed).await;
+    let elapsed = start.elapsed();
+    // The target is 3 s. The bound allows for a machine that runs all tests at once.
+    assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
     for node in [0, 2] {
-        eventually("it is in the log", async || log(&cluster, node).contains("member n2 failed\n")).await;
+        eventually("the death is logged", async || log(&cluster, node).contains("member n2 failed\n")).await;
     }
     let data = PathBuf::from(cluster.field(1, "dir")).join("data");
     std::fs::remove_dir_all(data).unwrap();
     cluster.launch(1);
-    all_alive(&cluster).await;
-    eventually("both starts are in the log", async || log(&cluster, 0).matches("member n2 alive\n").count() >= 2).await;
-    // With its disk it has lost what it had, and says so until it has caught up.
-    eventually("all storages are well", async || {
-        let shown = ask(&cluster, &["members"]).await.unwrap();
-        let members = shown["members"].as_array().unwrap();
+    wait_until_all_alive(&cluster).await;
+    eventually("both starts are logged", async || log(&cluster, 0).matches("member n2 alive\n").count() >= 2).await;
+    // The node has lost its data, and reports that until it has caught up.
+    eventually("all members are healthy", async || {
+        let report = try_cli(&cluster, &["members"]).await.unwrap();
+        let members = report["members"].as_array().unwrap();
         assert_eq!(members.len(), 3);
         members.iter().all(|member| member["state"] == "alive" && member["health"] == "ok")
     })
@@ -81,110 +81,110 @@ async fn a_killed_node_is_failed_soon_and_alive_again_with_an_empty_disk() {
 }
 
 #[tokio::test]
-async fn a_node_that_ends_in_order_has_left_and_was_never_failed() {
+async fn graceful_shutdown_is_a_departure() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    all_alive(&cluster).await;
+    wait_until_all_alive(&cluster).await;
     cluster.stop(2).await;
-    all_hold(&cluster, &[0, 1], "n3", MemberState::Left).await;
-    eventually("it is in the log", async || log(&cluster, 0).contains("member n3 left\n")).await;
-    let said = log(&cluster, 0);
-    assert!(!said.contains("member n3 failed"), "{said}");
-    let shown = ask(&cluster, &["ring"]).await.unwrap();
-    assert!(shown.to_string().contains("n3"), "who left still owns its data: {shown}");
+    wait_for_state(&cluster, &[0, 1], "n3", MemberState::Left).await;
+    eventually("the departure is logged", async || log(&cluster, 0).contains("member n3 left\n")).await;
+    let logged = log(&cluster, 0);
+    assert!(!logged.contains("member n3 failed"), "{logged}");
+    let report = try_cli(&cluster, &["ring"]).await.unwrap();
+    assert!(report.to_string().contains("n3"), "a member that left must still own its data: {report}");
 }
 
 #[tokio::test]
-async fn all_nodes_started_again_find_each_other_at_other_addresses() {
+async fn cluster_restarts_at_new_addresses() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    all_alive(&cluster).await;
-    let keys = ask(&cluster, &["cluster", "keys", "list"]).await.unwrap()["keys"].clone();
+    wait_until_all_alive(&cluster).await;
+    let keys = try_cli(&cluster, &["cluster", "keys", "list"]).await.unwrap()["keys"].clone();
     let before = cluster.field(0, "quic").to_owned();
     assert!(cluster.terminate().await.success());
     let base: u16 = before.rsplit(':').next().unwrap().parse().unwrap();
-    // Beyond those that another `dev` finds when it looks for free ones.
+    // Stay clear of the range in which other `dev` processes look for free ports.
     let other = (base + 12_000).to_string();
     cluster.restart_dev(&["--base-port", &other]).await;
     assert_ne!(cluster.field(0, "quic"), before);
-    all_alive(&cluster).await;
-    let after = ask(&cluster, &["cluster", "keys", "list"]).await.unwrap()["keys"].clone();
+    wait_until_all_alive(&cluster).await;
+    let after = try_cli(&cluster, &["cluster", "keys", "list"]).await.unwrap()["keys"].clone();
     let ids = |keys: &Value| -> Vec<String> {
         keys.as_array().unwrap().iter().map(|key| key["id"].as_str().unwrap().to_owned()).collect()
     };
-    assert_eq!(ids(&keys), ids(&after), "the keys are kept");
+    assert_eq!(ids(&keys), ids(&after), "the gossip keys changed");
 }
 
 #[tokio::test]
-async fn the_key_is_changed_while_the_cluster_runs() {
+async fn gossip_key_rotates_online() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    all_alive(&cluster).await;
-    let listed = ask(&cluster, &["cluster", "keys", "list"]).await.unwrap();
+    wait_until_all_alive(&cluster).await;
+    let listed = try_cli(&cluster, &["cluster", "keys", "list"]).await.unwrap();
     let old = listed["keys"][0]["id"].as_str().unwrap().to_owned();
-    let refused = ask(&cluster, &["cluster", "keys", "remove", &old]).await.unwrap_err();
-    assert!(refused.contains("in use"), "{refused}");
-    let added = ask(&cluster, &["cluster", "keys", "add"]).await.unwrap();
+    let rejected = try_cli(&cluster, &["cluster", "keys", "remove", &old]).await.unwrap_err();
+    assert!(rejected.contains("in use"), "{rejected}");
+    let added = try_cli(&cluster, &["cluster", "keys", "add"]).await.unwrap();
     let new = added["subject"].as_str().unwrap().to_owned();
     assert_eq!(added["missed"], serde_json::json!([]), "{added}");
-    ask(&cluster, &["cluster", "keys", "use", &new]).await.unwrap();
-    eventually("the new key seals everywhere", async || {
+    try_cli(&cluster, &["cluster", "keys", "use", &new]).await.unwrap();
+    eventually("all nodes use the new key", async || {
         let mut sealing = 0;
         for node in ["n1", "n2", "n3"] {
-            let listed = ask(&cluster, &["cluster", "keys", "list", "--node", node]).await.unwrap();
+            let listed = try_cli(&cluster, &["cluster", "keys", "list", "--node", node]).await.unwrap();
             let keys = listed["keys"].as_array().unwrap();
             sealing += usize::from(keys.iter().any(|key| key["id"] == *new && key["seals"] == true));
         }
         sealing == 3
     })
     .await;
-    ask(&cluster, &["cluster", "keys", "remove", &old]).await.unwrap();
-    all_alive(&cluster).await;
-    let refused = ask(&cluster, &["cluster", "keys", "use", &old]).await.unwrap_err();
-    assert!(refused.contains("was removed"), "{refused}");
+    try_cli(&cluster, &["cluster", "keys", "remove", &old]).await.unwrap();
+    wait_until_all_alive(&cluster).await;
+    let rejected = try_cli(&cluster, &["cluster", "keys", "use", &old]).await.unwrap_err();
+    assert!(rejected.contains("was removed"), "{rejected}");
     for node in 0..3 {
-        assert!(!log(&cluster, node).contains(" failed"), "somebody was lost on the way: {}", log(&cluster, node));
+        assert!(!log(&cluster, node).contains(" failed"), "a member was declared dead during the rotation: {}", log(&cluster, node));
     }
-    // Whoever is asked answers, although one node is gone.
+    // The command works although one node is down.
     cluster.kill(1).await;
     for _ in 0..6 {
-        ask(&cluster, &["cluster", "keys", "list"]).await.unwrap();
+        try_cli(&cluster, &["cluster", "keys", "list"]).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_sick_storage_is_known_to_all_and_so_is_its_recovery() {
+async fn storage_outage_and_recovery_are_gossiped() {
     if !has_redis() {
         return;
     }
     let mut cluster = Cluster::start(&["--nodes", "3", "--storage", "redis"]).await;
-    all_alive(&cluster).await;
+    wait_until_all_alive(&cluster).await;
     let client = cluster.pinned(0).await;
-    let health = async |wanted: &str| held(&client, "n2").await.is_some_and(|member| member.storage == wanted);
+    let health = async |expected: &str| member_status(&client, "n2").await.is_some_and(|member| member.storage == expected);
     cluster.kill_redis(1).await;
-    eventually("n1 knows that n2's storage is down", async || health("down").await).await;
-    // The membership of n2 is none of its storage's business, and writes go on with a stand-in's hint.
-    assert_eq!(held(&client, "n2").await.unwrap().state, MemberState::Alive);
+    eventually("n1 sees the storage of n2 as down", async || health("down").await).await;
+    // A storage outage does not affect membership, and writes continue with hints.
+    assert_eq!(member_status(&client, "n2").await.unwrap().state, MemberState::Alive);
     for number in 0..20 {
         client.put(format!("k{number}"), "v", PutOptions::default()).await.unwrap();
     }
     cluster.launch_redis(1);
-    eventually("n1 knows that n2's storage is well again", async || health("ok").await).await;
+    eventually("n1 sees the storage of n2 as healthy", async || health("ok").await).await;
 }
 
-/// A process that ends with the test.
+/// Kills a child process when dropped.
 struct Guard(Child);
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
-/// Starts a node that is told of the cluster by seeds alone.
+/// Starts a node whose configuration has only a seed address. Returns its process and log file.
 fn start_with_seeds(cluster: &Cluster, name: &str, settings: &[&str]) -> (Guard, PathBuf) {
-    // The same name may be started twice, each with a folder of its own.
-    let beside = cluster.dir().join("beside");
-    let dir = (0..).map(|life| beside.join(format!("{name}-{life}"))).find(|dir| !dir.exists()).unwrap();
+    // The same name may be started twice, each time in its own directory.
+    let extra_nodes = cluster.dir().join("beside");
+    let dir = (0..).map(|attempt| extra_nodes.join(format!("{name}-{attempt}"))).find(|dir| !dir.exists()).unwrap();
     std::fs::create_dir_all(&dir).unwrap();
     let authority = Authority::load(&cluster.dir().join("certs")).unwrap();
     let subject = Subject::node(name.parse().unwrap(), &["127.0.0.1"]).unwrap();
@@ -208,98 +208,98 @@ fn start_with_seeds(cluster: &Cluster, name: &str, settings: &[&str]) -> (Guard,
 }
 
 #[tokio::test]
-async fn a_node_that_knows_only_a_seed_and_waits_for_approval_becomes_a_member_without_a_share() {
+async fn node_awaiting_approval_is_member_without_data() {
     let cluster = Cluster::start(&["--nodes", "2"]).await;
     let (mut node, log) = start_with_seeds(&cluster, "n9", &["--cluster-join", "approve"]);
-    all_hold(&cluster, &[0, 1], "n9", MemberState::Alive).await;
+    wait_for_state(&cluster, &[0, 1], "n9", MemberState::Alive).await;
     let client = cluster.client().await;
-    let member = held(&client, "n9").await.unwrap();
+    let member = member_status(&client, "n9").await.unwrap();
     assert_eq!((member.ownership.as_str(), member.storage.as_str()), ("joining", "ok"));
-    assert!(client.view().members().len() == 2, "it owns nothing");
-    // It serves like any other.
-    let through = Client::builder(dynamomini::net::TlsMaterial::load(&cluster.admin_tls_files()).unwrap())
+    assert!(client.view().members().len() == 2, "the new node must not own data yet");
+    // The node serves requests like any other.
+    let via_new_node = Client::builder(dynamomini::net::TlsMaterial::load(&cluster.admin_tls_files()).unwrap())
         .node(member.quic.clone())
         .connect()
         .await
         .unwrap();
-    let report = through.members().await;
+    let report = via_new_node.members().await;
     assert!(report.is_ok_and(|report| report.members.len() == 3));
     send_signal(node.0.id(), Signal::TERM);
-    all_hold(&cluster, &[0, 1], "n9", MemberState::Left).await;
+    wait_for_state(&cluster, &[0, 1], "n9", MemberState::Left).await;
     assert!(node.0.wait().unwrap().success(), "{}", std::fs::read_to_string(log).unwrap());
 }
 
 #[tokio::test]
-async fn a_node_that_starts_before_its_seed_waits_for_it() {
+async fn node_waits_for_its_seed() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    all_alive(&cluster).await;
+    wait_until_all_alive(&cluster).await;
     cluster.kill(1).await;
     let (mut node, log) = start_with_seeds(&cluster, "n9", &[]);
-    let said = || std::fs::read_to_string(&log).unwrap();
-    eventually("it asks in vain", async || said().contains("waiting for a seed to provide the cluster description"))
+    let logged = || std::fs::read_to_string(&log).unwrap();
+    eventually("the node waits for its seed", async || logged().contains("waiting for a seed to provide the cluster description"))
         .await;
-    assert!(node.0.try_wait().unwrap().is_none(), "{}", said());
-    assert!(!said().contains("node started"), "it cannot know whom to serve for: {}", said());
+    assert!(node.0.try_wait().unwrap().is_none(), "{}", logged());
+    assert!(!logged().contains("node started"), "the node serves without knowing its cluster: {}", logged());
     cluster.launch(1);
-    all_hold(&cluster, &[0, 1, 2], "n9", MemberState::Alive).await;
-    // What it has learnt it keeps, so that next time the seed need not be there.
+    wait_for_state(&cluster, &[0, 1, 2], "n9", MemberState::Alive).await;
+    // The node saves the cluster description, so the next start does not need the seed.
     cluster.kill(1).await;
     send_signal(node.0.id(), Signal::TERM);
-    assert!(node.0.wait().unwrap().success(), "{}", said());
+    assert!(node.0.wait().unwrap().success(), "{}", logged());
     let config = log.with_file_name("node.toml");
     let mut again = program(&["node", "--config", config.to_str().unwrap()]);
     let _again = Guard(again.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
-    all_hold(&cluster, &[0, 2], "n9", MemberState::Alive).await;
-    assert!(said().contains("no seed responded"), "{}", said());
+    wait_for_state(&cluster, &[0, 2], "n9", MemberState::Alive).await;
+    assert!(logged().contains("no seed responded"), "{}", logged());
 }
 
 #[tokio::test]
-async fn the_later_of_two_processes_with_one_name_ends_with_an_error() {
+async fn later_process_with_duplicate_name_exits() {
     let cluster = Cluster::start(&["--nodes", "2"]).await;
     let (mut first, _) = start_with_seeds(&cluster, "n9", &[]);
-    all_hold(&cluster, &[0, 1], "n9", MemberState::Alive).await;
+    wait_for_state(&cluster, &[0, 1], "n9", MemberState::Alive).await;
     let (mut second, log) = start_with_seeds(&cluster, "n9", &[]);
-    eventually("the later one ends", async || second.0.try_wait().unwrap().is_some()).await;
-    let said = std::fs::read_to_string(log).unwrap();
-    assert!(!second.0.wait().unwrap().success() && said.contains("another process is running as node n9"), "{said}");
-    all_hold(&cluster, &[0, 1], "n9", MemberState::Alive).await;
-    assert!(first.0.try_wait().unwrap().is_none(), "the earlier one ended, too");
+    eventually("the later process exits", async || second.0.try_wait().unwrap().is_some()).await;
+    let logged = std::fs::read_to_string(log).unwrap();
+    assert!(!second.0.wait().unwrap().success() && logged.contains("another process is running as node n9"), "{logged}");
+    wait_for_state(&cluster, &[0, 1], "n9", MemberState::Alive).await;
+    assert!(first.0.try_wait().unwrap().is_none(), "the earlier process exited too");
 }
 
 #[tokio::test]
-async fn clusters_never_merge_whatever_they_have_in_common() -> Result<(), ClientError> {
+async fn different_clusters_never_merge() -> Result<(), ClientError> {
     let cluster = Cluster::start(&["--nodes", "2"]).await;
-    let beside = Cluster::start(&["--nodes", "1"]).await;
-    all_alive(&cluster).await;
-    // The same authority and another name: refused when it asks what the cluster is.
+    let unrelated = Cluster::start(&["--nodes", "1"]).await;
+    wait_until_all_alive(&cluster).await;
+    // Same CA, different cluster name: the node is rejected when it requests the cluster description.
     let (mut node, log) = start_with_seeds(&cluster, "n8", &["--cluster-name", "other"]);
     let status = node.0.wait().unwrap();
-    let said = std::fs::read_to_string(log).unwrap();
-    assert!(!status.success() && said.contains("belongs to cluster dev, not other"), "{said}");
-    // With a list of its own it starts, and finds nobody.
+    let logged = std::fs::read_to_string(log).unwrap();
+    assert!(!status.success() && logged.contains("belongs to cluster dev, not other"), "{logged}");
+    // With its own member list the node starts, but cannot join.
     let alone = ["--cluster-name", "other", "--member", "name=n7,quic=127.0.0.1:1"];
     let settings = [alone.as_slice(), &["--listen-quic", "127.0.0.1:0"]].concat();
     let (_node, log) = start_with_seeds(&cluster, "n7", &settings);
-    eventually("the seed refuses it", async || {
+    eventually("the seed rejects the node", async || {
         std::fs::read_to_string(&log).unwrap().contains("this is cluster dev, not other")
     })
     .await;
-    // The same name and another authority: no connection at all.
-    let seed = beside.field(0, "quic");
+    // Same cluster name, different CA: the TLS handshake fails.
+    let seed = unrelated.field(0, "quic");
     let (_node, log) = start_with_seeds(&cluster, "n6", &["--cluster-seeds", seed]);
-    eventually("the seed does not take it in", async || {
+    eventually("the seed does not admit the node", async || {
         std::fs::read_to_string(&log).unwrap().contains("waiting for a seed to provide the cluster description")
     })
     .await;
-    for (cluster, members) in [(&cluster, 2), (&beside, 1)] {
+    for (cluster, members) in [(&cluster, 2), (&unrelated, 1)] {
         let client = cluster.client().await;
         assert_eq!(client.members().await?.members.len(), members);
     }
     Ok(())
 }
 
-/// Whether a node is connected to another one at this address.
-async fn reaches(cluster: &Cluster, node: usize, name: &str, quic: &str) -> bool {
+/// Checks whether a node is connected to the named peer at this address.
+async fn is_connected(cluster: &Cluster, node: usize, name: &str, quic: &str) -> bool {
     let client = cluster.pinned(node).await;
     let status = client.status(&cluster.name(node)).await;
     client.close().await;
@@ -308,24 +308,24 @@ async fn reaches(cluster: &Cluster, node: usize, name: &str, quic: &str) -> bool
 }
 
 #[tokio::test]
-async fn a_node_that_is_restarted_remembers_where_another_one_has_moved() {
+async fn restarted_node_remembers_new_peer_address() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--storage", "memory"]).await;
-    all_alive(&cluster).await;
+    wait_until_all_alive(&cluster).await;
     cluster.kill(1).await;
     let before = cluster.field(1, "quic").to_owned();
     let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    // Only its own configuration tells where it is now.
+    // Only the node's own configuration has the new address.
     let path = PathBuf::from(cluster.field(1, "config"));
     let config = std::fs::read_to_string(&path).unwrap();
     assert!(config.contains(&before), "{config}");
     std::fs::write(&path, config.replace(&before, &free)).unwrap();
     cluster.launch(1);
-    eventually("the first node reaches it", async || reaches(&cluster, 0, "n2", &free).await).await;
-    // What it has heard is on its disk within a moment; here it ends in order.
+    eventually("n1 connects to the new address", async || is_connected(&cluster, 0, "n2", &free).await).await;
+    // Shut down gracefully, so that the new address is certain to be saved.
     let pid = cluster.pid(0, "pid");
     send_signal(pid, Signal::TERM);
-    eventually("it has ended", async || !is_running(pid)).await;
+    eventually("n1 exits", async || !is_running(pid)).await;
     cluster.launch(0);
-    all_hold(&cluster, &[2], "n1", MemberState::Alive).await;
-    eventually("it still does after its restart", async || reaches(&cluster, 0, "n2", &free).await).await;
+    wait_for_state(&cluster, &[2], "n1", MemberState::Alive).await;
+    eventually("n1 reconnects after its restart", async || is_connected(&cluster, 0, "n2", &free).await).await;
 }

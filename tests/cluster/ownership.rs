@@ -1,5 +1,5 @@
-//! Owners change while a cluster of processes serves: nodes are added, leave, are replaced and removed, as
-//! administrators type it; what was written is read throughout.
+//! Ownership changes on real processes, driven through the CLI: nodes join, leave, and are replaced or removed while
+//! clients verify the data.
 
 use dynamomini::client::{Client, PutOptions};
 use dynamomini::placement::layout::Change;
@@ -10,13 +10,12 @@ use serde_json::Value;
 use crate::processes::{Cluster, stderr, eventually, run, send_signal};
 use crate::steady::{self, Load};
 
-/// Keys of the data set.
+/// The number of keys in the data set.
 const KEYS: usize = 300;
-/// What all nodes are given: few partitions, so that a change is soon done on a machine that runs all tests at once.
+/// Few partitions keep each change short on a busy machine.
 const SETTINGS: [&str; 3] = ["--", "--set", "cluster.partitions=64"];
 
-/// What goes on meanwhile, each answer of which is checked: 20 s of it, longer than the changes take on a quiet
-/// machine.
+/// The verified background load. It lasts 20 s, which is longer than the changes take on an idle machine.
 const LOAD: Load = Load { requests: 600, per_second: 30, keys: 60 };
 
 fn value_of(key: usize) -> String {
@@ -29,7 +28,7 @@ pub(crate) async fn fill(client: &Client) {
     }
 }
 
-/// Reads all keys through whoever owns them now.
+/// Reads and verifies the whole data set.
 pub(crate) async fn check(client: &Client, when: &str) {
     for key in 0..KEYS {
         let found = client.get(format!("k{key}")).await.unwrap_or_else(|error| panic!("{when}: k{key}: {error}"));
@@ -38,38 +37,38 @@ pub(crate) async fn check(client: &Client, when: &str) {
     }
 }
 
-/// Runs a verb as the administrator; returns its exit status and what it printed.
-pub(crate) async fn ask(cluster: &Cluster, words: &str) -> (Option<i32>, Value) {
+/// Runs a subcommand as the administrator. Returns its exit code, and its JSON output or error text.
+pub(crate) async fn try_cli(cluster: &Cluster, arguments: &str) -> (Option<i32>, Value) {
     let config = cluster.client_config();
-    let words: Vec<&str> = words.split(' ').collect();
-    let output = run(&[words.as_slice(), &["--json", "--config", &config]].concat()).await;
+    let arguments: Vec<&str> = arguments.split(' ').collect();
+    let output = run(&[arguments.as_slice(), &["--json", "--config", &config]].concat()).await;
     let printed = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Value::String(stderr(&output)));
     (output.status.code(), printed)
 }
 
-/// Runs a verb that must succeed.
-pub(crate) async fn done(cluster: &Cluster, words: &str) -> Value {
-    let (status, printed) = ask(cluster, words).await;
-    assert_eq!(status, Some(0), "{words}: {printed}");
+/// Runs a subcommand that must succeed, and returns its JSON output.
+pub(crate) async fn cli(cluster: &Cluster, arguments: &str) -> Value {
+    let (status, printed) = try_cli(cluster, arguments).await;
+    assert_eq!(status, Some(0), "{arguments}: {printed}");
     printed
 }
 
-/// Adds a node by `dev add`, and takes note of it.
-pub(crate) async fn add(cluster: &mut Cluster, words: &[&str]) -> Value {
+/// Adds a node with `dev add` and registers it with the harness.
+pub(crate) async fn add_node(cluster: &mut Cluster, arguments: &[&str]) -> Value {
     let dir = cluster.dir().display().to_string();
-    let output = run(&[&["dev", "add", "--json", "--dir", &dir], words].concat()).await;
+    let output = run(&[&["dev", "add", "--json", "--dir", &dir], arguments].concat()).await;
     assert!(output.status.success(), "{}", stderr(&output));
     let added: Value = serde_json::from_slice(&output.stdout).unwrap();
     cluster.nodes.push(added["node"].clone());
     let text = std::fs::read_to_string(cluster.dir().join("cluster.json")).unwrap();
     let file: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(file["nodes"].as_array().unwrap(), &cluster.nodes, "cluster.json says who is there");
+    assert_eq!(file["nodes"].as_array().unwrap(), &cluster.nodes, "cluster.json must list all nodes");
     added
 }
 
-/// The members that own data, with how many partitions, by what `ring` says.
+/// Returns the owners and their partition counts, as reported by `ring`.
 async fn owners(cluster: &Cluster) -> Vec<(String, u64)> {
-    let ring = done(cluster, "ring").await;
+    let ring = cli(cluster, "ring").await;
     let nodes = ring["rings"][0]["nodes"].as_array().unwrap().clone();
     nodes.iter().map(|node| (node["id"].as_str().unwrap().to_owned(), node["owned"].as_u64().unwrap())).collect()
 }
@@ -79,19 +78,19 @@ fn names(owners: &[(String, u64)]) -> Vec<&str> {
 }
 
 pub(crate) async fn task(cluster: &Cluster, id: &str) -> Option<Value> {
-    let listed = done(cluster, "tasks list").await;
+    let listed = cli(cluster, "tasks list").await;
     listed["tasks"].as_array().unwrap().iter().find(|task| task["id"] == id).cloned()
 }
 
-async fn part(cluster: &Cluster, name: &str) -> Value {
-    let shown = done(cluster, "members").await;
-    let member = shown["members"].as_array().unwrap().iter().find(|member| member["id"] == name).cloned();
+async fn ownership_state(cluster: &Cluster, name: &str) -> Value {
+    let report = cli(cluster, "members").await;
+    let member = report["members"].as_array().unwrap().iter().find(|member| member["id"] == name).cloned();
     member.map_or(Value::Null, |member| member["ownership"].clone())
 }
 
 #[tokio::test]
-async fn a_cluster_grows_to_five_and_shrinks_again_and_dev_starts_it_again_as_it_is() {
-    // With stand-ins a read may rightly miss a write for a while.
+async fn cluster_grows_shrinks_and_restarts() {
+    // With sloppy quorums, a read may legitimately miss a recent write.
     let strict = [&SETTINGS[..], &["--set", "namespaces.default.sloppy=false"]].concat();
     let mut cluster = Cluster::start(&strict).await;
     let client = cluster.client().await;
@@ -103,24 +102,24 @@ async fn a_cluster_grows_to_five_and_shrinks_again_and_dev_starts_it_again_as_it
     client.close().await;
     assert!(cluster.terminate().await.success());
     cluster.restart_dev(&[]).await;
-    assert_eq!(cluster.size(), 5, "nodes that were added are started again, and one that left");
+    assert_eq!(cluster.size(), 5, "dev must restart all nodes, including added and departed ones");
     assert_eq!(names(&owners(&cluster).await), ["n1", "n3", "n4", "n5"]);
     check(&cluster.client().await, "after a restart").await;
 }
 
 async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
     for name in ["n4", "n5"] {
-        let added = add(cluster, &[]).await;
+        let added = add_node(cluster, &[]).await;
         assert_eq!((&added["node"]["id"], &added["owns"]), (&Value::from(name), &Value::from(true)), "{added}");
         check(client, name).await;
-        // Whoever is asked may hear a moment later that the change is over.
-        eventually("all know that it has its share", async || part(cluster, name).await == "active").await;
+        // The queried node may learn slightly later that the change has finished.
+        eventually("the new node is active", async || ownership_state(cluster, name).await == "active").await;
     }
     let five = owners(cluster).await;
     assert_eq!(names(&five), ["n1", "n2", "n3", "n4", "n5"]);
-    assert!(five.iter().all(|(_, owned)| (30..=41).contains(owned)), "192 copies on five nodes: {five:?}");
+    assert!(five.iter().all(|(_, owned)| (30..=41).contains(owned)), "expected 192 replicas spread over five nodes: {five:?}");
 
-    let plan = done(cluster, "cluster plan leave n2").await;
+    let plan = cli(cluster, "cluster plan leave n2").await;
     assert_eq!(plan["not_safe"], serde_json::json!([]), "{plan}");
     assert_eq!(
         (&plan["rings"][0]["live_least"], &plan["rate_measured"]),
@@ -128,20 +127,20 @@ async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
         "{plan}"
     );
     assert!(plan["copies"].as_u64().unwrap() >= plan["least_copies"].as_u64().unwrap(), "{plan}");
-    let left = done(cluster, "cluster leave n2 --yes --wait").await;
+    let left = cli(cluster, "cluster leave n2 --yes --wait").await;
     assert_eq!(left["waited"]["outcome"], "done", "{left}");
     let id = left["task"].as_str().unwrap().to_owned();
     check(client, "n2 has left").await;
     assert_eq!(names(&owners(cluster).await), ["n1", "n3", "n4", "n5"]);
-    let whole = task(cluster, &id).await.unwrap();
+    let rebalance = task(cluster, &id).await.unwrap();
     assert_eq!(
-        (&whole["kind"], &whole["state"], &whole["percent"]),
+        (&rebalance["kind"], &rebalance["state"], &rebalance["percent"]),
         (&"rebalance".into(), &"done".into(), &100.into())
     );
-    assert_eq!(done(cluster, &format!("tasks wait {id}")).await["state"], "done");
-    eventually("what n2 held is dropped, and it says so", async || part(cluster, "n2").await == "removed").await;
-    eventually("its dropping is told as a task that is done", async || {
-        let listed = done(cluster, "tasks list").await;
+    assert_eq!(cli(cluster, &format!("tasks wait {id}")).await["state"], "done");
+    eventually("n2 has dropped its data", async || ownership_state(cluster, "n2").await == "removed").await;
+    eventually("the cleanup task of n2 is done", async || {
+        let listed = cli(cluster, "tasks list").await;
         let own = |task: &&Value| task["kind"] == "shed" && task["nodes"] == serde_json::json!(["n2"]);
         let sheds: Vec<Value> = listed["tasks"].as_array().unwrap().iter().filter(own).cloned().collect();
         !sheds.is_empty() && sheds.iter().all(|shed| shed["state"] == "done")
@@ -149,33 +148,33 @@ async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
     .await;
 }
 
-/// No owner has more than its part by a twentieth, or by one partition.
-async fn even(cluster: &Cluster, nodes: &[&str]) {
+/// Asserts that these nodes are the owners, and that none exceeds its share by more than 5% or one partition.
+async fn assert_balanced(cluster: &Cluster, nodes: &[&str]) {
     let owners = owners(cluster).await;
     assert_eq!(names(&owners), nodes);
-    let part = owners.iter().map(|(_, owned)| *owned as f64).sum::<f64>() / owners.len() as f64;
-    let most = (part * 1.05).max(part + 1.0);
-    assert!(owners.iter().all(|(_, owned)| *owned as f64 <= most), "at most {most}: {owners:?}");
+    let share = owners.iter().map(|(_, owned)| *owned as f64).sum::<f64>() / owners.len() as f64;
+    let max_owned = (share * 1.05).max(share + 1.0);
+    assert!(owners.iter().all(|(_, owned)| *owned as f64 <= max_owned), "at most {max_owned}: {owners:?}");
 }
 
 #[tokio::test]
-async fn two_nodes_join_at_once_and_two_leave_and_data_is_spread_evenly_each_time() {
+async fn concurrent_joins_and_leaves_stay_balanced() {
     let strict = [&SETTINGS[..], &["--set", "namespaces.default.sloppy=false"]].concat();
     let mut cluster = Cluster::start(&strict).await;
     let client = cluster.client().await;
     fill(&client).await;
     for _ in 0..2 {
-        add(&mut cluster, &["--approve"]).await;
+        add_node(&mut cluster, &["--approve"]).await;
     }
     let (ended, end) = tokio::sync::oneshot::channel();
     let changes = async {
-        let join = async |name| done(&cluster, &format!("cluster join {name} --yes --wait")).await;
+        let join = async |name| cli(&cluster, &format!("cluster join {name} --yes --wait")).await;
         let (one, other) = tokio::join!(join("n4"), join("n5"));
         assert_eq!((&one["waited"]["outcome"], &other["waited"]["outcome"]), (&"done".into(), &"done".into()));
-        even(&cluster, &["n1", "n2", "n3", "n4", "n5"]).await;
+        assert_balanced(&cluster, &["n1", "n2", "n3", "n4", "n5"]).await;
         for (leaves, stay) in [("n2", &["n1", "n3", "n4", "n5"][..]), ("n5", &["n1", "n3", "n4"])] {
-            done(&cluster, &format!("cluster leave {leaves} --yes --wait")).await;
-            even(&cluster, stay).await;
+            cli(&cluster, &format!("cluster leave {leaves} --yes --wait")).await;
+            assert_balanced(&cluster, stay).await;
         }
         ended.send(()).unwrap();
     };
@@ -187,111 +186,111 @@ async fn two_nodes_join_at_once_and_two_leave_and_data_is_spread_evenly_each_tim
 }
 
 #[tokio::test]
-async fn a_killed_node_is_replaced_and_another_one_removed() {
+async fn killed_nodes_are_replaced_and_removed() {
     let mut cluster = Cluster::start(&["--nodes", "4", "--", "--set", "cluster.partitions=64"]).await;
     let client = cluster.client().await;
     fill(&client).await;
-    let added = add(&mut cluster, &["--approve"]).await;
+    let added = add_node(&mut cluster, &["--approve"]).await;
     assert_eq!(added["owns"], false, "{added}");
-    assert_eq!(part(&cluster, "n5").await, "joining");
+    assert_eq!(ownership_state(&cluster, "n5").await, "joining");
 
-    let (status, refused) = ask(&cluster, "cluster replace n2 n5 --yes").await;
-    assert_eq!(status, Some(1), "n2 is alive: {refused}");
-    assert!(refused["refused"].to_string().contains("n2 answers"), "{refused}");
+    let (status, rejected) = try_cli(&cluster, "cluster replace n2 n5 --yes").await;
+    assert_eq!(status, Some(1), "n2 is alive: {rejected}");
+    assert!(rejected["refused"].to_string().contains("n2 answers"), "{rejected}");
     cluster.kill(1).await;
-    let is_failed = async || done(&cluster, "members").await.to_string().matches("\"failed\"").count() == 1;
-    eventually("n2 is held failed", is_failed).await;
-    let (status, refused) = ask(&cluster, "cluster plan leave n2").await;
-    assert_eq!(status, Some(1), "{refused}");
-    assert!(refused["not_safe"].to_string().contains("use `remove`"), "{refused}");
+    let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 1;
+    eventually("n2 is declared dead", is_dead).await;
+    let (status, rejected) = try_cli(&cluster, "cluster plan leave n2").await;
+    assert_eq!(status, Some(1), "{rejected}");
+    assert!(rejected["not_safe"].to_string().contains("use `remove`"), "{rejected}");
     check(&client, "n2 is dead").await;
 
     let before = owners(&cluster).await;
-    let replaced = done(&cluster, "cluster replace n2 n5 --yes --wait").await;
+    let replaced = cli(&cluster, "cluster replace n2 n5 --yes --wait").await;
     assert_eq!(replaced["waited"]["outcome"], "done", "{replaced}");
-    check(&client, "n5 is in the place of n2").await;
+    check(&client, "n5 has replaced n2").await;
     let after = owners(&cluster).await;
-    let owned = |owners: &[(String, u64)], name: &str| owners.iter().find(|(of, _)| of == name).unwrap().1;
-    assert_eq!(owned(&before, "n2"), owned(&after, "n5"), "just the place of n2: {before:?} {after:?}");
+    let owned = |owners: &[(String, u64)], name: &str| owners.iter().find(|(owner, _)| owner == name).unwrap().1;
+    assert_eq!(owned(&before, "n2"), owned(&after, "n5"), "n5 must take over exactly the partitions of n2: {before:?} {after:?}");
     for name in ["n1", "n3", "n4"] {
-        assert_eq!(owned(&before, name), owned(&after, name), "nothing else moves: {before:?} {after:?}");
+        assert_eq!(owned(&before, name), owned(&after, name), "no other partitions may move: {before:?} {after:?}");
     }
-    assert_eq!(part(&cluster, "n2").await, "removed");
+    assert_eq!(ownership_state(&cluster, "n2").await, "removed");
 
     cluster.kill(0).await;
-    let is_failed = async || done(&cluster, "members").await.to_string().matches("\"failed\"").count() == 2;
-    eventually("n1 is held failed", is_failed).await;
-    let removed = done(&cluster, "cluster remove n1 --yes --wait").await;
+    let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 2;
+    eventually("n1 is declared dead", is_dead).await;
+    let removed = cli(&cluster, "cluster remove n1 --yes --wait").await;
     assert_eq!(removed["waited"]["outcome"], "done", "{removed}");
     assert_eq!(names(&owners(&cluster).await), ["n3", "n4", "n5"]);
     check(&client, "n1 was removed").await;
-    let (status, refused) = ask(&cluster, "cluster leave n3 --yes").await;
+    let (status, rejected) = try_cli(&cluster, "cluster leave n3 --yes").await;
     assert!(
-        status == Some(1) && refused["refused"].to_string().contains("there would be 2 nodes for 3 copies"),
-        "{refused}"
+        status == Some(1) && rejected["refused"].to_string().contains("there would be 2 nodes for 3 copies"),
+        "{rejected}"
     );
     let leave = Change::Leave { name: "n3".parse().unwrap() };
-    let refused = client.change_layout(leave, Despite::Nothing).await.unwrap_err().to_string();
+    let rejected = client.change_layout(leave, Despite::Nothing).await.unwrap_err().to_string();
     assert!(
-        refused.contains("there would be 2 nodes for 3 copies"),
-        "a program that shows no plan is refused as well: {refused}"
+        rejected.contains("there would be 2 nodes for 3 copies"),
+        "the library must be subject to the same check: {rejected}"
     );
 }
 
-async fn held_copy(cluster: &Cluster, id: &str) {
-    let is_held = async || task(cluster, id).await.is_some_and(|task| task["state"] == "paused");
-    eventually("the copying is held", is_held).await;
+async fn wait_until_paused(cluster: &Cluster, id: &str) {
+    let is_paused = async || task(cluster, id).await.is_some_and(|task| task["state"] == "paused");
+    eventually("the copy task is paused", is_paused).await;
 }
 
 #[tokio::test]
-async fn a_change_is_held_over_a_restart_then_resumed_and_another_one_cancelled_in_its_midst() {
+async fn change_can_be_paused_resumed_and_cancelled() {
     let mut cluster = Cluster::start(&SETTINGS).await;
     let client = cluster.client().await;
     fill(&client).await;
-    add(&mut cluster, &["--approve"]).await;
-    let (status, refused) = ask(&cluster, "cluster join n4").await;
-    assert_eq!(status, Some(2), "nobody can be asked here: {refused}");
+    add_node(&mut cluster, &["--approve"]).await;
+    let (status, rejected) = try_cli(&cluster, "cluster join n4").await;
+    assert_eq!(status, Some(2), "the command needs confirmation and has no terminal: {rejected}");
 
-    // One that is asked while it is stopped would not answer.
-    let asked = cluster.pinned(0).await;
-    // A member that is stopped keeps the change from getting anywhere before it is held.
-    let held = cluster.pid(2, "pid");
-    send_signal(held, Signal::STOP);
+    // Pin the client, because the paused node would not respond.
+    let pinned = cluster.pinned(0).await;
+    // A paused member keeps the change from progressing until the task has been paused.
+    let paused_pid = cluster.pid(2, "pid");
+    send_signal(paused_pid, Signal::STOP);
     let quic = cluster.field(3, "quic").to_owned();
     let join = Change::Join { name: "n4".parse().unwrap(), quic, zone: "default".parse().unwrap(), weight: 100 };
-    // Not by the command, whose plan asks the stopped member too: it must not be given up before.
-    let id = format!("layout-{}", asked.change_layout(join, Despite::Nothing).await.unwrap().version);
-    assert_eq!(done(&cluster, &format!("tasks pause {id}")).await["id"], *id);
-    send_signal(held, Signal::CONT);
+    // Use the library. The command's plan would query the paused member and wait until it is declared dead.
+    let id = format!("layout-{}", pinned.change_layout(join, Despite::Nothing).await.unwrap().version);
+    assert_eq!(cli(&cluster, &format!("tasks pause {id}")).await["id"], *id);
+    send_signal(paused_pid, Signal::CONT);
     let copy = id.replace("layout", "copy") + "-n4";
-    held_copy(&cluster, &copy).await;
+    wait_until_paused(&cluster, &copy).await;
     cluster.kill(3).await;
     cluster.launch(3);
-    held_copy(&cluster, &copy).await;
-    let shown = done(&cluster, "cluster show").await;
+    wait_until_paused(&cluster, &copy).await;
+    let report = cli(&cluster, "cluster show").await;
     assert_eq!(
-        (&shown["task"], &shown["members"][3]["part"]),
+        (&report["task"], &report["members"][3]["part"]),
         (&Value::from(id.as_str()), &Value::from("joining")),
-        "{shown}"
+        "{report}"
     );
-    let (status, waited) = ask(&cluster, &format!("tasks wait {id} --within 1s")).await;
+    let (status, waited) = try_cli(&cluster, &format!("tasks wait {id} --within 1s")).await;
     assert!(status == Some(1) && waited["state"] == "paused", "{waited}");
-    check(&client, "a change is held").await;
-    done(&cluster, &format!("tasks resume {id}")).await;
-    assert_eq!(done(&cluster, &format!("tasks wait {id}")).await["state"], "done");
+    check(&client, "the change is paused").await;
+    cli(&cluster, &format!("tasks resume {id}")).await;
+    assert_eq!(cli(&cluster, &format!("tasks wait {id}")).await["state"], "done");
     assert_eq!(names(&owners(&cluster).await), ["n1", "n2", "n3", "n4"]);
 
-    send_signal(held, Signal::STOP);
+    send_signal(paused_pid, Signal::STOP);
     let leave = Change::Leave { name: "n4".parse().unwrap() };
-    let id = format!("layout-{}", asked.change_layout(leave, Despite::Nothing).await.unwrap().version);
-    let (status, refused) = ask(&cluster, &format!("tasks cancel {id}")).await;
-    assert!(status == Some(2) && refused.to_string().contains("--yes"), "nobody can be asked here: {refused}");
-    done(&cluster, &format!("tasks cancel {id} --yes")).await;
-    send_signal(held, Signal::CONT);
+    let id = format!("layout-{}", pinned.change_layout(leave, Despite::Nothing).await.unwrap().version);
+    let (status, rejected) = try_cli(&cluster, &format!("tasks cancel {id}")).await;
+    assert!(status == Some(2) && rejected.to_string().contains("--yes"), "the command needs confirmation and has no terminal: {rejected}");
+    cli(&cluster, &format!("tasks cancel {id} --yes")).await;
+    send_signal(paused_pid, Signal::CONT);
     let is_cancelled = async || task(&cluster, &id).await.is_some_and(|task| task["state"] == "cancelled");
     eventually("the change is cancelled", is_cancelled).await;
     assert_eq!(names(&owners(&cluster).await), ["n1", "n2", "n3", "n4"]);
     check(&client, "a change was cancelled").await;
-    let (status, refused) = ask(&cluster, "cluster cancel --yes").await;
-    assert!(status == Some(1) && refused.to_string().contains("no change is in progress"), "{refused}");
+    let (status, rejected) = try_cli(&cluster, "cluster cancel --yes").await;
+    assert!(status == Some(1) && rejected.to_string().contains("no change is in progress"), "{rejected}");
 }

@@ -1,4 +1,4 @@
-//! The Debian package: built by its one command, and whole.
+//! Builds the Debian package and checks its contents.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -7,13 +7,13 @@ use std::process::Command;
 use crate::processes::{PROGRAM, stderr, output};
 
 #[tokio::test]
-async fn the_debian_package_has_all_that_a_service_needs() {
+async fn debian_package_is_complete() {
     if Command::new("dpkg-deb").arg("--version").output().is_err() {
         eprintln!("########## SKIPPED: there is no dpkg-deb: the package was not built ##########");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    // A few bytes in place of a program that takes long to pack.
+    // A small wrapper script replaces the binary, which would take long to compress.
     let program = dir.path().join("program");
     std::fs::write(&program, format!("#!/bin/sh\nexec '{PROGRAM}' \"$@\"\n")).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -27,7 +27,7 @@ async fn the_debian_package_has_all_that_a_service_needs() {
     list.arg("--contents").arg(dir.path().join("debian/dynamomini.deb"));
     let listed = String::from_utf8(output(list).await.stdout).unwrap();
     for file in [
-        "root/root", // the owner of all
+        "root/root", // the owner of the files
         "./usr/bin/dynamomini",
         "./usr/lib/systemd/system/dynamomini.service",
         "./usr/share/man/man1/dynamomini.1.gz",

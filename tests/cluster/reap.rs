@@ -1,4 +1,5 @@
-//! Deleted keys leave real redis-servers by proof, and return neither with a node that was away nor with an older dump.
+//! Garbage collection of tombstones on real Redis servers. Deleted keys are not resurrected by a node that was down or
+//! by an older dump.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::inprocess::{Cluster, Setup, Storage};
 use crate::processes::{counter, eventually, has_redis};
 
 const KEYS: usize = 60;
-/// The node that is away, or put back.
+/// The node that is stopped or rolled back.
 const VICTIM: usize = 2;
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
@@ -27,8 +28,8 @@ fn deleted() -> u64 {
     (0..KEYS).filter(|number| is_deleted(*number)).count() as u64
 }
 
-/// A cluster on Redis, with all keys at all owners.
-async fn filled() -> (Cluster, Client) {
+/// Starts a cluster on Redis and writes every key to all of its owners.
+async fn start_filled() -> (Cluster, Client) {
     let setup = Setup { storage: Storage::Redis, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
     let cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
@@ -47,21 +48,21 @@ async fn delete(client: &Client) {
     }
 }
 
-/// A counter of a running node; zero while it does not answer.
-async fn count(cluster: &Cluster, client: &Client, at: usize, what: &str) -> u64 {
-    client.status(&cluster.name(at)).await.map_or(0, |status| counter(&status, what))
+/// Returns a counter of a node, or zero if the node does not respond.
+async fn read_counter(cluster: &Cluster, client: &Client, index: usize, name: &str) -> u64 {
+    client.status(&cluster.name(index)).await.map_or(0, |status| counter(&status, name))
 }
 
-/// Waits until all nodes have dropped what was deleted.
-async fn dropped(cluster: &Cluster, client: &Client) {
-    eventually("all nodes drop what was deleted", async || {
+/// Waits until all nodes have removed the tombstones.
+async fn wait_until_collected(cluster: &Cluster, client: &Client) {
+    eventually("all nodes have removed the tombstones", async || {
         let mut all = true;
-        for at in 0..3 {
-            // Dead records are proposed when all owners were found equal since they died; by itself that is looked at
-            // twice a minute, for each pair of owners at a time of its own.
+        for index in 0..3 {
+            // Tombstones are only collected after all owners have been verified as equal. Without a repair request,
+            // each pair of owners is compared only twice a minute.
             let compare = RepairRequest { partition: None, since_ms: None };
-            all &= client.repair(&cluster.name(at), compare).await.is_ok();
-            all &= count(cluster, client, at, "reaped").await >= deleted();
+            all &= client.repair(&cluster.name(index), compare).await.is_ok();
+            all &= read_counter(cluster, client, index, "reaped").await >= deleted();
         }
         tokio::time::sleep(GRACE_PERIOD / 10).await;
         all
@@ -69,15 +70,15 @@ async fn dropped(cluster: &Cluster, client: &Client) {
     .await;
 }
 
-/// Whether one node by itself shows what it must of each key: of a deleted one not even that it was there.
-async fn shows_all(cluster: &Cluster, at: usize) -> bool {
-    let pinned = cluster.pinned(at).await;
+/// Checks whether a node returns the expected result for every key with R = 1. Deleted keys must have no tombstone.
+async fn has_expected_keys(cluster: &Cluster, index: usize) -> bool {
+    let pinned = cluster.pinned(index).await;
     let mut all = true;
     for number in 0..KEYS {
         let one =
             GetOptions { r: Some(Consistency::One), timeout: Some(Duration::from_secs(5)), ..GetOptions::default() };
-        let shown = pinned.get_with(key(number), one).await;
-        all &= shown.is_ok_and(|found| match is_deleted(number) {
+        let result = pinned.get_with(key(number), one).await;
+        all &= result.is_ok_and(|found| match is_deleted(number) {
             true => found.siblings.is_empty() && found.context.is_empty(),
             false => found.siblings.len() == 1,
         });
@@ -86,84 +87,84 @@ async fn shows_all(cluster: &Cluster, at: usize) -> bool {
     all
 }
 
-async fn nothing_returned(cluster: &Cluster) {
+async fn assert_no_resurrection(cluster: &Cluster) {
     for _ in 0..2 {
-        for at in 0..3 {
-            eventually("a node shows what it must", async || shows_all(cluster, at).await).await;
+        for index in 0..3 {
+            eventually("the node has the expected keys", async || has_expected_keys(cluster, index).await).await;
         }
         // Comparisons and rounds of dropping go on.
         tokio::time::sleep(GRACE_PERIOD).await;
     }
-    for at in 0..3 {
-        assert!(shows_all(cluster, at).await, "something returned at {}", cluster.name(at));
+    for index in 0..3 {
+        assert!(has_expected_keys(cluster, index).await, "a key was resurrected on {}", cluster.name(index));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_keeps_tombstones_while_a_node_is_away_and_drops_them_when_it_has_them_too() {
+async fn tombstones_are_kept_until_down_node_returns() {
     if !has_redis() {
         return;
     }
-    let (mut cluster, client) = filled().await;
+    let (mut cluster, client) = start_filled().await;
     cluster.stop(VICTIM).await;
     delete(&client).await;
     tokio::time::sleep(2 * GRACE_PERIOD).await;
-    for at in (0..3).filter(|at| *at != VICTIM) {
+    for index in (0..3).filter(|index| *index != VICTIM) {
         assert_eq!(
-            count(&cluster, &client, at, "reaped").await,
+            read_counter(&cluster, &client, index, "reaped").await,
             0,
-            "dropped while a node was away that has the values"
+            "tombstones were removed while a node with the old values was down"
         );
     }
     cluster.start_node(VICTIM).await;
     cluster.wait_until_connected().await;
-    dropped(&cluster, &client).await;
-    nothing_returned(&cluster).await;
-    // Away once more, now past the proof, with nothing left to bring back.
+    wait_until_collected(&cluster, &client).await;
+    assert_no_resurrection(&cluster).await;
+    // Stop the node again. After the collection, it has nothing left to resurrect.
     cluster.stop(VICTIM).await;
     tokio::time::sleep(GRACE_PERIOD).await;
     cluster.start_node(VICTIM).await;
     cluster.wait_until_connected().await;
-    nothing_returned(&cluster).await;
+    assert_no_resurrection(&cluster).await;
 }
 
-/// Has a Redis go back to a dump from before keys were deleted and dropped: under a running node, or with all that the
-/// node keeps beside it while that is down.
-async fn an_older_dump(running: bool) {
+/// Restores a Redis dump from before the deletes were collected. The node is either running, or stopped and has its own
+/// files rolled back too.
+async fn rollback_scenario(running: bool) {
     if !has_redis() {
         return;
     }
-    let (mut cluster, client) = filled().await;
+    let (mut cluster, client) = start_filled().await;
     let memo = cluster.data_dir(VICTIM).join("memo");
     let older = (cluster.redis(VICTIM).dump(), std::fs::read(&memo).unwrap());
     delete(&client).await;
-    dropped(&cluster, &client).await;
+    wait_until_collected(&cluster, &client).await;
     let epoch = client.status(&cluster.name(VICTIM)).await.unwrap().epoch;
     if running {
-        cluster.redis(VICTIM).put_back(&older.0);
+        cluster.redis(VICTIM).restore(&older.0);
     } else {
         cluster.stop(VICTIM).await;
-        cluster.redis(VICTIM).put_back(&older.0);
+        cluster.redis(VICTIM).restore(&older.0);
         std::fs::write(&memo, &older.1).unwrap();
         cluster.start_node(VICTIM).await;
         cluster.wait_until_connected().await;
     }
-    eventually("the node notices and has caught up", async || {
+    eventually("the node has detected the rollback and caught up", async || {
         let status = client.status(&cluster.name(VICTIM)).await;
         status.is_ok_and(|status| {
             status.epoch != epoch && counter(&status, "went_back_dropped") == deleted() && status.health == "ok"
         })
     })
     .await;
-    nothing_returned(&cluster).await;
+    assert_no_resurrection(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_dropped_does_not_return_when_redis_goes_back_to_an_older_dump_under_its_node() {
-    an_older_dump(true).await;
+async fn redis_rollback_under_running_node_resurrects_nothing() {
+    rollback_scenario(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_dropped_does_not_return_when_redis_and_all_that_its_node_keeps_go_back() {
-    an_older_dump(false).await;
+async fn rollback_of_redis_and_node_files_resurrects_nothing() {
+    rollback_scenario(false).await;
 }

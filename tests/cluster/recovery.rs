@@ -1,4 +1,4 @@
-//! A node's whole folder put back to an older copy, on real disks and sockets, after what was deleted has been dropped.
+//! Restores an older copy of a node's data directory after tombstones have been collected, with real disks and sockets.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use crate::inprocess::{Cluster, Setup, Storage};
 use crate::processes::{counter, eventually};
 
 const KEYS: usize = 60;
-/// Long enough that what is written is still there when the copy is made.
+/// Long enough that no record is collected before the copy is made.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 fn key(number: usize) -> String {
     format!("key{number}")
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy_folder(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             std::fs::copy(entry.path(), target).unwrap();
         }
@@ -39,24 +39,24 @@ async fn read_all(client: &Client, key: String) -> (usize, CausalContext) {
     (found.siblings.len(), found.context)
 }
 
-async fn status(cluster: &Cluster, client: &Client, at: usize) -> Option<NodeStatus> {
-    client.status(&cluster.name(at)).await.ok()
+async fn status(cluster: &Cluster, client: &Client, index: usize) -> Option<NodeStatus> {
+    client.status(&cluster.name(index)).await.ok()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_dropped_does_not_return_with_an_older_copy_of_a_folder() {
+async fn restored_data_directory_resurrects_nothing() {
     let setup = Setup { storage: Storage::Embedded, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
     let mut cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
     let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
     for number in 0..KEYS {
-        // One third stays, one is deleted, one expires.
+        // A third of the keys stays, a third is deleted, and a third expires.
         let ttl = (number % 3 == 2).then_some(Duration::from_secs(8));
         client.put(key(number), "value", PutOptions { ttl, ..all.clone() }).await.unwrap();
     }
     cluster.stop(2).await;
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(&cluster.data_dir(2), copy.path());
+    copy_dir(&cluster.data_dir(2), copy.path());
     cluster.start_node(2).await;
     cluster.wait_until_connected().await;
     for number in (0..KEYS).filter(|number| number % 3 == 1) {
@@ -68,13 +68,13 @@ async fn what_was_dropped_does_not_return_with_an_older_copy_of_a_folder() {
             .unwrap();
     }
     let dropped = 2 * KEYS as u64 / 3;
-    eventually("what is dead is dropped by all owners", async || {
+    eventually("all owners have collected the tombstones", async || {
         let mut reaped = Vec::new();
-        for at in 0..3 {
-            // Otherwise, what has not changed since it was compared is compared again every few minutes only.
+        for index in 0..3 {
+            // Without a repair request, unchanged partitions are only compared every few minutes.
             let compare = RepairRequest { partition: None, since_ms: None };
-            client.repair(&cluster.name(at), compare).await.unwrap();
-            reaped.push(status(&cluster, &client, at).await.map_or(0, |status| counter(&status, "reaped")));
+            client.repair(&cluster.name(index), compare).await.unwrap();
+            reaped.push(status(&cluster, &client, index).await.map_or(0, |status| counter(&status, "reaped")));
         }
         tokio::time::sleep(GRACE_PERIOD / 10).await;
         reaped.iter().all(|reaped| *reaped >= dropped)
@@ -82,9 +82,9 @@ async fn what_was_dropped_does_not_return_with_an_older_copy_of_a_folder() {
     .await;
     cluster.stop(2).await;
     std::fs::remove_dir_all(cluster.data_dir(2)).unwrap();
-    copy_folder(copy.path(), &cluster.data_dir(2));
+    copy_dir(copy.path(), &cluster.data_dir(2));
     cluster.start_node(2).await;
-    eventually("the node notices and has caught up", async || {
+    eventually("the node has detected the rollback and caught up", async || {
         let status = status(&cluster, &client, 2).await;
         status.is_some_and(|status| counter(&status, "went_back_dropped") >= dropped / 2 && status.health == "ok")
     })

@@ -1,44 +1,43 @@
-//! A redis-server of a test's own, which keeps nothing by itself, and whose database can be put back to an earlier
-//! dump.
+//! A private redis-server without automatic persistence, which tests can roll back to an earlier dump.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// The server. Dropped, it ends.
+/// A redis-server process. Dropping it kills the process.
 pub(crate) struct Server {
     child: Child,
     dir: PathBuf,
 }
 
 impl Server {
-    /// A server that keeps its files in this folder.
+    /// Starts a server that keeps its files in `dir`.
     pub(crate) fn start(dir: PathBuf) -> Self {
         std::fs::create_dir_all(&dir).unwrap();
         Self { child: launch(&dir), dir }
     }
 
-    /// Where it listens.
+    /// Returns the path of the server's Unix socket.
     pub(crate) fn socket(&self) -> PathBuf {
         self.dir.join("socket")
     }
 
-    /// All that it holds now.
+    /// Saves and returns an RDB dump.
     pub(crate) fn dump(&self) -> Vec<u8> {
-        let said = say(&self.socket(), "SAVE").unwrap();
-        assert!(said.starts_with("+OK"), "{said}");
+        let reply = send_command(&self.socket(), "SAVE").unwrap();
+        assert!(reply.starts_with("+OK"), "{reply}");
         std::fs::read(self.dir.join("dump.rdb")).unwrap()
     }
 
-    /// Ends it as a crash would, and starts it again with what it held at the time of a dump.
-    pub(crate) fn put_back(&mut self, dump: &[u8]) {
-        self.end();
+    /// Kills the server and restarts it from a dump.
+    pub(crate) fn restore(&mut self, dump: &[u8]) {
+        self.kill();
         std::fs::write(self.dir.join("dump.rdb"), dump).unwrap();
         self.child = launch(&self.dir);
     }
 
-    fn end(&mut self) {
+    fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
@@ -46,7 +45,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }
 
@@ -56,11 +55,11 @@ fn launch(dir: &Path) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
-/// Sends a line to a redis-server and returns its answer.
-pub(crate) fn say(socket: &Path, line: &str) -> io::Result<String> {
+/// Sends an inline command and returns the raw reply, followed by the reply to `QUIT`.
+pub(crate) fn send_command(socket: &Path, line: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket)?;
     stream.write_all(format!("{line}\r\nQUIT\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply)?;
+    Ok(reply)
 }

@@ -1,4 +1,4 @@
-//! Clients of Redis as they come from their registries, at work with nodes.
+//! Unmodified third-party Redis clients against a cluster.
 
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
@@ -8,61 +8,62 @@ use tokio::time::timeout;
 
 use crate::processes::{Cluster, stderr, has_redis, output};
 
-/// The scripts with the sessions.
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");
-/// How long a client that lost a node may take to go on.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The directory of the client scripts.
+const SCRIPTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");
+/// The time within which a client must finish after its node was killed.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Whether a script had its client. What is not installed is said loudly, unless it has to be there.
-fn had_its_client(script: &str, done: &Output) -> bool {
+/// Asserts that a script succeeded. If its client is not installed, reports a skip and returns `false`, or fails if the
+/// clients are required.
+fn check_script(script: &str, result: &Output) -> bool {
     const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS_CLIENTS";
-    let said = String::from_utf8_lossy(&done.stdout).into_owned() + &stderr(done);
-    // The first is what scripts say themselves, the other is of the shell, which did not find their language.
-    if ![Some(77), Some(127)].contains(&done.status.code()) {
-        assert!(done.status.success(), "{script}: {said}");
+    let printed = String::from_utf8_lossy(&result.stdout).into_owned() + &stderr(result);
+    // A script exits with 77 if its library is missing. The shell exits with 127 if the interpreter is missing.
+    if ![Some(77), Some(127)].contains(&result.status.code()) {
+        assert!(result.status.success(), "{script}: {printed}");
         return true;
     }
-    assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "{script}: {said}");
-    eprintln!("########## SKIPPED: {script}: {said} ({REQUIRE}=1 makes this an error) ##########");
+    assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "{script}: {printed}");
+    eprintln!("########## SKIPPED: {script}: {printed} ({REQUIRE}=1 makes this an error) ##########");
     false
 }
 
-/// A script for the first node of a cluster.
-fn session(cluster: &Cluster, language: &str, script: &str) -> Command {
+/// Builds the command that runs a script against the first node.
+fn script_command(cluster: &Cluster, interpreter: &str, script: &str) -> Command {
     let port = cluster.field(0, "redis").rsplit(':').next().unwrap();
     let mut command = Command::new("sh");
-    command.args(["-c", "exec \"$@\"", "sh", language, &format!("{FOLDER}/{script}"), port]);
+    command.args(["-c", "exec \"$@\"", "sh", interpreter, &format!("{SCRIPTS_DIR}/{script}"), port]);
     command
 }
 
 #[tokio::test]
-async fn unmodified_clients_have_their_sessions() {
+async fn third_party_clients_work() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
-    for (language, script) in [("bash", "session.sh"), ("python3", "session.py"), ("node", "session.js")] {
-        had_its_client(script, &output(session(&cluster, language, script)).await);
+    for (interpreter, script) in [("bash", "session.sh"), ("python3", "session.py"), ("node", "session.js")] {
+        check_script(script, &output(script_command(&cluster, interpreter, script)).await);
     }
 }
 
 #[tokio::test]
-async fn a_client_gets_no_wrong_answer_when_a_node_is_killed_under_it() {
+async fn client_gets_no_wrong_reply_when_node_is_killed() {
     const SCRIPT: &str = "outage.py";
     let mut cluster = Cluster::start(&["--storage", "memory"]).await;
-    let mut command = tokio::process::Command::from(session(&cluster, "python3", SCRIPT));
+    let mut command = tokio::process::Command::from(script_command(&cluster, "python3", SCRIPT));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut client = command.spawn().unwrap();
     let mut line = String::new();
     BufReader::new(client.stdout.as_mut().unwrap()).read_line(&mut line).await.unwrap();
-    if line.trim() == "at work" {
+    if line.trim() == "running" {
         cluster.kill(0).await;
     }
-    // The end of its input tells it that the node is gone.
+    // Closing its standard input tells the script that the node is down.
     drop(client.stdin.take());
-    let done = timeout(PATIENCE, client.wait_with_output()).await.expect("the client ends");
-    had_its_client(SCRIPT, &done.unwrap());
+    let result = timeout(TIMEOUT, client.wait_with_output()).await.expect("the client exits");
+    check_script(SCRIPT, &result.unwrap());
 }
 
 #[tokio::test]
-async fn the_line_that_dev_prints_reaches_the_first_node() {
+async fn redis_cli_command_printed_by_dev_works() {
     if !has_redis() {
         return;
     }
@@ -72,14 +73,14 @@ async fn the_line_that_dev_prints_reaches_the_first_node() {
         let line = format!("{} ping", ready["redis_cli"].as_str().unwrap());
         let mut command = Command::new("sh");
         command.args(["-c", &line]);
-        let done = output(command).await;
-        assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), "PONG", "{line}: {}", stderr(&done));
+        let result = output(command).await;
+        assert_eq!(String::from_utf8_lossy(&result.stdout).trim(), "PONG", "{line}: {}", stderr(&result));
     }
 }
 
 #[cfg(feature = "redis")]
 #[tokio::test]
-async fn redis_rs_has_its_session() {
+async fn redis_rs_works() {
     use ::redis::{Commands, cmd, pipe};
 
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
@@ -88,13 +89,13 @@ async fn redis_rs_has_its_session() {
     let () = connection.set_ex("k", "v", 100).unwrap();
     assert_eq!(connection.get::<_, String>("k").unwrap(), "v");
     assert_eq!(connection.incr::<_, _, i64>("n", 5).unwrap(), 5);
-    let answers: (String, i64) = pipe().set("k", "w").ignore().get("k").incr("n", 1).query(&mut connection).unwrap();
-    assert_eq!(answers, ("w".to_owned(), 6));
+    let replies: (String, i64) = pipe().set("k", "w").ignore().get("k").incr("n", 1).query(&mut connection).unwrap();
+    assert_eq!(replies, ("w".to_owned(), 6));
     let () = connection.zadd("z", "m", 1.5).unwrap();
     assert_eq!(connection.zscore::<_, _, f64>("z", "m").unwrap(), 1.5);
 
-    let kept: Vec<u8> = cmd("DUMP").arg("z").query(&mut connection).unwrap();
-    let mut restore = |key: &str| cmd("RESTORE").arg(key).arg(0).arg(&kept).query::<String>(&mut connection);
+    let dump: Vec<u8> = cmd("DUMP").arg("z").query(&mut connection).unwrap();
+    let mut restore = |key: &str| cmd("RESTORE").arg(key).arg(0).arg(&dump).query::<String>(&mut connection);
     assert_eq!(restore("copy").unwrap(), "OK");
     assert!(restore("copy").unwrap_err().to_string().contains("already exists"));
     assert_eq!(connection.zscore::<_, _, f64>("copy", "m").unwrap(), 1.5);

@@ -1,4 +1,4 @@
-//! Certificates that are replaced while nodes run: taken up on a signal, known to all, and no request fails.
+//! Certificate renewal at runtime: a node reloads on SIGHUP, its peers learn the new certificate, and no request fails.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,31 +31,33 @@ async fn renew(cert: &Path) {
     assert!(output.status.success(), "{}", stderr(&output));
 }
 
-/// When a member's certificate expires, as another node has heard.
+/// Returns the expiry time of a member's certificate, as the client's node knows it.
 async fn expiry(client: &Client, name: &str) -> Option<u64> {
     let report = client.members().await.ok()?;
     let member = report.members.into_iter().find(|member| member.name.as_str() == name)?;
     (member.certificate_expires_s > 0).then_some(member.certificate_expires_s)
 }
 
-async fn said(cluster: &Cluster, node: usize, what: &str, times: usize) {
-    let what_for = format!("the log has {times} times: {what}");
-    eventually(&what_for, async || log(cluster, node).matches(what).count() >= times).await;
+async fn wait_for_log(cluster: &Cluster, node: usize, message: &str, times: usize) {
+    let description = format!("the log contains {message:?} {times} times");
+    eventually(&description, async || log(cluster, node).matches(message).count() >= times).await;
 }
 
-/// Renews the second node's certificate, then puts in its place what cannot be used. Returns when the new one expires.
+/// Renews the certificate of n2, and then tries to load invalid ones. Returns the expiry time of the renewed
+/// certificate.
 async fn replace(cluster: &Cluster) -> Option<u64> {
     let (pid, cert) = (cluster.pid(1, "pid"), file(cluster, "n2.crt"));
-    let seen = cluster.pinned(0).await;
-    eventually("all have met", async || expiry(&seen, "n2").await.is_some()).await;
-    let before = expiry(&seen, "n2").await.unwrap();
+    let observer = cluster.pinned(0).await;
+    eventually("n1 knows the certificate of n2", async || expiry(&observer, "n2").await.is_some()).await;
+    let before = expiry(&observer, "n2").await.unwrap();
     renew(&cert).await;
     send_signal(pid, Signal::HUP);
-    said(cluster, 1, "reloaded certificates", 1).await;
-    eventually("others know the new one", async || expiry(&seen, "n2").await.is_some_and(|now| now < before)).await;
-    let renewed = expiry(&seen, "n2").await;
+    wait_for_log(cluster, 1, "reloaded certificates", 1).await;
+    eventually("n1 knows the renewed certificate", async || expiry(&observer, "n2").await.is_some_and(|now| now < before)).await;
+    let renewed = expiry(&observer, "n2").await;
 
-    // Of another node, and none at all: each is said once, and the new one stays.
+    // Another node's certificate and an unparsable file are each rejected once, and the renewed certificate stays in
+    // use.
     let good = std::fs::read(&cert).unwrap();
     let (key, other) =
         (file(cluster, "n2.key"), ["n3.crt", "n3.key"].map(|name| std::fs::read(file(cluster, name)).unwrap()));
@@ -63,34 +65,34 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     std::fs::write(&cert, &other[0]).unwrap();
     std::fs::write(&key, &other[1]).unwrap();
     send_signal(pid, Signal::HUP);
-    said(cluster, 1, "this is node n2", 1).await;
+    wait_for_log(cluster, 1, "this is node n2", 1).await;
     std::fs::write(&key, &own_key).unwrap();
     std::fs::write(&cert, "no certificate").unwrap();
     send_signal(pid, Signal::HUP);
-    said(cluster, 1, "failed to reload certificates", 2).await;
-    assert_eq!(expiry(&seen, "n2").await, renewed, "the one in use stays in use");
+    wait_for_log(cluster, 1, "failed to reload certificates", 2).await;
+    assert_eq!(expiry(&observer, "n2").await, renewed, "the active certificate changed");
     std::fs::write(&cert, &good).unwrap();
     send_signal(pid, Signal::HUP);
-    said(cluster, 1, "reloaded certificates", 2).await;
+    wait_for_log(cluster, 1, "reloaded certificates", 2).await;
     renewed
 }
 
 #[tokio::test]
-async fn certificates_are_renewed_while_the_cluster_runs_and_no_request_fails() {
+async fn certificates_are_renewed_without_errors() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--storage", "memory"]).await;
     cluster.wait_until_connected().await;
     let client = cluster.client().await;
     let (done, client_files) = (AtomicBool::new(false), cluster.admin_tls_files());
     let load = async {
         let mut puts = 0_u32;
-        // Some puts come after the last change, too, however soon that was made.
+        // Continue for 20 puts after the last change, however quickly the changes were made.
         let mut since = 0;
         while since < 20 {
             since += u32::from(done.load(Ordering::Relaxed));
             client.put(format!("k{}", puts % 100), "v", PutOptions::default()).await.unwrap();
             puts += 1;
             if puts == 20 {
-                // A client outlives its certificate in the same way.
+                // Renew the client's certificate as well.
                 renew(&client_files.cert).await;
                 client.renew(&TlsMaterial::load(&client_files).unwrap()).unwrap();
             }
@@ -102,10 +104,10 @@ async fn certificates_are_renewed_while_the_cluster_runs_and_no_request_fails() 
         renewed
     };
     let ((), renewed) = tokio::join!(load, change);
-    // Somebody who starts now has nothing but new connections to it.
+    // A restarted node only has new connections, which must present the renewed certificate.
     cluster.kill(2).await;
     cluster.launch(2);
     cluster.wait_until_connected().await;
     let fresh = cluster.pinned(2).await;
-    eventually("the restarted node accepts it, too", async || expiry(&fresh, "n2").await == renewed).await;
+    eventually("the restarted node accepts the renewed certificate", async || expiry(&fresh, "n2").await == renewed).await;
 }

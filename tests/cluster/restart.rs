@@ -1,4 +1,4 @@
-//! Clusters that end and start again, in order and not, with every engine.
+//! Graceful and abrupt restarts of whole clusters, with each storage engine.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -12,12 +12,12 @@ use futures_util::{StreamExt, stream};
 use crate::processes::{Cluster, eventually, has_redis};
 use crate::redis;
 
-/// Keys that are read together.
+/// The number of keys per batch read.
 const CHUNK: usize = 500;
-/// Requests of one client that are under way together.
+/// The number of concurrent requests per client.
 const IN_FLIGHT: usize = 32;
 
-/// How many keys: enough for a verdict, few enough for every day, unless all is asked for.
+/// Returns the size of the data set. `DYNAMOMINI_FULL=1` selects the full size.
 fn keys() -> usize {
     if std::env::var("DYNAMOMINI_FULL").as_deref() == Ok("1") { 50_000 } else { 3_000 }
 }
@@ -26,7 +26,7 @@ fn key(number: usize) -> String {
     format!("user/{number:06}")
 }
 
-/// A value of its key alone: every byte can be checked, and lengths from 0 to 2 KiB occur.
+/// Derives a pseudorandom value of 0 to 2 KiB from a key's number.
 fn value(number: usize) -> Bytes {
     let mut state = u64::try_from(number).unwrap().wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let step = |state: &mut u64| {
@@ -44,8 +44,8 @@ async fn fill(clients: &[Client]) {
         let put = client.put(key(number), value(number), PutOptions::default()).await;
         put.unwrap_or_else(|error| panic!("{}: {error}", key(number)));
     };
-    let share = |(mine, client)| {
-        let numbers = (0..keys()).filter(move |number| number % clients.len() == mine);
+    let share = |(index, client)| {
+        let numbers = (0..keys()).filter(move |number| number % clients.len() == index);
         stream::iter(numbers).for_each_concurrent(IN_FLIGHT, move |number| put(client, number))
     };
     join_all(clients.iter().enumerate().map(share)).await;
@@ -69,7 +69,7 @@ async fn check(cluster: &Cluster) {
     }
 }
 
-async fn every_key_is_read_through_every_node_also_after_a_restart(storage: &str) {
+async fn data_survives_restart(storage: &str) {
     let mut cluster = Cluster::start(&["--nodes", "5", "--storage", storage]).await;
     let clients = join_all((0..4).map(|_| cluster.client())).await;
     fill(&clients).await;
@@ -80,19 +80,19 @@ async fn every_key_is_read_through_every_node_also_after_a_restart(storage: &str
 }
 
 #[tokio::test]
-async fn every_key_is_read_through_every_node_also_after_a_restart_embedded() {
-    every_key_is_read_through_every_node_also_after_a_restart("embedded").await;
+async fn data_survives_restart_embedded() {
+    data_survives_restart("embedded").await;
 }
 
 #[tokio::test]
-async fn every_key_is_read_through_every_node_also_after_a_restart_redis() {
+async fn data_survives_restart_redis() {
     if has_redis() {
-        every_key_is_read_through_every_node_also_after_a_restart("redis").await;
+        data_survives_restart("redis").await;
     }
 }
 
-/// Writes until it fails; what was acknowledged is noted.
-async fn write_on(client: &Client, acknowledged: &RefCell<Vec<usize>>) {
+/// Writes keys until a write fails, and records the acknowledged ones.
+async fn write_until_error(client: &Client, acknowledged: &RefCell<Vec<usize>>) {
     for number in 0.. {
         if client.put(key(number), value(number), PutOptions::default()).await.is_err() {
             return;
@@ -101,7 +101,7 @@ async fn write_on(client: &Client, acknowledged: &RefCell<Vec<usize>>) {
     }
 }
 
-async fn all_are_there(cluster: &Cluster, acknowledged: &[usize]) {
+async fn assert_all_present(cluster: &Cluster, acknowledged: &[usize]) {
     assert!(acknowledged.len() >= 100, "{}", acknowledged.len());
     let client = cluster.client().await;
     for number in acknowledged {
@@ -111,64 +111,64 @@ async fn all_are_there(cluster: &Cluster, acknowledged: &[usize]) {
     }
 }
 
-async fn quick(cluster: &Cluster) -> Client {
+async fn impatient_client(cluster: &Cluster) -> Client {
     let timeout = std::time::Duration::from_secs(2);
     cluster.builder().timeout(timeout).connect().await.unwrap()
 }
 
 #[tokio::test]
-async fn ending_in_order_under_load_loses_no_acknowledged_write() {
+async fn graceful_shutdown_under_load_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&[]).await;
-    let client = quick(&cluster).await;
+    let client = impatient_client(&cluster).await;
     let acknowledged = RefCell::new(Vec::new());
     let end = async {
-        eventually("writes are under way", async || acknowledged.borrow().len() >= 100).await;
+        eventually("writes are in progress", async || acknowledged.borrow().len() >= 100).await;
         assert!(cluster.terminate().await.success());
     };
-    tokio::join!(write_on(&client, &acknowledged), end);
+    tokio::join!(write_until_error(&client, &acknowledged), end);
     assert!(cluster.events().iter().filter(|event| event["how"] == "exit status 0").count() == 3, "{}", cluster.dev_output());
     cluster.restart_dev(&[]).await;
-    all_are_there(&cluster, &acknowledged.into_inner()).await;
+    assert_all_present(&cluster, &acknowledged.into_inner()).await;
 }
 
 #[tokio::test]
 async fn killing_all_nodes_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&["--", "--set", "storage.durability=every-batch"]).await;
-    let client = quick(&cluster).await;
+    let client = impatient_client(&cluster).await;
     let acknowledged = RefCell::new(Vec::new());
     let end = async {
-        eventually("writes are under way", async || acknowledged.borrow().len() >= 100).await;
+        eventually("writes are in progress", async || acknowledged.borrow().len() >= 100).await;
         for node in 0..cluster.size() {
             cluster.kill(node).await;
         }
     };
-    tokio::join!(write_on(&client, &acknowledged), end);
+    tokio::join!(write_until_error(&client, &acknowledged), end);
     for node in 0..cluster.size() {
         cluster.launch(node);
     }
     cluster.wait_until_connected().await;
-    all_are_there(&cluster, &acknowledged.into_inner()).await;
+    assert_all_present(&cluster, &acknowledged.into_inner()).await;
 }
 
-/// Sends a line to a redis-server and returns its answer.
-pub(crate) fn say(cluster: &Cluster, node: usize, line: &str) -> std::io::Result<String> {
-    redis::say(&Path::new(cluster.field(node, "dir")).join("redis/socket"), line)
+/// Sends a command to a node's redis-server and returns the raw reply.
+pub(crate) fn redis_command(cluster: &Cluster, node: usize, line: &str) -> std::io::Result<String> {
+    redis::send_command(&Path::new(cluster.field(node, "dir")).join("redis/socket"), line)
 }
 
 async fn epoch(client: &Client, cluster: &Cluster, node: usize) -> Epoch {
-    let answer = RefCell::new(None);
+    let reply = RefCell::new(None);
     let name = cluster.name(node);
-    // A busy machine may take longer than one request waits.
-    eventually("the status is told", async || {
-        *answer.borrow_mut() = client.status(&name).await.ok();
-        answer.borrow().is_some()
+    // On a busy machine, a single request may time out.
+    eventually("the node reports its status", async || {
+        *reply.borrow_mut() = client.status(&name).await.ok();
+        reply.borrow().is_some()
     })
     .await;
-    answer.into_inner().unwrap().epoch
+    reply.into_inner().unwrap().epoch
 }
 
 #[tokio::test]
-async fn a_flushed_redis_gets_a_new_epoch_and_its_data_is_read_from_the_others() {
+async fn flushed_redis_starts_new_epoch_and_reads_use_other_replicas() {
     if !has_redis() {
         return;
     }
@@ -178,7 +178,7 @@ async fn a_flushed_redis_gets_a_new_epoch_and_its_data_is_read_from_the_others()
         client.put(key(number), value(number), PutOptions::default()).await.unwrap();
     }
     let before = epoch(&client, &cluster, 0).await;
-    assert!(say(&cluster, 0, "FLUSHALL").unwrap().starts_with("+OK"));
+    assert!(redis_command(&cluster, 0, "FLUSHALL").unwrap().starts_with("+OK"));
     for reader in 0..cluster.size() {
         let client = cluster.pinned(reader).await;
         for number in 0..200 {
@@ -187,13 +187,13 @@ async fn a_flushed_redis_gets_a_new_epoch_and_its_data_is_read_from_the_others()
         }
     }
     eventually("the epoch changes", async || epoch(&client, &cluster, 0).await != before).await;
-    // New writes under the new epoch are siblings of nothing.
+    // A write in the new epoch has no spurious siblings.
     client.put("new", "value", PutOptions::default()).await.unwrap();
     assert_eq!(client.get("new").await.unwrap().single().unwrap(), "value");
 }
 
 #[tokio::test]
-async fn a_redis_that_is_killed_and_started_again_keeps_its_data_and_its_node_goes_on() {
+async fn node_recovers_after_redis_crash() {
     if !has_redis() {
         return;
     }
@@ -203,26 +203,26 @@ async fn a_redis_that_is_killed_and_started_again_keeps_its_data_and_its_node_go
         client.put(key(number), value(number), PutOptions::default()).await.unwrap();
     }
     cluster.kill_redis(1).await;
-    let ended = async || cluster.events().iter().any(|event| event["process"] == "redis-server" && event["id"] == "n2");
-    eventually("dev says that it has ended", ended).await;
-    // Without it, its node is no use, but the other two are a quorum.
+    let has_exited = async || cluster.events().iter().any(|event| event["process"] == "redis-server" && event["id"] == "n2");
+    eventually("dev reports the exit", has_exited).await;
+    // The node cannot store anything, but the other two form a quorum.
     for number in 200..300 {
         let put = client.put(key(number), value(number), PutOptions::default()).await;
         put.unwrap_or_else(|error| panic!("without the redis of n2: {error}"));
     }
     cluster.launch_redis(1);
-    eventually("redis-server answers", async || {
-        say(&cluster, 1, "PING").is_ok_and(|answer| answer.starts_with("+PONG"))
+    eventually("redis-server responds", async || {
+        redis_command(&cluster, 1, "PING").is_ok_and(|reply| reply.starts_with("+PONG"))
     })
     .await;
     let (name, watcher) = (cluster.name(1), cluster.client().await);
-    eventually("the node is well again", async || {
+    eventually("the node is healthy again", async || {
         watcher.status(&name).await.is_ok_and(|status| status.health == "ok" && status.keys >= 200)
     })
     .await;
-    let through = cluster.pinned(1).await;
+    let pinned = cluster.pinned(1).await;
     for number in 0..300 {
-        let found = through.get(key(number)).await.unwrap_or_else(|error| panic!("{}: {error}", key(number)));
+        let found = pinned.get(key(number)).await.unwrap_or_else(|error| panic!("{}: {error}", key(number)));
         assert_eq!(found.single(), Some(&value(number)), "{}", key(number));
     }
 }

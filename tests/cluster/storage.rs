@@ -1,5 +1,5 @@
-//! Nodes whose storage is full, or whose Redis dies, while a client is busy: the node stays a member and serves reads,
-//! the client notices nothing, and all is well again by itself.
+//! A node's storage fills up or its Redis dies under load. The node stays a member and serves reads, clients see no
+//! errors, and the node recovers automatically.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -12,18 +12,18 @@ use dynamomini::wire::gossip::MemberState;
 use tokio::time::sleep;
 
 use crate::admin;
-use crate::membership::held;
+use crate::membership::member_status;
 use crate::processes::{Cluster, eventually, has_redis, unshared};
-use crate::restart::say;
-use crate::startup::{serves, waits_for};
+use crate::restart::redis_command;
+use crate::startup::{wait_until_ready, wait_until_blocked_on};
 use crate::steady::{Report, Load, run};
 
-/// The node whose storage fails, by number from 0, and its name.
-const SICK: usize = 1;
-const SICK_NAME: &str = "n2";
+/// The index and name of the node whose storage fails.
+const VICTIM: usize = 1;
+const VICTIM_NAME: &str = "n2";
 const LOAD: Load = Load { requests: 1_500, per_second: 150, keys: 200 };
 
-/// No error, no wrong answer.
+/// Asserts that all requests succeeded with the right values.
 fn check(report: &Report) {
     assert_eq!(report.latencies.len(), LOAD.requests);
     assert!(report.errors.is_empty(), "{:?}", report.errors);
@@ -31,60 +31,60 @@ fn check(report: &Report) {
     eprintln!("p99 {:?}, longest {:?}, due at {:?}", report.per_mille(990), report.longest.0, report.longest.1);
 }
 
-/// Whether all ways of asking say that the storage of the sick node is like this.
-async fn shown(cluster: &Cluster, client: &Client, grade: &str, ready: bool) -> bool {
-    let member = held(client, SICK_NAME).await;
-    let told = member.is_some_and(|member| member.storage == grade && member.state == MemberState::Alive);
-    let status = client.status(&cluster.name(SICK)).await;
-    let said = status.is_ok_and(|status| status.health.starts_with(grade));
-    let (code, text) = admin::get(cluster.field(SICK, "admin"), "/health/ready").await;
-    told && said && (code == 200) == ready && (ready || text.contains("storage takes no writes"))
+/// Checks whether gossip, the node's status and its readiness endpoint all report this storage health.
+async fn reports_health(cluster: &Cluster, client: &Client, health: &str, ready: bool) -> bool {
+    let member = member_status(client, VICTIM_NAME).await;
+    let in_gossip = member.is_some_and(|member| member.storage == health && member.state == MemberState::Alive);
+    let status = client.status(&cluster.name(VICTIM)).await;
+    let in_status = status.is_ok_and(|status| status.health.starts_with(health));
+    let (code, text) = admin::get(cluster.field(VICTIM, "admin"), "/health/ready").await;
+    in_gossip && in_status && (code == 200) == ready && (ready || text.contains("storage takes no writes"))
 }
 
-/// Writes until the embedded engine has used up the files that it had ready when the disk became full.
+/// Writes until the embedded engine has used up its preallocated files.
 async fn use_up_files(cluster: &Cluster, client: &Client) {
     let mut written = 0;
-    let refused = async || {
+    let is_full = async || {
         written += 1;
         client.put(format!("large {written}"), vec![b'x'; 1 << 20], PutOptions::default()).await.unwrap();
-        client.status(&cluster.name(SICK)).await.is_ok_and(|status| status.health.starts_with("read-only"))
+        client.status(&cluster.name(VICTIM)).await.is_ok_and(|status| status.health.starts_with("read-only"))
     };
-    eventually("its files are full", refused).await;
+    eventually("the preallocated files are full", is_full).await;
 }
 
-/// The sick node takes no writes, and goes on with everything else.
-async fn is_read_only(cluster: &Cluster, watcher: &Client) {
-    eventually("all know that it takes no writes", async || shown(cluster, watcher, "read-only", false).await).await;
-    let through = cluster.pinned(SICK).await;
-    let own = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
-    let found = through.get_with("before", own).await.unwrap();
-    assert_eq!(found.single().unwrap(), "value", "it reads no more");
-    // Through it, too: it passes writes on to the others.
-    through.put("through", "value", PutOptions::default()).await.unwrap();
-    through.close().await;
-    let kept = async || hints(cluster, watcher).await > 0;
-    eventually("others keep for it what it misses", kept).await;
+/// Asserts that the victim rejects local writes but still serves requests.
+async fn assert_read_only(cluster: &Cluster, watcher: &Client) {
+    eventually("the victim is reported as read-only", async || reports_health(cluster, watcher, "read-only", false).await).await;
+    let pinned = cluster.pinned(VICTIM).await;
+    let local = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
+    let found = pinned.get_with("before", local).await.unwrap();
+    assert_eq!(found.single().unwrap(), "value", "the victim no longer serves reads");
+    // The victim still forwards writes to the other owners.
+    pinned.put("through", "value", PutOptions::default()).await.unwrap();
+    pinned.close().await;
+    let has_hints = async || hints(cluster, watcher).await > 0;
+    eventually("the other nodes store hints", has_hints).await;
 }
 
-/// Hints that the well nodes keep.
+/// Returns the number of hints on the healthy nodes.
 async fn hints(cluster: &Cluster, client: &Client) -> u64 {
     let mut hints = 0;
-    for node in (0..cluster.size()).filter(|node| *node != SICK) {
-        // A busy machine may be late; it is asked again.
+    for node in (0..cluster.size()).filter(|node| *node != VICTIM) {
+        // A request may time out on a busy machine. The caller polls again.
         hints += client.status(&cluster.name(node)).await.map_or(0, |status| status.hints);
     }
     hints
 }
 
-/// It is well by itself, and has all that it missed.
-async fn is_well_again(cluster: &Cluster, watcher: &Client) {
-    eventually("all know that it is well", async || shown(cluster, watcher, "ok", true).await).await;
-    let client = cluster.pinned(SICK).await;
+/// Waits until the victim is healthy and has received all the writes that it missed.
+async fn wait_until_recovered(cluster: &Cluster, watcher: &Client) {
+    eventually("the victim is reported as healthy", async || reports_health(cluster, watcher, "ok", true).await).await;
+    let client = cluster.pinned(VICTIM).await;
     let one = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
     for key in ["before", "through"] {
-        // Asked for one replica, an owner answers from its own storage.
-        let has = async || client.get_with(key, one.clone()).await.is_ok_and(|found| found.exists());
-        eventually("it has what it missed", has).await;
+        // With R = 1, an owner reads from its own storage.
+        let has_key = async || client.get_with(key, one.clone()).await.is_ok_and(|found| found.exists());
+        eventually("the victim has the key", has_key).await;
     }
     eventually("no hint is left", async || {
         let mut all = true;
@@ -97,14 +97,14 @@ async fn is_well_again(cluster: &Cluster, watcher: &Client) {
     client.close().await;
 }
 
-/// How to run a program with a small file system of its own at a folder; `None`, loudly, where that is not allowed.
-fn small_disk(folder: &Path) -> Option<Vec<String>> {
-    let inside = unshared('m', "mount -t tmpfs -o size=160m,mode=700 none \"$0\"", "exec \"$@\"", folder)?;
-    let words = std::iter::once(inside.get_program()).chain(inside.get_args());
-    Some(words.map(|word| word.display().to_string()).collect())
+/// Returns a wrapper command that mounts a small file system at `dir`, or `None` if namespaces are not allowed.
+fn small_disk(dir: &Path) -> Option<Vec<String>> {
+    let inside = unshared('m', "mount -t tmpfs -o size=160m,mode=700 none \"$0\"", "exec \"$@\"", dir)?;
+    let arguments = std::iter::once(inside.get_program()).chain(inside.get_args());
+    Some(arguments.map(|argument| argument.display().to_string()).collect())
 }
 
-/// Fills a file system to its last page.
+/// Fills a file system completely.
 fn fill(file: &Path) {
     let mut file = File::create(file).unwrap();
     for step in [1 << 20, 4096, 64, 1] {
@@ -120,46 +120,46 @@ fn fill(file: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_costs_a_client_nothing_and_is_over_when_there_is_room() {
+async fn full_disk_causes_no_errors_and_recovers() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    let data = PathBuf::from(cluster.field(SICK, "dir")).join("data");
+    let data = PathBuf::from(cluster.field(VICTIM, "dir")).join("data");
     let Some(wrapper) = small_disk(&data) else { return };
-    cluster.kill(SICK).await;
+    cluster.kill(VICTIM).await;
     let wrapper: Vec<&str> = wrapper.iter().map(String::as_str).collect();
-    cluster.launch_wrapped(SICK, &wrapper);
+    cluster.launch_wrapped(VICTIM, &wrapper);
     cluster.wait_until_connected().await;
     let (client, watcher) = (cluster.client().await, cluster.pinned(0).await);
     client.put("before", "value", PutOptions { w: Some(Consistency::All), ..PutOptions::default() }).await.unwrap();
-    let inside = format!("/proc/{}/root{}", cluster.launched_pid(SICK), data.join("filler").display());
+    let inside = format!("/proc/{}/root{}", cluster.launched_pid(VICTIM), data.join("filler").display());
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         fill(Path::new(&inside));
         use_up_files(&cluster, &watcher).await;
-        is_read_only(&cluster, &watcher).await;
+        assert_read_only(&cluster, &watcher).await;
         std::fs::remove_file(&inside).unwrap();
-        is_well_again(&cluster, &watcher).await;
+        wait_until_recovered(&cluster, &watcher).await;
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     check(&report);
 }
 
 #[tokio::test]
-async fn a_node_that_starts_on_a_full_disk_waits_and_serves_once_there_is_room() {
+async fn node_started_on_full_disk_waits_for_space() {
     let mut cluster = Cluster::start(&["--nodes", "3"]).await;
-    let data = PathBuf::from(cluster.field(SICK, "dir")).join("data");
+    let data = PathBuf::from(cluster.field(VICTIM, "dir")).join("data");
     let Some(mut wrapper) = small_disk(&data) else { return };
     let filler = data.join("filler").display().to_string();
     wrapper.extend(["sh", "-c", "cat /dev/zero >\"$0\"; exec \"$@\"", &filler].map(str::to_owned));
-    cluster.kill(SICK).await;
-    cluster.launch_wrapped(SICK, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.kill(VICTIM).await;
+    cluster.launch_wrapped(VICTIM, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
 
-    waits_for(cluster.field(SICK, "admin"), &["No space left"]).await;
-    std::fs::remove_file(format!("/proc/{}/root{filler}", cluster.launched_pid(SICK))).unwrap();
-    serves(cluster.field(SICK, "admin")).await;
+    wait_until_blocked_on(cluster.field(VICTIM, "admin"), &["No space left"]).await;
+    std::fs::remove_file(format!("/proc/{}/root{filler}", cluster.launched_pid(VICTIM))).unwrap();
+    wait_until_ready(cluster.field(VICTIM, "admin")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redis_without_memory_costs_a_client_nothing_and_is_over_when_there_is_room() {
+async fn redis_out_of_memory_causes_no_errors_and_recovers() {
     if !has_redis() {
         return;
     }
@@ -167,20 +167,20 @@ async fn a_redis_without_memory_costs_a_client_nothing_and_is_over_when_there_is
     let (client, watcher) = (cluster.client().await, cluster.pinned(0).await);
     client.put("before", "value", PutOptions { w: Some(Consistency::All), ..PutOptions::default() }).await.unwrap();
     let limit =
-        |most: &str| assert!(say(&cluster, SICK, &format!("CONFIG SET maxmemory {most}")).unwrap().starts_with("+OK"));
+        |max_memory: &str| assert!(redis_command(&cluster, VICTIM, &format!("CONFIG SET maxmemory {max_memory}")).unwrap().starts_with("+OK"));
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         limit("1mb");
-        is_read_only(&cluster, &watcher).await;
+        assert_read_only(&cluster, &watcher).await;
         limit("0");
-        is_well_again(&cluster, &watcher).await;
+        wait_until_recovered(&cluster, &watcher).await;
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     check(&report);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redis_that_is_killed_and_started_again_under_load_costs_a_client_nothing() {
+async fn redis_crash_under_load_causes_no_errors() {
     if !has_redis() {
         return;
     }
@@ -192,14 +192,14 @@ async fn a_redis_that_is_killed_and_started_again_under_load_costs_a_client_noth
     let faults = async {
         for _ in 0..2 {
             sleep(Duration::from_secs(1)).await;
-            cluster.kill_redis(SICK).await;
-            eventually("all know that it is down", async || {
-                held(&watcher, SICK_NAME).await.is_some_and(|member| member.storage == "down")
+            cluster.kill_redis(VICTIM).await;
+            eventually("the storage is reported as down", async || {
+                member_status(&watcher, VICTIM_NAME).await.is_some_and(|member| member.storage == "down")
             })
             .await;
-            assert_eq!(held(&watcher, SICK_NAME).await.unwrap().state, MemberState::Alive, "it is no member any more");
-            cluster.launch_redis(SICK);
-            is_well_again(&cluster, &watcher).await;
+            assert_eq!(member_status(&watcher, VICTIM_NAME).await.unwrap().state, MemberState::Alive, "the node must stay alive");
+            cluster.launch_redis(VICTIM);
+            wait_until_recovered(&cluster, &watcher).await;
         }
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);

@@ -1,5 +1,5 @@
-//! Nodes that were away, or lost what they held, have everything again without anyone reading it: real processes, with
-//! every engine. `DYNAMOMINI_FULL=1` does it with 100 000 keys and prints what it took.
+//! Hinted handoff and anti-entropy restore a node that was down or lost its data, without any reads. The tests use real
+//! processes and every engine. `DYNAMOMINI_FULL=1` uses 100,000 keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,12 +15,12 @@ use tokio::time::Instant;
 
 use crate::processes::{Cluster, has_redis, program};
 
-/// Requests under way together.
+/// The number of concurrent requests.
 const IN_FLIGHT: usize = 64;
-/// How long all may take to come together.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// The time within which the replicas must converge.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Keys written, and how many of them are deleted.
+/// Returns the number of keys to write, and how many of them to delete.
 pub(crate) fn sizes() -> (usize, usize) {
     if std::env::var("DYNAMOMINI_FULL").as_deref() == Ok("1") { (100_000, 10_000) } else { (2_000, 200) }
 }
@@ -33,21 +33,21 @@ pub(crate) fn value(number: usize) -> String {
     format!("{number:0100}")
 }
 
-async fn each(count: usize, work: impl AsyncFn(usize)) {
+async fn for_each_key(count: usize, work: impl AsyncFn(usize)) {
     let work = &work;
     stream::iter(0..count).for_each_concurrent(IN_FLIGHT, |number| work(number)).await;
 }
 
-/// Writes all keys and deletes the first of them.
+/// Writes all keys, and then deletes those with the lowest numbers.
 pub(crate) async fn fill(client: &Client) {
     let (keys, deleted) = sizes();
-    each(keys, async |number| {
+    for_each_key(keys, async |number| {
         let put = client.put(key(number), value(number), PutOptions::default()).await;
         put.unwrap_or_else(|error| panic!("{}: {error}", key(number)));
     })
     .await;
-    each(deleted, async |number| {
-        // With its context, so that it replaces the value wherever it was minted.
+    for_each_key(deleted, async |number| {
+        // Use the context, so that the delete covers the value whichever node coordinated it.
         let found = client.get(key(number)).await.unwrap();
         client.delete(key(number), PutOptions::after(&found.context)).await.unwrap();
     })
@@ -58,7 +58,7 @@ pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStat
     let mut statuses = Vec::new();
     for node in 0..cluster.size() {
         let status = RefCell::new(None);
-        crate::processes::eventually("the status is told", async || {
+        crate::processes::eventually("the node reports its status", async || {
             *status.borrow_mut() = client.status(&cluster.name(node)).await.ok();
             status.borrow().is_some()
         })
@@ -68,13 +68,13 @@ pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStat
     statuses
 }
 
-/// Waits until each node has compared all it owns with all others, found it equal, and answers reads. Nobody reads a
-/// key.
-pub(crate) async fn converged(client: &Client, cluster: &Cluster, what: &str) {
-    let began = Instant::now();
+/// Waits until every node has verified all of its partitions against their other owners and has caught up. Does not
+/// read any keys.
+pub(crate) async fn converged(client: &Client, cluster: &Cluster, label: &str) {
+    let start = Instant::now();
     let mut since: BTreeMap<usize, u64> = BTreeMap::new();
-    while !done(client, cluster, &mut since).await {
-        assert!(began.elapsed() < PATIENCE, "{what}: not equal in {PATIENCE:?}");
+    while !all_compared(client, cluster, &mut since).await {
+        assert!(start.elapsed() < TIMEOUT, "{label}: no convergence within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let after = statuses(client, cluster).await;
@@ -84,19 +84,19 @@ pub(crate) async fn converged(client: &Client, cluster: &Cluster, what: &str) {
     });
     let hints: u64 = after.iter().map(|status| crate::processes::counter(status, "hints_delivered")).sum();
     eprintln!(
-        "{what}: equal after {:.1} s; anti-entropy since the nodes' start: {records} records, {bytes} bytes; {hints} hints delivered",
-        began.elapsed().as_secs_f64()
+        "{label}: equal after {:.1} s; anti-entropy since the nodes' start: {records} records, {bytes} bytes; {hints} hints delivered",
+        start.elapsed().as_secs_f64()
     );
     let is_behind = |status: &NodeStatus| status.hints > 0 || status.health.starts_with("catching-up");
     while statuses(client, cluster).await.iter().any(is_behind) {
-        assert!(began.elapsed() < PATIENCE, "{what}: hints are left, or somebody catches up, after {PATIENCE:?}");
+        assert!(start.elapsed() < TIMEOUT, "{label}: hints remain or a node is still catching up after {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    eprintln!("{what}: no hint left and all caught up after {:.1} s", began.elapsed().as_secs_f64());
+    eprintln!("{label}: no hint left and all caught up after {:.1} s", start.elapsed().as_secs_f64());
 }
 
-/// Whether every comparison was made since the nodes were first asked, and all partitions are known.
-async fn done(client: &Client, cluster: &Cluster, since: &mut BTreeMap<usize, u64>) -> bool {
+/// Checks whether all comparisons have completed since the first call, and all hash trees are built.
+async fn all_compared(client: &Client, cluster: &Cluster, since: &mut BTreeMap<usize, u64>) -> bool {
     let mut all = true;
     for node in 0..cluster.size() {
         let request = RepairRequest { partition: None, since_ms: since.get(&node).copied() };
@@ -108,8 +108,8 @@ async fn done(client: &Client, cluster: &Cluster, since: &mut BTreeMap<usize, u6
     all
 }
 
-/// Reads everything from one node, with the others gone.
-pub(crate) async fn holds_all(cluster: &mut Cluster, node: usize) {
+/// Kills all other nodes and verifies the whole data set on `node`.
+pub(crate) async fn assert_has_all_keys(cluster: &mut Cluster, node: usize) {
     for other in (0..cluster.size()).filter(|other| *other != node) {
         cluster.kill(other).await;
     }
@@ -117,7 +117,7 @@ pub(crate) async fn holds_all(cluster: &mut Cluster, node: usize) {
     let (keys, deleted) = sizes();
     let one = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
     let client = &client;
-    each(keys, async |number| {
+    for_each_key(keys, async |number| {
         let found = client.get_with(key(number), one.clone()).await;
         let found = found.unwrap_or_else(|error| panic!("{}: {error}", key(number)));
         let expected = (number >= deleted).then(|| value(number));
@@ -127,7 +127,7 @@ pub(crate) async fn holds_all(cluster: &mut Cluster, node: usize) {
     .await;
 }
 
-async fn a_node_that_was_away_gets_all_it_missed(storage: &str) {
+async fn down_node_catches_up(storage: &str) {
     let mut cluster = Cluster::start(&["--storage", storage]).await;
     let client = cluster.client().await;
     cluster.kill(2).await;
@@ -135,23 +135,23 @@ async fn a_node_that_was_away_gets_all_it_missed(storage: &str) {
     cluster.launch(2);
     cluster.wait_until_connected().await;
     converged(&client, &cluster, &format!("{storage}, away")).await;
-    holds_all(&mut cluster, 2).await;
+    assert_has_all_keys(&mut cluster, 2).await;
 }
 
 #[tokio::test]
-async fn a_node_that_was_away_gets_all_it_missed_embedded() {
-    a_node_that_was_away_gets_all_it_missed("embedded").await;
+async fn down_node_catches_up_embedded() {
+    down_node_catches_up("embedded").await;
 }
 
 #[tokio::test]
-async fn a_node_that_was_away_gets_all_it_missed_redis() {
+async fn down_node_catches_up_redis() {
     if has_redis() {
-        a_node_that_was_away_gets_all_it_missed("redis").await;
+        down_node_catches_up("redis").await;
     }
 }
 
 #[tokio::test]
-async fn a_node_whose_redis_was_flushed_is_filled_again() {
+async fn flushed_redis_is_refilled() {
     if !has_redis() {
         return;
     }
@@ -160,15 +160,15 @@ async fn a_node_whose_redis_was_flushed_is_filled_again() {
     fill(&client).await;
     converged(&client, &cluster, "redis, before").await;
     let epoch = statuses(&client, &cluster).await[1].epoch;
-    assert!(crate::restart::say(&cluster, 1, "FLUSHALL").unwrap().starts_with("+OK"));
-    crate::processes::eventually("the node notices", async || statuses(&client, &cluster).await[1].epoch != epoch)
+    assert!(crate::restart::redis_command(&cluster, 1, "FLUSHALL").unwrap().starts_with("+OK"));
+    crate::processes::eventually("the node starts a new epoch", async || statuses(&client, &cluster).await[1].epoch != epoch)
         .await;
     converged(&client, &cluster, "redis, flushed").await;
-    holds_all(&mut cluster, 1).await;
+    assert_has_all_keys(&mut cluster, 1).await;
 }
 
 #[tokio::test]
-async fn a_node_whose_data_directory_was_removed_is_filled_again() {
+async fn removed_data_directory_is_refilled() {
     let mut cluster = Cluster::start(&[]).await;
     let client = cluster.client().await;
     fill(&client).await;
@@ -178,25 +178,25 @@ async fn a_node_whose_data_directory_was_removed_is_filled_again() {
     cluster.launch(1);
     cluster.wait_until_connected().await;
     converged(&client, &cluster, "embedded, data removed").await;
-    holds_all(&mut cluster, 1).await;
+    assert_has_all_keys(&mut cluster, 1).await;
 }
 
-/// Trees that were kept at an orderly end are used again, and those of a killed node are made anew.
+/// Hash trees that were saved at a graceful shutdown are reused. After a crash they are rebuilt.
 #[tokio::test]
-async fn trees_are_kept_over_an_orderly_restart_only() {
+async fn trees_are_reused_only_after_graceful_restart() {
     let mut cluster = Cluster::start(&[]).await;
     let client = cluster.client().await;
     fill(&client).await;
     converged(&client, &cluster, "before a restart").await;
     assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
-    let kept = |cluster: &Cluster| PathBuf::from(cluster.field(0, "dir")).join("data/trees");
-    assert!(kept(&cluster).exists());
+    let trees_path = |cluster: &Cluster| PathBuf::from(cluster.field(0, "dir")).join("data/trees");
+    assert!(trees_path(&cluster).exists());
     cluster.restart_dev(&[]).await;
     let client = cluster.client().await;
-    assert!(!kept(&cluster).exists(), "a crash from now on would leave trees that are too old");
-    converged(&client, &cluster, "after a restart in order").await;
+    assert!(!trees_path(&cluster).exists(), "the saved trees must be deleted at startup, or a crash would leave stale ones");
+    converged(&client, &cluster, "after a graceful restart").await;
     let built = |status: &NodeStatus| crate::processes::counter(status, "trees_built");
-    assert!(statuses(&client, &cluster).await.iter().all(|status| built(status) == 0), "the storage was read again");
+    assert!(statuses(&client, &cluster).await.iter().all(|status| built(status) == 0), "the trees were rebuilt");
     cluster.kill(0).await;
     cluster.launch(0);
     cluster.wait_until_connected().await;
@@ -205,7 +205,7 @@ async fn trees_are_kept_over_an_orderly_restart_only() {
 }
 
 #[tokio::test]
-async fn repair_waits_until_all_is_compared_and_says_how_it_stands() {
+async fn repair_waits_and_reports_progress() {
     let cluster = Cluster::start(&[]).await;
     let client = cluster.client().await;
     client.put("a", "b", PutOptions::default()).await.unwrap();
@@ -216,21 +216,21 @@ async fn repair_waits_until_all_is_compared_and_says_how_it_stands() {
         crate::processes::output(program(&arguments)).await
     };
     let output = run(&["--wait", "--within", "50s"]).await;
-    let said: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert!(output.status.success(), "{said}");
-    assert_eq!(said["done"], true, "{said}");
-    assert_eq!(said["nodes"].as_array().unwrap().len(), 3);
-    for node in said["nodes"].as_array().unwrap() {
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(output.status.success(), "{report}");
+    assert_eq!(report["done"], true, "{report}");
+    assert_eq!(report["nodes"].as_array().unwrap().len(), 3);
+    for node in report["nodes"].as_array().unwrap() {
         for partition in node["partitions"].as_array().unwrap() {
             assert!(partition["done"] == partition["peers"] && partition["age_ms"].is_u64(), "{partition}");
         }
     }
     let output = run(&["--partition", "3", "--node", "n2", "--wait", "--within", "50s"]).await;
-    let said: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert!(output.status.success(), "{said}");
-    assert_eq!(said["nodes"][0]["id"], "n2");
-    assert_eq!(said["nodes"][0]["partitions"].as_array().unwrap().len(), 1);
-    assert_eq!(said["nodes"][0]["partitions"][0]["partition"], 3);
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(output.status.success(), "{report}");
+    assert_eq!(report["nodes"][0]["id"], "n2");
+    assert_eq!(report["nodes"][0]["partitions"].as_array().unwrap().len(), 1);
+    assert_eq!(report["nodes"][0]["partitions"][0]["partition"], 3);
     let output = run(&["--partition", "999999"]).await;
     assert_eq!(output.status.code(), Some(1), "a partition that does not exist");
 }

@@ -1,6 +1,5 @@
-//! A node is killed in the midst of a transfer, once the one that fetches and once one that it fetches from, while
-//! requests go on whose every answer is checked: the change goes on, nothing is lost, and in the end only owners hold
-//! data.
+//! The target or a source of a data transfer is killed midway, under a verified load. The change must complete without
+//! losing data, and in the end only the owners may hold data.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,21 +16,21 @@ use dynamomini::types::{Consistency, Copies, NodeName, Partitions};
 use dynamomini::wire::layout::Despite;
 use dynamomini::wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
 
-use crate::ownership::{add, done};
+use crate::ownership::{add_node, cli};
 use crate::processes::{Cluster, eventually};
 use crate::steady::{self, Load};
 use crate::sync::converged;
 
-/// Keys that are written once, before the change.
+/// The number of keys that are written once, before the change.
 const KEYS: usize = 400;
-/// Keys of the load, which lasts as long as the change.
+/// The background load, which runs until the change has finished.
 const LOAD: Load = Load { requests: usize::MAX, per_second: 40, keys: 40 };
-/// The node that joins, by number from 0.
+/// The index of the joining node.
 const TARGET: usize = 3;
-/// One of those that it fetches from.
+/// The index of a node that it copies from.
 const SOURCE: usize = 1;
 const PARTITIONS: u32 = 32;
-/// A target that no request meets, so that data moves at the slowest pace, and a node is killed in its midst.
+/// The latency target is unattainable, so the transfer runs at its minimum rate and can be interrupted midway.
 const SETTINGS: [&str; 7] = [
     "--",
     "--set",
@@ -46,40 +45,40 @@ fn value(key: usize) -> String {
     format!("{key} {}", "x".repeat(1_000))
 }
 
-/// The fetching of the node that joins, as it tells of it.
-async fn copying(client: &Client) -> Option<Task> {
+/// Returns the joining node's copy task.
+async fn copy_task(client: &Client) -> Option<Task> {
     let report = client.tasks(TaskOrder::List).await.ok()?;
     report.tasks.into_iter().find(|task| task.kind == TaskKind::Copy)
 }
 
-/// Waits until the target has fetched a good part, and tells how far it was.
-async fn midst(client: &Client) -> Task {
+/// Waits until at least a quarter of the data is copied, and returns the task at that point.
+async fn wait_until_midway(client: &Client) -> Task {
     let mut seen = None;
-    eventually("a part is fetched, and not all", async || {
-        seen = copying(client).await.filter(|task| task.done >= task.total / 4 && task.done > 0);
+    eventually("a quarter of the data is copied", async || {
+        seen = copy_task(client).await.filter(|task| task.done >= task.total / 4 && task.done > 0);
         seen.is_some()
     })
     .await;
     let seen = seen.unwrap();
-    assert!(seen.state == TaskState::Running && seen.done < seen.total * 3 / 4, "it was to be in its midst: {seen:?}");
+    assert!(seen.state == TaskState::Running && seen.done < seen.total * 3 / 4, "the transfer is too far advanced: {seen:?}");
     seen
 }
 
-/// Has a fourth node join, and kills a node in the midst of that. Returns how far it was then, and what was fetched by
-/// the end.
+/// Joins a fourth node and kills `victim` during the transfer. Returns the copy task at the time of the kill and at the
+/// end.
 async fn join_and_kill(cluster: &mut Cluster, client: &Client, victim: usize) -> (Task, Task) {
     let quic = cluster.field(TARGET, "quic").to_owned();
     let join = Change::Join { name: cluster.name(TARGET), quic, zone: "default".parse().unwrap(), weight: 100 };
     let id = format!("layout-{}", client.change_layout(join, Despite::Nothing).await.unwrap().version);
-    let midst = midst(client).await;
+    let midway = wait_until_midway(client).await;
     cluster.kill(victim).await;
     cluster.launch(victim);
-    assert_eq!(done(cluster, &format!("tasks wait {id}")).await["state"], "done");
+    assert_eq!(cli(cluster, &format!("tasks wait {id}")).await["state"], "done");
     cluster.wait_until_connected().await;
-    (midst, copying(client).await.expect("what has ended is remembered"))
+    (midway, copy_task(client).await.expect("finished tasks stay listed"))
 }
 
-/// What lies in the storage of a node that is stopped.
+/// Reads all records from the storage of a stopped node.
 async fn stored(cluster: &Cluster, node: usize) -> BTreeMap<Bytes, Bytes> {
     let path = PathBuf::from(cluster.field(node, "dir")).join("data/store");
     let config = StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: 1 << 20 };
@@ -98,41 +97,41 @@ async fn stored(cluster: &Cluster, node: usize) -> BTreeMap<Bytes, Bytes> {
     records
 }
 
-/// Each record of so many is at its owners, the same at all of them, and nowhere else.
-fn judge(view: &ClusterView, written: usize, held: &BTreeMap<NodeName, BTreeMap<Bytes, Bytes>>) {
+/// Asserts that there are `written` records, that all owners have identical copies, and that no other node has any.
+fn assert_placement(view: &ClusterView, written: usize, by_node: &BTreeMap<NodeName, BTreeMap<Bytes, Bytes>>) {
     let ring = view.ring(Copies::settled(3)).unwrap();
-    let too_much =
+    let overloaded =
         ring.balance().nodes.into_iter().find(|node| f64::from(node.owned) > (node.ideal * 1.05).max(node.ideal + 1.0));
-    assert_eq!(too_much, None, "data is spread unevenly");
-    let keys: BTreeMap<&Bytes, &Bytes> = held.values().flatten().collect();
+    assert_eq!(overloaded, None, "data is spread unevenly");
+    let keys: BTreeMap<&Bytes, &Bytes> = by_node.values().flatten().collect();
     assert_eq!(keys.len(), written);
     for (key, record) in keys {
         let partition = ring.partitions().of(record::position(view.hash(), key).unwrap());
         let owners = ring.preference_list(partition);
-        for (name, records) in held {
+        for (name, records) in by_node {
             let owns = owners.contains(&ClusterHash::node_id(name));
-            assert_eq!(records.get(key), owns.then_some(record), "{name} and {key:?}, which it owns: {owns}");
+            assert_eq!(records.get(key), owns.then_some(record), "{key:?} on {name} (owner: {owns})");
         }
     }
 }
 
-async fn interrupted(victim: usize) -> (Task, Task) {
+async fn run_interrupted_join(victim: usize) -> (Task, Task) {
     let mut cluster = Cluster::start(&SETTINGS).await;
     let client = cluster.client().await;
     for key in 0..KEYS {
         client.put(format!("k{key}"), value(key), PutOptions::default()).await.unwrap();
     }
-    add(&mut cluster, &["--approve"]).await;
+    add_node(&mut cluster, &["--approve"]).await;
     let (ended, end) = tokio::sync::oneshot::channel();
-    let course = async {
-        let told = join_and_kill(&mut cluster, &client, victim).await;
+    let change = async {
+        let copy_tasks = join_and_kill(&mut cluster, &client, victim).await;
         ended.send(()).unwrap();
-        told
+        copy_tasks
     };
     let end = async { end.await.unwrap() };
-    let (report, told) = tokio::join!(steady::run_until(&client, LOAD, "steady", end), course);
+    let (report, copy_tasks) = tokio::join!(steady::run_until(&client, LOAD, "steady", end), change);
     assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
-    assert!(report.latencies.len() > 20, "{} answers are no load", report.latencies.len());
+    assert!(report.latencies.len() > 20, "the load is too small: {} requests", report.latencies.len());
 
     for key in 0..KEYS {
         let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
@@ -140,7 +139,7 @@ async fn interrupted(victim: usize) -> (Task, Task) {
         let values: Vec<&[u8]> = found.siblings.iter().map(|sibling| &sibling.value[..]).collect();
         assert_eq!(values, [value(key).as_bytes()], "k{key}");
     }
-    eventually("those who owned it before have dropped what they own no more", async || {
+    eventually("the former owners have dropped their data", async || {
         let tasks = client.tasks(TaskOrder::List).await.unwrap().tasks;
         let dropped = |name| {
             let mut own = tasks.iter().filter(|task| task.kind == TaskKind::Shed && task.node == name).peekable();
@@ -155,28 +154,28 @@ async fn interrupted(victim: usize) -> (Task, Task) {
     for node in 0..cluster.size() {
         cluster.kill(node).await;
     }
-    let mut held = BTreeMap::new();
+    let mut by_node = BTreeMap::new();
     for node in 0..cluster.size() {
-        held.insert(cluster.name(node), stored(&cluster, node).await);
+        by_node.insert(cluster.name(node), stored(&cluster, node).await);
     }
-    judge(&view, KEYS + report.written, &held);
-    told
+    assert_placement(&view, KEYS + report.written, &by_node);
+    copy_tasks
 }
 
 #[tokio::test]
-async fn a_node_that_is_killed_while_it_fetches_its_share_goes_on_with_what_it_lacks() {
-    let (midst, ended) = interrupted(TARGET).await;
-    let fetched = (midst.records, ended.records);
-    // Its share is three quarters of all; some of the load's keys travel again.
+async fn killed_target_resumes_transfer() {
+    let (midway, finished) = run_interrupted_join(TARGET).await;
+    let fetched = (midway.records, finished.records);
+    // The new node owns three quarters of all keys. Some keys of the load are transferred again.
     let share = (KEYS + LOAD.keys) as u64 * 3 / 4;
     assert!(
         fetched.0 > 50 && fetched.1 < share - fetched.0 / 2,
-        "what was here has travelled again: {fetched:?} of {share}"
+        "records were transferred twice: {fetched:?} of {share}"
     );
 }
 
 #[tokio::test]
-async fn a_change_goes_on_when_a_node_is_killed_that_is_fetched_from() {
-    let (midst, ended) = interrupted(SOURCE).await;
-    assert!(ended.records > midst.records && ended.state == TaskState::Done, "{midst:?} {ended:?}");
+async fn transfer_survives_killed_source() {
+    let (midway, finished) = run_interrupted_join(SOURCE).await;
+    assert!(finished.records > midway.records && finished.state == TaskState::Done, "{midway:?} {finished:?}");
 }

@@ -1,4 +1,4 @@
-//! Watching keys of real processes: no last value is missed, whatever becomes of nodes and of whoever watches.
+//! Watches on real processes: the last value of a key is never missed, even when nodes or the watcher restart.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -13,25 +13,25 @@ use tokio::time::timeout;
 
 use crate::processes::{Cluster, stderr, has_redis, program, run, send_signal};
 
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
-const FEW: [&str; 3] = ["--", "--set", "cluster.partitions=16"];
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+const FEW_PARTITIONS: [&str; 3] = ["--", "--set", "cluster.partitions=16"];
 
-/// The last that was told of each key: its value, or none.
+/// The latest value of each key, or `None` if it was deleted.
 type ValuesByKey = BTreeMap<String, Option<String>>;
 
-/// A value of a key that is unlike all others.
-async fn write(client: &Client, told: &mut ValuesByKey, key: usize, value: Option<usize>) {
+/// Sets or removes a key, and records the value.
+async fn write(client: &Client, written: &mut ValuesByKey, key: usize, value: Option<usize>) {
     let (key, value) = (format!("users/{key}"), value.map(|value| value.to_string()));
     match &value {
         Some(value) => drop(client.set(key.clone(), value.clone()).await.unwrap()),
         None => drop(client.remove(key.clone()).await.unwrap()),
     }
-    told.insert(key, value);
+    written.insert(key, value);
 }
 
-/// Takes changes until the last ones of all keys were what is there.
-async fn until(client: &Client, watch: &mut Watch, told: &mut ValuesByKey, written: &ValuesByKey) -> Resume {
-    // Whether the cluster holds what was written is for other tests: nobody can be told of what it does not.
+/// Consumes changes until the watch has reported the current value of every key. Returns the resume token.
+async fn catch_up(client: &Client, watch: &mut Watch, reported: &mut ValuesByKey, written: &ValuesByKey) -> Resume {
+    // A watch can only report what the cluster holds. Other tests check that it holds what was written.
     let mut expected = ValuesByKey::new();
     for (key, value) in written {
         let found = client.get(key.clone()).await.unwrap().value().unwrap();
@@ -45,27 +45,27 @@ async fn until(client: &Client, watch: &mut Watch, told: &mut ValuesByKey, writt
 
     let all = async {
         loop {
-            if expected.iter().all(|(key, value)| told.get(key) == Some(value)) {
+            if expected.iter().all(|(key, value)| reported.get(key) == Some(value)) {
                 return watch.resume().unwrap();
             }
             let change = watch.next().await.unwrap().unwrap();
             let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-            told.insert(text(&change.key), change.found.value().unwrap().as_ref().map(text));
+            reported.insert(text(&change.key), change.found.value().unwrap().as_ref().map(text));
         }
     };
-    match timeout(PATIENCE, all).await {
+    match timeout(TIMEOUT, all).await {
         Ok(resume) => resume,
         Err(_) => {
-            let missing = expected.iter().find(|(key, value)| told.get(*key) != Some(value));
-            panic!("not told: {missing:?}, but {:?}", missing.map(|(key, _)| told.get(key)));
+            let missing = expected.iter().find(|(key, value)| reported.get(*key) != Some(value));
+            panic!("expected {missing:?}, but the watch reported {:?}", missing.map(|(key, _)| reported.get(key)));
         }
     }
 }
 
-/// Changes through all nodes, while each of them is killed and comes back; a part of them while nobody watches.
-async fn nothing_is_missed(mut cluster: Cluster) {
+/// Writes keys while each node in turn is killed and restarted. Some writes happen while no watch is active.
+async fn watch_through_restarts(mut cluster: Cluster) {
     let client = cluster.client().await;
-    let (mut expected, mut told) = (ValuesByKey::new(), ValuesByKey::new());
+    let (mut expected, mut reported) = (ValuesByKey::new(), ValuesByKey::new());
     client.set("users/old", "before").await.unwrap();
     client.set("others/1", "x").await.unwrap();
 
@@ -74,8 +74,8 @@ async fn nothing_is_missed(mut cluster: Cluster) {
     for key in 0..60 {
         write(&client, &mut expected, key, Some(key)).await;
     }
-    let mut resume = until(&client, &mut watch, &mut told, &expected).await;
-    assert!(!told.contains_key("users/old"), "it was there before");
+    let mut resume = catch_up(&client, &mut watch, &mut reported, &expected).await;
+    assert!(!reported.contains_key("users/old"), "a value from before the watch was reported");
 
     for node in 0..cluster.size() {
         for key in 0..30 {
@@ -86,9 +86,9 @@ async fn nothing_is_missed(mut cluster: Cluster) {
             let value = (key % 3 > 0).then_some(2_000 * (node + 1) + key);
             write(&client, &mut expected, key, value).await;
         }
-        until(&client, &mut watch, &mut told, &expected).await;
+        catch_up(&client, &mut watch, &mut reported, &expected).await;
 
-        // Whoever watches ends, too. What it had not dealt with comes again, and what it has missed.
+        // Restart the watch too. It must report the unprocessed changes again, and those that it missed.
         drop(watch);
         for key in 50..70 {
             write(&client, &mut expected, key, (key % 2 > 0).then_some(3_000 * (node + 1) + key)).await;
@@ -96,38 +96,38 @@ async fn nothing_is_missed(mut cluster: Cluster) {
         cluster.launch(node);
         let options = WatchOptions { resume: Some(resume.to_string().parse().unwrap()), ..WatchOptions::default() };
         watch = client.watch("users/", options);
-        resume = until(&client, &mut watch, &mut told, &expected).await;
+        resume = catch_up(&client, &mut watch, &mut reported, &expected).await;
         cluster.wait_until_connected().await;
     }
 
-    // What was told before is not told again, though nodes have brought each other what they missed.
-    until(&client, &mut watch, &mut told, &expected).await;
-    assert!(!told.contains_key("users/old") && !told.contains_key("others/1"));
+    // Repairs between nodes must not cause old values to be reported.
+    catch_up(&client, &mut watch, &mut reported, &expected).await;
+    assert!(!reported.contains_key("users/old") && !reported.contains_key("others/1"));
     client.close().await;
-    assert!(watch.next().await.unwrap().is_none(), "a closed client watches no more");
+    assert!(watch.next().await.unwrap().is_none(), "closing the client must end the watch");
 }
 
 #[tokio::test]
-async fn no_last_value_is_missed_while_nodes_and_watches_end_and_go_on() {
-    nothing_is_missed(Cluster::start(&FEW).await).await;
+async fn last_values_are_reported_across_restarts() {
+    watch_through_restarts(Cluster::start(&FEW_PARTITIONS).await).await;
 }
 
 #[tokio::test]
-async fn no_last_value_is_missed_with_redis_as_storage() {
+async fn last_values_are_reported_on_redis() {
     if has_redis() {
-        nothing_is_missed(Cluster::start(&[&["--storage", "redis"], &FEW[..]].concat()).await).await;
+        watch_through_restarts(Cluster::start(&[&["--storage", "redis"], &FEW_PARTITIONS[..]].concat()).await).await;
     }
 }
 
-/// `dynamomini watch` under way.
-struct Printed {
+/// A running `dynamomini watch` command.
+struct WatchCommand {
     child: Child,
     lines: tokio::io::Lines<BufReader<ChildStdout>>,
 }
 
-impl Printed {
-    fn start(config: &str, words: &[&str]) -> Self {
-        let mut command = program(&[&["watch", "--config", config], words].concat());
+impl WatchCommand {
+    fn start(config: &str, arguments: &[&str]) -> Self {
+        let mut command = program(&[&["watch", "--config", config], arguments].concat());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -135,11 +135,11 @@ impl Printed {
     }
 
     async fn line(&mut self) -> String {
-        timeout(PATIENCE, self.lines.next_line()).await.unwrap().unwrap().expect("it has ended")
+        timeout(TIMEOUT, self.lines.next_line()).await.unwrap().unwrap().expect("the command has exited")
     }
 
-    /// Waits for a line; what was told last before may come again.
-    async fn until(&mut self, expected: &str) {
+    /// Waits for a line, skipping changes that are reported again after a resume.
+    async fn wait_for_line(&mut self, expected: &str) {
         while self.line().await != expected {}
     }
 
@@ -147,55 +147,55 @@ impl Printed {
         serde_json::from_str(&self.line().await).unwrap()
     }
 
-    /// Ends it as ^C does. What it says.
+    /// Sends SIGINT and returns the standard error.
     async fn interrupt(self) -> String {
         send_signal(self.child.id().unwrap(), Signal::INT);
-        let done = timeout(PATIENCE, self.child.wait_with_output()).await.unwrap().unwrap();
-        assert!(done.status.success());
-        stderr(&done)
+        let result = timeout(TIMEOUT, self.child.wait_with_output()).await.unwrap().unwrap();
+        assert!(result.status.success());
+        stderr(&result)
     }
 }
 
 #[tokio::test]
-async fn the_command_prints_changes_as_they_come_and_goes_on_where_it_was() {
-    let cluster = Cluster::start(&FEW).await;
+async fn command_prints_changes_and_resumes() {
+    let cluster = Cluster::start(&FEW_PARTITIONS).await;
     let (client, config) = (cluster.client().await, cluster.client_config());
     let state = cluster.dir().join("state");
     let state = state.to_str().unwrap();
 
-    let mut printed = Printed::start(&config, &["users/", "--json", "--values"]);
-    let begun = printed.object().await;
-    assert!(begun["resume"].is_string() && begun["key"].is_null(), "{begun}");
+    let mut watcher = WatchCommand::start(&config, &["users/", "--json", "--values"]);
+    let first = watcher.object().await;
+    assert!(first["resume"].is_string() && first["key"].is_null(), "{first}");
     client.set("users/1", "ann").await.unwrap();
-    let set = printed.object().await;
+    let set = watcher.object().await;
     assert_eq!(
         (&set["key"], &set["found"], &set["siblings"][0]["value"]),
         (&"users/1".into(), &true.into(), &"ann".into())
     );
     client.remove("users/1").await.unwrap();
-    let gone = printed.object().await;
-    assert_eq!((&gone["key"], &gone["found"]), (&"users/1".into(), &false.into()));
-    assert_eq!(printed.interrupt().await, "");
+    let deleted = watcher.object().await;
+    assert_eq!((&deleted["key"], &deleted["found"]), (&"users/1".into(), &false.into()));
+    assert_eq!(watcher.interrupt().await, "");
 
     client.set("users/2", "bob").await.unwrap();
-    let from = ["users/", "--from", gone["resume"].as_str().unwrap()];
-    let mut printed = Printed::start(&config, &from);
-    printed.until("set\tusers/2").await;
-    assert!(printed.interrupt().await.contains("--from "));
+    let from = ["users/", "--from", deleted["resume"].as_str().unwrap()];
+    let mut watcher = WatchCommand::start(&config, &from);
+    watcher.wait_for_line("set\tusers/2").await;
+    assert!(watcher.interrupt().await.contains("--from "));
 
-    // The first time it begins now, and from then on where it was.
-    let keeping = ["users/", "--state", state, "--values"];
-    let printed = Printed::start(&config, &keeping);
+    // With a state file, the first run starts at the current time and later runs resume.
+    let with_state = ["users/", "--state", state, "--values"];
+    let watcher = WatchCommand::start(&config, &with_state);
     crate::processes::eventually("the watch has begun", async || std::fs::exists(state).unwrap()).await;
-    printed.interrupt().await;
+    watcher.interrupt().await;
     client.set("users/3", "cid").await.unwrap();
-    let mut printed = Printed::start(&config, &keeping);
-    printed.until("set\tusers/3\tcid").await;
-    printed.interrupt().await;
+    let mut watcher = WatchCommand::start(&config, &with_state);
+    watcher.wait_for_line("set\tusers/3\tcid").await;
+    watcher.interrupt().await;
 
-    let refused = run(&["watch", "--config", &config, "--from", "junk"]).await;
-    assert!(refused.status.code() == Some(2) && stderr(&refused).contains("place to resume from"));
-    let refused = run(&["watch", "--config", &config, "--node", "n1"]).await;
-    assert!(stderr(&refused).contains("asks all nodes"), "{}", stderr(&refused));
+    let rejected = run(&["watch", "--config", &config, "--from", "junk"]).await;
+    assert!(rejected.status.code() == Some(2) && stderr(&rejected).contains("place to resume from"));
+    let rejected = run(&["watch", "--config", &config, "--node", "n1"]).await;
+    assert!(stderr(&rejected).contains("asks all nodes"), "{}", stderr(&rejected));
     client.close().await;
 }

@@ -174,5 +174,5 @@ fn programs_written_for_the_client_library_still_compile() {
     let json = rustdoc_json();
     let mut offered = items(&json);
     offered.append(&mut shapes(&json));
-    lists::hold("client.txt", &offered);
+    lists::assert_compatible("client.txt", &offered);
 }

@@ -50,15 +50,15 @@ const REDIS_CHECKS: &[(&str, &str)] = &[
 
 test_each_release!(embedded_store_is_readable, redis_store_is_readable);
 
-/// The values of a key and when they expire, in an order of their own.
+/// The sorted values of a key, with their expiry times.
 type Values = Vec<(Bytes, Option<u64>)>;
 
-/// What is stored: by namespace and key.
+/// The expected contents of the cluster, by namespace and key.
 #[derive(Default)]
 struct Stored(BTreeMap<(&'static str, Bytes), Values>);
 
 fn key(number: usize) -> Bytes {
-    // Some are no text.
+    // Some keys are not valid UTF-8.
     if number.is_multiple_of(5) {
         Bytes::from(vec![0, 255, u8::try_from(number).unwrap()])
     } else {
@@ -67,7 +67,7 @@ fn key(number: usize) -> Bytes {
 }
 
 fn value(seed: usize, len: usize) -> Bytes {
-    (0..len).map(|at| u8::try_from((at * 7 + seed * 13 + at / 251) % 256).unwrap()).collect()
+    (0..len).map(|index| u8::try_from((index * 7 + seed * 13 + index / 251) % 256).unwrap()).collect()
 }
 
 fn values(found: &Found) -> Values {
@@ -76,23 +76,23 @@ fn values(found: &Found) -> Values {
     values
 }
 
-/// Whether these are the same values, with the same ends. The released version let each attempt at a write begin its
-/// life anew, so replicas may have ends that are some attempts apart.
-fn same(one: &Values, other: &Values) -> bool {
-    const ATTEMPTS: u64 = 60_000;
-    let ends = |one: &Option<u64>, other: &Option<u64>| match (one, other) {
-        (Some(one), Some(other)) => one.abs_diff(*other) < ATTEMPTS,
+/// Compares values, with a tolerance for expiry times. An earlier release restarted the TTL with each attempt of a
+/// write, so the replicas' expiry times may differ.
+fn values_match(one: &Values, other: &Values) -> bool {
+    const TOLERANCE_MS: u64 = 60_000;
+    let expiries_match = |one: &Option<u64>, other: &Option<u64>| match (one, other) {
+        (Some(one), Some(other)) => one.abs_diff(*other) < TOLERANCE_MS,
         _ => one == other,
     };
-    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one.0 == other.0 && ends(&one.1, &other.1))
+    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one.0 == other.0 && expiries_match(&one.1, &other.1))
 }
 
-fn of(client: &Client, namespace: &str) -> Client {
+fn in_namespace(client: &Client, namespace: &str) -> Client {
     client.in_namespace(namespace.parse().unwrap())
 }
 
 impl Stored {
-    /// Writes keys in both namespaces; a seventh of them expires, in ten years.
+    /// Writes keys in both namespaces. Every seventh key expires in ten years.
     async fn fill(&mut self, client: &Client, keys: std::ops::Range<usize>) {
         for namespace in ["default", "recent"] {
             let item = |number: usize| BatchPut {
@@ -103,14 +103,14 @@ impl Stored {
                 condition: None,
             };
             let written =
-                of(client, namespace).multi_put(keys.clone().map(item).collect(), PutOptions::default()).await;
+                in_namespace(client, namespace).multi_put(keys.clone().map(item).collect(), PutOptions::default()).await;
             written.into_iter().for_each(|written| drop(written.unwrap()));
             keys.clone().for_each(|number| drop(self.0.insert((namespace, key(number)), Values::new())));
         }
     }
 
-    /// Leaves siblings, deleted keys and a large value.
-    async fn vary(&mut self, cluster: &Cluster) {
+    /// Adds siblings, deleted keys and a large value.
+    async fn add_special_cases(&mut self, cluster: &Cluster) {
         let (one, other) = (cluster.pinned(0).await, cluster.pinned(1).await);
         for number in 0..10 {
             let cart = Bytes::from(format!("cart/{number}"));
@@ -127,32 +127,32 @@ impl Stored {
         self.0.insert(("default", "large".into()), Values::new());
     }
 
-    /// Notes what the cluster gives back, which is what it has to give back later.
-    async fn note(&mut self, client: &Client) {
+    /// Reads all keys and records the results as the expected contents.
+    async fn record_contents(&mut self, client: &Client) {
         for ((namespace, key), expected) in &mut self.0 {
-            *expected = values(&of(client, namespace).get(key.clone()).await.unwrap());
+            *expected = values(&in_namespace(client, namespace).get(key.clone()).await.unwrap());
         }
         let count = |values: usize| self.0.values().filter(|stored| stored.len() == values).count();
         assert!(count(2) == 10 && count(0) == 13 && count(1) > KEYS, "{} {} {}", count(2), count(1), count(0));
         assert!(self.0.values().flatten().any(|(_, expires)| expires.is_some()));
     }
 
-    /// Reads everything through each node.
+    /// Verifies all keys through each node.
     async fn check(&self, cluster: &Cluster, when: &str) {
         for node in 0..cluster.size() {
             let client = cluster.pinned(node).await;
             for ((namespace, key), expected) in &self.0 {
-                let found = of(&client, namespace).get(key.clone()).await.unwrap();
-                assert!(same(&values(&found), expected), "{when}, through {node}: {namespace} {key:?} is {found:?}");
+                let found = in_namespace(&client, namespace).get(key.clone()).await.unwrap();
+                assert!(values_match(&values(&found), expected), "{when}, through {node}: {namespace} {key:?} is {found:?}");
             }
             client.close().await;
         }
     }
 
-    /// Replaces some, deletes some, and adds some.
-    async fn go_on(&mut self, client: &Client) {
+    /// Overwrites, deletes and adds some keys.
+    async fn modify(&mut self, client: &Client) {
         for ((namespace, key), expected) in self.0.iter_mut().step_by(3) {
-            let client = of(client, namespace);
+            let client = in_namespace(client, namespace);
             let seen = client.get(key.clone()).await.unwrap().context;
             if expected.len() == 1 {
                 client.delete(key.clone(), PutOptions::after(&seen)).await.unwrap();
@@ -167,8 +167,8 @@ impl Stored {
     }
 }
 
-/// Every node has by itself what was kept for it elsewhere.
-async fn hints_arrive(cluster: &Cluster) {
+/// Waits until no node has undelivered hints.
+async fn wait_for_hint_delivery(cluster: &Cluster) {
     let client = cluster.client().await;
     for node in 0..cluster.size() {
         eventually("all hints are delivered", async || {
@@ -200,14 +200,14 @@ async fn store_is_readable(release: &Release, storage: &str) {
     let client = cluster.client().await;
     let mut stored = Stored::default();
     stored.fill(&client, 0..KEYS).await;
-    stored.vary(&cluster).await;
+    stored.add_special_cases(&cluster).await;
     if release.serves_redis {
         write_redis_values(&cluster).await;
     }
-    // A node that was killed has no orderly end on its disk, and others keep for it what it misses.
+    // The killed node leaves an unclean log, and the other nodes store hints for it.
     cluster.kill(2).await;
     stored.fill(&client, KEYS..KEYS + 30).await;
-    stored.note(&client).await;
+    stored.record_contents(&client).await;
     client.close().await;
     assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
 
@@ -217,12 +217,12 @@ async fn store_is_readable(release: &Release, storage: &str) {
     if release.serves_redis {
         check_redis_values(&cluster).await;
     }
-    hints_arrive(&cluster).await;
+    wait_for_hint_delivery(&cluster).await;
     let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
     let client = cluster.client().await;
     let late = client.get_with(key(KEYS + 1), all).await.unwrap();
-    assert!(same(&values(&late), &stored.0[&("default", key(KEYS + 1))]), "{late:?}");
-    stored.go_on(&client).await;
+    assert!(values_match(&values(&late), &stored.0[&("default", key(KEYS + 1))]), "{late:?}");
+    stored.modify(&client).await;
     client.close().await;
 
     assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
@@ -245,8 +245,8 @@ async fn redis_store_is_readable(release: &Release) {
 
 /// Restores a full and an incremental backup made by the release into an empty cluster.
 async fn backup_is_restorable(release: &Release) {
-    let folder = tempfile::tempdir().unwrap();
-    let backups = folder.path().to_str().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let backups = dir.path().to_str().unwrap();
     let arguments = [&["--storage", "memory"][..], &SETTINGS].concat();
 
     let source = Cluster::start_from(release.program(), &arguments).await;
@@ -256,9 +256,9 @@ async fn backup_is_restorable(release: &Release) {
     write_redis_values(&source).await;
     run(release.program(), &source.client_config(), &["backup", "create", backups]).await;
     // Only the incremental backup has the siblings, the deletions and the large value.
-    stored.vary(&source).await;
+    stored.add_special_cases(&source).await;
     run(release.program(), &source.client_config(), &["backup", "create", backups]).await;
-    stored.note(&client).await;
+    stored.record_contents(&client).await;
     client.close().await;
     drop(source);
 

@@ -1,47 +1,47 @@
-//! Examples of any message, made from its type alone: a serde format that reads nothing and gives values from a seed,
-//! so that every variant of every enum inside it comes up. Knows no message.
+//! Generates sample values of any `Deserialize` type. A serde deserializer produces seeded random values instead of
+//! reading input, until every variant of every nested enum has appeared.
 
 use std::collections::BTreeSet;
 
 use serde::Deserialize;
 use serde::de::{self, DeserializeSeed, IntoDeserializer, Visitor};
 
-/// Most elements of a list.
+/// The maximum length of a generated list.
 const LIST_MAX: u64 = 2;
-/// Examples in a row that show no new variant before the end is believed.
-const VAIN: usize = 3_000;
+/// Generation stops after this many consecutive samples without a new variant.
+const MISSES_MAX: usize = 3_000;
 
-/// An enum, by its name and first variant, and the number of one of its variants.
+/// An enum, identified by its name and first variant, and the index of one of its variants.
 type Variant = (&'static str, &'static str, usize);
 
-/// Where values come from.
+/// The deserializer that generates the values.
 struct Source {
     state: u64,
-    /// Variants that have been in an example.
-    shown: BTreeSet<Variant>,
-    /// Those of the example that is being made.
-    fresh: BTreeSet<Variant>,
+    /// The variants that accepted samples contain.
+    covered: BTreeSet<Variant>,
+    /// The variants of the sample in progress.
+    current: BTreeSet<Variant>,
 }
 
-/// Examples that show every variant of every enum in a type, each at least one that none before it has.
-pub(crate) fn examples<T: for<'de> Deserialize<'de>>() -> Vec<T> {
-    let mut source = Source { state: 1, shown: BTreeSet::new(), fresh: BTreeSet::new() };
-    let (mut examples, mut vain) = (Vec::new(), 0);
-    while vain < VAIN {
-        source.fresh.clear();
-        // Some types do not take every number or text: another one is tried.
-        let made = T::deserialize(&mut source);
-        let new = !source.fresh.is_subset(&source.shown);
-        match made {
-            Ok(example) if new || examples.is_empty() => {
-                source.shown.append(&mut source.fresh);
-                examples.push(example);
-                vain = 0;
+/// Returns samples that cover every enum variant in a type. Each sample adds at least one variant.
+pub(crate) fn samples<T: for<'de> Deserialize<'de>>() -> Vec<T> {
+    let mut source = Source { state: 1, covered: BTreeSet::new(), current: BTreeSet::new() };
+    let (mut samples, mut misses) = (Vec::new(), 0);
+    while misses < MISSES_MAX {
+        source.current.clear();
+        // Some types reject certain numbers or strings, in which case the next attempt differs.
+        let result = T::deserialize(&mut source);
+        let new = !source.current.is_subset(&source.covered);
+        match result {
+            Ok(sample) if new || samples.is_empty() => {
+                source.covered.append(&mut source.current);
+                samples.push(sample);
+                misses = 0;
             }
-            _ => vain += 1,
+            _ => misses += 1,
         }
     }
-    examples
+    samples
 }
 
 impl Source {
@@ -57,7 +57,7 @@ impl Source {
         self.next() % end
     }
 
-    /// Small numbers, powers of two, and others.
+    /// Returns a small number, a power of two or an arbitrary number.
     fn number(&mut self, bits: u32) -> u64 {
         let bit = self.below(bits.into());
         match self.below(3) {
@@ -67,7 +67,7 @@ impl Source {
         }
     }
 
-    /// What names may consist of.
+    /// Returns a short string that is valid as a name.
     fn text(&mut self) -> String {
         let len = 1 + self.below(6);
         (0..len).map(|_| char::from(b"abcdefgh"[usize::try_from(self.below(8)).expect("below 8")])).collect()
@@ -75,10 +75,10 @@ impl Source {
 }
 
 macro_rules! numbers {
-    ($($ask:ident $give:ident $type:ty, $bits:expr;)*) => {
-        $(fn $ask<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+    ($($deserialize:ident $visit:ident $type:ty, $bits:expr;)*) => {
+        $(fn $deserialize<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
             let number = self.number($bits);
-            visitor.$give(<$type>::try_from(number).expect("it has so many bits"))
+            visitor.$visit(<$type>::try_from(number).expect("the number fits the type"))
         })*
     };
 }
@@ -103,7 +103,7 @@ impl<'de> de::Deserializer<'de> for &mut Source {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
-        Err(de::Error::custom("a message says what it wants to read"))
+        Err(de::Error::custom("messages must not need a self-describing format"))
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
@@ -194,20 +194,20 @@ impl<'de> de::Deserializer<'de> for &mut Source {
     ) -> Result<V::Value, Self::Error> {
         let first = variants.first().copied().unwrap_or_default();
         let variant = |number| (name, first, number);
-        // One that was not shown yet goes first, in half of the cases: the others must come up beside it.
-        let unseen = (0..variants.len()).find(|number| !self.shown.contains(&variant(*number)));
-        let any = usize::try_from(self.below(variants.len() as u64)).expect("a place in a list");
+        // Prefer an unseen variant only half of the time, because seen variants may contain unseen ones.
+        let unseen = (0..variants.len()).find(|number| !self.covered.contains(&variant(*number)));
+        let any = usize::try_from(self.below(variants.len() as u64)).expect("the index fits usize");
         let number = unseen.filter(|_| self.below(2) == 0).unwrap_or(any);
-        self.fresh.insert(variant(number));
+        self.current.insert(variant(number));
         visitor.visit_enum(Chosen { source: self, number: u32::try_from(number).expect("few variants") })
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
-        Err(de::Error::custom("messages have no names in them"))
+        Err(de::Error::custom("messages contain no identifiers"))
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
-        Err(de::Error::custom("nothing in a message is skipped"))
+        Err(de::Error::custom("messages contain no ignored fields"))
     }
 }
 
@@ -239,7 +239,7 @@ impl<'de> de::MapAccess<'de> for Elements<'_> {
     }
 }
 
-/// A variant.
+/// The selected variant of an enum.
 struct Chosen<'a> {
     source: &'a mut Source,
     number: u32,

@@ -27,7 +27,7 @@ fn arguments(release: &Release, example: &str, cluster: &Cluster) -> Vec<OsStrin
 }
 
 #[tokio::test]
-async fn released_examples_run_against_todays_library_and_nodes() {
+async fn released_examples_run_against_current_code() {
     let target_name = |release: &Release, example: &str| format!("{}_{example}", release.name);
     let targets: Vec<String> = RELEASES
         .iter()
@@ -44,9 +44,9 @@ async fn released_examples_run_against_todays_library_and_nodes() {
             let name = target_name(release, example);
             let mut command = Command::new(target_dir().join("debug/examples").join(&name));
             command.args(arguments(release, example, &cluster));
-            let done = output(command).await;
-            let stdout = String::from_utf8_lossy(&done.stdout);
-            assert!(done.status.success() && stdout.contains(expected), "{name}: {stdout}{}", stderr(&done));
+            let result = output(command).await;
+            let stdout = String::from_utf8_lossy(&result.stdout);
+            assert!(result.status.success() && stdout.contains(expected), "{name}: {stdout}{}", stderr(&result));
         }
     }
 }

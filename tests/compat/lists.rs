@@ -28,7 +28,7 @@ pub(crate) fn read(name: &str) -> BTreeSet<String> {
 }
 
 /// Asserts that the current code offers every line that a list has in any release, or records the list.
-pub(crate) fn hold(name: &str, offered: &BTreeSet<String>) {
+pub(crate) fn assert_compatible(name: &str, offered: &BTreeSet<String>) {
     if recording() {
         return record(name, offered);
     }

@@ -1,6 +1,6 @@
 //! Decodes every message as each release encoded it, and encodes it again with the current types.
 //!
-//! The JSON beside the bytes has the names of all fields, so that two fields which changed places are noticed, too.
+//! The JSON next to the bytes includes the field names, which also reveals fields that have been swapped.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use dynamomini::wire::rpc::{Reply, Traced};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::example::examples;
+use crate::example::samples;
 use crate::lists;
 
 const LIST: &str = "messages.txt";
@@ -21,7 +21,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn bytes(hex: &str) -> Bytes {
-    let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    let byte = |offset: usize| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap();
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 
@@ -30,13 +30,13 @@ fn line<T: Serialize>(kind: &str, message: &T) -> String {
     format!("{kind} {encoded} {}", serde_json::to_string(message).unwrap())
 }
 
-/// Examples of all messages, a line each.
-fn of<T: Serialize + DeserializeOwned>(kind: &str) -> Vec<String> {
-    examples::<T>().iter().map(|example| line(kind, example)).collect()
+/// Returns one line for each sample of a message type.
+fn sample_lines<T: Serialize + DeserializeOwned>(kind: &str) -> Vec<String> {
+    samples::<T>().iter().map(|example| line(kind, example)).collect()
 }
 
-/// The line that today's types make of the bytes of a released one.
-fn again<T: Serialize + DeserializeOwned>(kind: &str, encoded: &Bytes) -> String {
+/// Decodes released bytes with the current type, and formats the result as a line.
+fn reencode<T: Serialize + DeserializeOwned>(kind: &str, encoded: &Bytes) -> String {
     match blob::decode::<T>(encoded) {
         Ok(message) => line(kind, &message),
         Err(error) => format!("{kind} {} {error}", hex(encoded)),
@@ -46,21 +46,21 @@ fn again<T: Serialize + DeserializeOwned>(kind: &str, encoded: &Bytes) -> String
 #[test]
 fn released_messages_keep_their_meaning() {
     if lists::recording() {
-        let lines = [of::<Traced>("request"), of::<Reply>("reply"), of::<Credential>("credential")].concat();
+        let lines = [sample_lines::<Traced>("request"), sample_lines::<Reply>("reply"), sample_lines::<Credential>("credential")].concat();
         return lists::record(LIST, lines);
     }
     let released = lists::read(LIST);
-    let today = released.iter().map(|line| {
-        let mut words = line.split(' ');
-        let (kind, encoded) = (words.next().unwrap(), bytes(words.next().unwrap()));
+    let current = released.iter().map(|line| {
+        let mut fields = line.split(' ');
+        let (kind, encoded) = (fields.next().unwrap(), bytes(fields.next().unwrap()));
         match kind {
-            "request" => again::<Traced>(kind, &encoded),
-            "reply" => again::<Reply>(kind, &encoded),
-            "credential" => again::<Credential>(kind, &encoded),
-            other => panic!("{LIST} has a {other}"),
+            "request" => reencode::<Traced>(kind, &encoded),
+            "reply" => reencode::<Reply>(kind, &encoded),
+            "credential" => reencode::<Credential>(kind, &encoded),
+            other => panic!("{LIST} has the unknown kind {other}"),
         }
     });
-    let today: BTreeSet<String> = today.collect();
-    assert!(today.len() > 100, "only {} messages", today.len());
-    lists::hold(LIST, &today);
+    let current: BTreeSet<String> = current.collect();
+    assert!(current.len() > 100, "only {} messages", current.len());
+    lists::assert_compatible(LIST, &current);
 }

@@ -1,5 +1,4 @@
-//! What scripts read: every key of what `--json` prints, with its kind of value, exit statuses, HTTP routes and
-//! metrics.
+//! The outputs that scripts rely on: the keys and types of `--json` output, exit codes, HTTP routes and metrics.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -13,9 +12,9 @@ use crate::lists;
 use crate::processes::{Cluster, PROGRAM, eventually, program, send_signal};
 use crate::released::run;
 
-/// What is asked, in this order; `DIR` stands for the cluster's folder, `TASK` for its latest task, and what follows
-/// `<<` is typed in.
-const ASKED: &[&str] = &[
+/// The commands to run, in order. `DIR` is the cluster's directory, `TASK` is its latest task, and the text after `<<`
+/// is the standard input.
+const COMMANDS: &[&str] = &[
     "put k v --json",
     "put k w --json --node n2",
     "put locked v --if-absent --json",
@@ -82,8 +81,8 @@ const ASKED: &[&str] = &[
     "get k --node n9 --json",
     "certs --dir DIR/other node - --json",
 ];
-/// The same, once n3 has been killed and a write has missed it.
-const ASKED_OF_TWO: &[&str] = &[
+/// The commands to run after n3 has been killed.
+const DEGRADED_COMMANDS: &[&str] = &[
     "put k x --json -w all --strict --timeout 1s",
     "put k y",
     "hints --json",
@@ -95,8 +94,8 @@ const ASKED_OF_TWO: &[&str] = &[
 const ROUTES: &[&str] =
     &["/", "/cluster", "/health", "/metrics", "/health/live", "/health/ready", "/status", "/log", "/nothing"];
 
-/// What a value has: a line for each key with its kind of value.
-fn keys(value: &Value, at: &str, found: &mut BTreeSet<String>) {
+/// Adds a line with the path and type of each key in a JSON value.
+fn collect_keys(value: &Value, path: &str, found: &mut BTreeSet<String>) {
     let kind = match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",
@@ -105,46 +104,46 @@ fn keys(value: &Value, at: &str, found: &mut BTreeSet<String>) {
         Value::Array(_) => "list",
         Value::Object(_) => "object",
     };
-    found.insert(format!("{at}: {kind}"));
+    found.insert(format!("{path}: {kind}"));
     if !lists::recording() {
-        // What is null at one time has a value at others.
-        found.insert(format!("{at}: null"));
+        // A field that is null in one run may have a value in another, and vice versa.
+        found.insert(format!("{path}: null"));
         let others = ["bool", "number", "text", "list", "object"].iter().filter(|_| value.is_null());
-        found.extend(others.map(|kind| format!("{at}: {kind}")));
+        found.extend(others.map(|kind| format!("{path}: {kind}")));
     }
     match value {
-        Value::Array(values) => values.iter().for_each(|value| keys(value, &format!("{at}[]"), found)),
-        Value::Object(fields) => fields.iter().for_each(|(name, value)| keys(value, &format!("{at}.{name}"), found)),
+        Value::Array(values) => values.iter().for_each(|value| collect_keys(value, &format!("{path}[]"), found)),
+        Value::Object(fields) => fields.iter().for_each(|(name, value)| collect_keys(value, &format!("{path}.{name}"), found)),
         _ => {}
     }
 }
 
-/// The latest of the cluster's tasks.
-fn task(cluster: &Cluster) -> String {
+/// Returns the ID of the cluster's latest task.
+fn latest_task(cluster: &Cluster) -> String {
     let listed = program(&["tasks", "list", "--json", "--config", &cluster.client_config()]).output().unwrap();
     let listed: Value = serde_json::from_slice(&listed.stdout).unwrap();
     listed["tasks"].as_array().unwrap().last().unwrap()["id"].as_str().unwrap().to_owned()
 }
 
-/// Runs one line of the lists above, and notes its exit status and the keys of what it prints.
-fn ask(cluster: &Cluster, asked: &str, found: &mut BTreeSet<String>) {
+/// Runs one command, and records its exit code and the keys of its JSON output.
+fn record_command(cluster: &Cluster, entry: &str, found: &mut BTreeSet<String>) {
     let dir = cluster.dir().display().to_string();
-    let (line, input) = asked.split_once(" << ").unwrap_or((asked, ""));
-    let task = if line.contains("TASK") { task(cluster) } else { String::new() };
-    let words: Vec<String> = line.split(' ').map(|word| word.replace("DIR", &dir).replace("TASK", &task)).collect();
-    let mut command = program(&words.iter().map(String::as_str).collect::<Vec<&str>>());
+    let (line, input) = entry.split_once(" << ").unwrap_or((entry, ""));
+    let task = if line.contains("TASK") { latest_task(cluster) } else { String::new() };
+    let arguments: Vec<String> = line.split(' ').map(|word| word.replace("DIR", &dir).replace("TASK", &task)).collect();
+    let mut command = program(&arguments.iter().map(String::as_str).collect::<Vec<&str>>());
     command.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut running = command.spawn().unwrap();
-    running.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-    let done = running.wait_with_output().unwrap();
+    let mut child = command.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
 
-    found.insert(format!("{line}: exit status {}", done.status.code().unwrap()));
+    found.insert(format!("{line}: exit status {}", output.status.code().unwrap()));
     if line.contains("--json") {
-        for (name, text) in [("stdout", done.stdout), ("stderr", done.stderr)] {
-            // Some print one object a line.
+        for (name, text) in [("stdout", output.stdout), ("stderr", output.stderr)] {
+            // Some commands print one object per line.
             for value in serde_json::Deserializer::from_slice(&text).into_iter::<Value>().map_while(Result::ok) {
-                keys(&value, &format!("{line}: {name}"), found);
+                collect_keys(&value, &format!("{line}: {name}"), found);
             }
         }
     }
@@ -166,27 +165,27 @@ async fn watch(cluster: &Cluster, found: &mut BTreeSet<String>) {
         never = writer => never,
     };
     for line in stdout.lines() {
-        keys(&serde_json::from_str(line).unwrap(), "watch --values --json: stdout", found);
+        collect_keys(&serde_json::from_str(line).unwrap(), "watch --values --json: stdout", found);
     }
 }
 
-/// Status and body of what a node answers over HTTP.
+/// Returns the status code and body of an HTTP response.
 fn get(address: &str, route: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {route} HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().to_owned(), body.to_owned())
 }
 
-/// Statuses of the routes, the keys of what is JSON, and metrics with their kinds and labels.
-fn visit(address: &str, found: &mut BTreeSet<String>) {
+/// Records the status and JSON keys of each route, and the type and labels of each metric.
+fn record_routes(address: &str, found: &mut BTreeSet<String>) {
     for route in ROUTES {
         let (status, text) = get(address, route);
         found.insert(format!("GET {route}: status {status}"));
         if let Ok(value) = serde_json::from_str(&text) {
-            keys(&value, &format!("GET {route}"), found);
+            collect_keys(&value, &format!("GET {route}"), found);
         }
         for line in text.lines().filter(|_| *route == "/metrics") {
             if let Some(kind) = line.strip_prefix("# TYPE ") {
@@ -204,28 +203,28 @@ fn visit(address: &str, found: &mut BTreeSet<String>) {
 }
 
 #[tokio::test]
-async fn scripts_find_every_key_status_route_and_metric() {
+async fn released_outputs_are_still_produced() {
     let mut cluster = Cluster::start(&["--", "--set", "cluster.partitions=16"]).await;
     let mut found = BTreeSet::new();
-    for asked in ASKED {
-        ask(&cluster, asked, &mut found);
+    for entry in COMMANDS {
+        record_command(&cluster, entry, &mut found);
     }
     watch(&cluster, &mut found).await;
-    // Each tells of the kinds of requests that it was asked, and some were perhaps asked of n3 alone.
-    ask(&cluster, "status --json", &mut found);
-    (0..cluster.size()).for_each(|node| visit(cluster.field(node, "admin"), &mut found));
+    // A node lists only the request kinds that it has served, and some may have gone only to n3.
+    record_command(&cluster, "status --json", &mut found);
+    (0..cluster.size()).for_each(|node| record_routes(cluster.field(node, "admin"), &mut found));
     cluster.kill(2).await;
-    eventually("n3 is held failed", async || {
+    eventually("n3 is reported as down", async || {
         let members = program(&["members", "--config", &cluster.client_config()]).output().unwrap();
         String::from_utf8_lossy(&members.stdout).contains("failed")
     })
     .await;
-    for asked in ASKED_OF_TWO {
-        ask(&cluster, asked, &mut found);
+    for entry in DEGRADED_COMMANDS {
+        record_command(&cluster, entry, &mut found);
     }
     let file = std::fs::read(cluster.dir().join("cluster.json")).unwrap();
-    keys(&serde_json::from_slice(&file).unwrap(), "cluster.json", &mut found);
-    // `dev` says what it waits for only if a node is slow to end.
+    collect_keys(&serde_json::from_slice(&file).unwrap(), "cluster.json", &mut found);
+    // `dev` only emits the `waiting` event if a node is slow to exit.
     let slow = cluster.pid(1, "pid");
     send_signal(slow, Signal::STOP);
     send_signal(cluster.dev_pid(), Signal::TERM);
@@ -233,9 +232,9 @@ async fn scripts_find_every_key_status_route_and_metric() {
     send_signal(slow, Signal::CONT);
     assert!(cluster.wait_for_dev_exit().await.success(), "{}", cluster.dev_output());
     for event in cluster.events() {
-        keys(&event, &format!("dev --json: {}", event["event"].as_str().unwrap()), &mut found);
+        collect_keys(&event, &format!("dev --json: {}", event["event"].as_str().unwrap()), &mut found);
     }
     // A node reports only the request kinds that it has served, and timers decide when it serves these.
     found.retain(|line| !["requests.dropped", "requests.upkeep"].iter().any(|kind| line.contains(kind)));
-    lists::hold("outputs.txt", &found);
+    lists::assert_compatible("outputs.txt", &found);
 }

@@ -72,7 +72,7 @@ impl Release {
 pub(crate) async fn run(program: &str, client_config: &str, arguments: &[&str]) -> String {
     let mut client = command(program, arguments);
     client.env("DYNAMOMINI_CLIENT_CONFIG", client_config);
-    let done = output(client).await;
-    assert!(done.status.success(), "{program} {arguments:?}: {}", stderr(&done));
-    String::from_utf8(done.stdout).unwrap()
+    let result = output(client).await;
+    assert!(result.status.success(), "{program} {arguments:?}: {}", stderr(&result));
+    String::from_utf8(result.stdout).unwrap()
 }

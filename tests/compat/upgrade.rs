@@ -147,14 +147,14 @@ async fn nodes_report_their_protocols(release: &Release) {
 }
 
 #[tokio::test]
-async fn a_watch_says_which_nodes_are_too_old_for_it() {
+async fn watch_reports_nodes_that_are_too_old() {
     let cluster = Cluster::start_from(D87AF99.program(), &SETTINGS).await;
-    let mut verb = command(PROGRAM, &["watch"]);
-    verb.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config());
-    let refused = output(verb).await;
-    assert_eq!(refused.status.code(), Some(1));
+    let mut watch = command(PROGRAM, &["watch"]);
+    watch.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config());
+    let result = output(watch).await;
+    assert_eq!(result.status.code(), Some(1));
     for node in 0..cluster.size() {
-        let why = format!("{}: it speaks protocol 1, and this takes 2: upgrade it", cluster.name(node));
-        assert!(stderr(&refused).contains(&why), "{}", stderr(&refused));
+        let reason = format!("{}: it speaks protocol 1, and this takes 2: upgrade it", cluster.name(node));
+        assert!(stderr(&result).contains(&reason), "{}", stderr(&result));
     }
 }

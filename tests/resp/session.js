@@ -1,4 +1,4 @@
-// A session of ioredis, plain and for clusters, with the node at the port that is the argument.
+// Exercises the standalone and cluster clients of ioredis against the node on the given port.
 const assert = require('node:assert');
 
 let Redis;
@@ -18,7 +18,7 @@ async function session(client, name) {
   await client.hset(name + 'h', { a: 1, b: 2 });
   assert.deepEqual(await client.hgetall(name + 'h'), { a: '1', b: '2' });
 
-  // Many at once on one connection: answers must come in the order of the commands.
+  // Pipelined commands must get their replies in order.
   const keys = Array.from({ length: 300 }, (_, number) => `${name}p${number}`);
   await Promise.all(keys.map((key) => client.set(key, key)));
   assert.deepEqual(await Promise.all(keys.map((key) => client.get(key))), keys);

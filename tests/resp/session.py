@@ -1,4 +1,4 @@
-"""A session of redis-py, plain and for clusters, with the node at the port that is the argument."""
+"""Exercises the standalone and cluster clients of redis-py against the node on the given port."""
 
 import sys
 
@@ -40,6 +40,6 @@ for number, client in enumerate(clients):
 
 try:
     clients[0].hget("py0:l", "f")
-    raise AssertionError("a list is no hash")
+    raise AssertionError("HGET on a list succeeded")
 except redis.ResponseError as error:
     assert "WRONGTYPE" in str(error) or "wrong kind" in str(error), error

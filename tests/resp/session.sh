@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# A session of redis-cli and redis-benchmark with the node at port $1.
+# Exercises redis-cli and redis-benchmark against the node on port $1.
 set -euo pipefail
 command -v redis-cli >/dev/null || { echo 'redis-cli is not installed'; exit 77; }
 
 cli() { redis-cli -p "$port" "$@"; }
-is() { [ "$2" = "$3" ] || { printf '%s: %s instead of %s\n' "$1" "$2" "$3"; exit 1; }; }
+expect() { [ "$2" = "$3" ] || { printf '%s: %s instead of %s\n' "$1" "$2" "$3"; exit 1; }; }
 port=$1
 
-is set "$(cli set greeting 'hello there')" OK
-is get "$(cli get greeting)" 'hello there'
-is resp3 "$(cli -3 hset user name Ada age 36)" 2
-is hgetall "$(cli hgetall user | tr '\n' ' ')" 'name Ada age 36 '
-is cluster "$(cli -c incr visits)" 1
-is pipe "$(seq 100 | sed 's/.*/set pipe:& &/' | cli --pipe | tail -1)" 'errors: 0, replies: 100'
-is scan "$(cli --scan --pattern 'pipe:*' | wc -l)" 100
+expect set "$(cli set greeting 'hello there')" OK
+expect get "$(cli get greeting)" 'hello there'
+expect resp3 "$(cli -3 hset user name Ada age 36)" 2
+expect hgetall "$(cli hgetall user | tr '\n' ' ')" 'name Ada age 36 '
+expect cluster "$(cli -c incr visits)" 1
+expect pipe "$(seq 100 | sed 's/.*/set pipe:& &/' | cli --pipe | tail -1)" 'errors: 0, replies: 100'
+expect scan "$(cli --scan --pattern 'pipe:*' | wc -l)" 100
 for options in '-P 1' '-P 16' '--cluster'; do
-    # shellcheck disable=SC2086 # several words
+    # shellcheck disable=SC2086 # the options must be split
     redis-benchmark -p "$port" -t set,get -n 500 -c 10 -r 1000 $options -q >/dev/null
 done

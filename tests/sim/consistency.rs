@@ -143,7 +143,7 @@ fn paused_increment_does_not_resurrect_deleted_key() {
         // The key is 1 if the increment took effect after the deletion.
         let values = staggered(async |key| settled_value(cluster, key).await).await;
         let resurrected = values.iter().filter(|value| ![Reply::Nil, Reply::bulk("1")].contains(value));
-        assert_eq!(resurrected.map(Reply::to_string).collect::<Vec<_>>(), ["deleted keys were resurrected"; 0], "deleted keys are back");
+        assert_eq!(resurrected.map(Reply::to_string).collect::<Vec<_>>(), [""; 0], "deleted keys were resurrected");
     });
 }
 

@@ -231,7 +231,7 @@ fn duplicate_on_disk_of_down_node_has_no_effect() {
         cluster.restart_node(2).await;
         converged(&cluster).await;
         for key in &keys {
-            assert_eq!(values(&later, key).await.unwrap(), ["{key} was resurrected"; 0], "{key} is back");
+            assert_eq!(values(&later, key).await.unwrap(), [""; 0], "{key} was resurrected");
         }
 
         assert!(cluster.metric(1, REQUEST_IDS_METRIC).await > 0.0);
@@ -346,7 +346,7 @@ fn ttl_counts_from_the_call() {
         written.unwrap();
         assert_eq!(values(&other, "key").await.unwrap(), ["value"]);
         tokio::time::sleep_until(start + TTL + Duration::from_millis(100)).await;
-        assert_eq!(values(&other, "the value outlived its TTL").await.unwrap(), [""; 0], "it outlives its time");
+        assert_eq!(values(&other, "key").await.unwrap(), [""; 0], "the value outlived its TTL");
     });
 }
 
@@ -367,7 +367,7 @@ fn ttl_includes_connection_setup() {
         join(writer.set_with("key", "value", SetOptions::default().ttl(TTL)), heal).await.0.unwrap();
         assert_eq!(values(&reader, "key").await.unwrap(), ["value"]);
         tokio::time::sleep_until(start + TTL + SLACK).await;
-        assert_eq!(values(&reader, "the value outlived its TTL").await.unwrap(), [""; 0], "it outlives its time");
+        assert_eq!(values(&reader, "key").await.unwrap(), [""; 0], "the value outlived its TTL");
     });
 }
 
@@ -408,7 +408,7 @@ fn lose_first_request(also_lose_handshake: bool) {
         join(writer.set_with("key", "value", SetOptions::default().ttl(TTL)), loss).await.0.unwrap();
         assert!(start.elapsed() > TTL / 8, "no packet was lost");
         tokio::time::sleep_until(start + TTL + SLACK).await;
-        assert_eq!(values(&reader, "the value outlived its TTL").await.unwrap(), [""; 0], "it outlives its time");
+        assert_eq!(values(&reader, "key").await.unwrap(), [""; 0], "the value outlived its TTL");
     });
 }
 

@@ -55,6 +55,6 @@ mod watch;
 /// test. `SIM_LOG=FILE` writes every packet and event to a file, so that diverging runs can be compared.
 #[test]
 fn seed_from_environment() {
-    let seed = std::env::var("SIM_SEED must be a number").map_or(1, |text| text.parse().expect("SIM_SEED is a number"));
+    let seed = std::env::var("SIM_SEED").map_or(1, |text| text.parse().expect("SIM_SEED must be a number"));
     println!("trace {:016x}", chaos::run(seed));
 }

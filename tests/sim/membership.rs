@@ -146,6 +146,6 @@ fn junk_datagrams_are_counted_and_ignored() {
             dropped += count;
         }
         assert!(dropped >= 499, "{dropped} of 500 were counted");
-        assert_eq!(cluster.gossip_counter(1, "junk passed authentication").await, 0, "junk came past the seal");
+        assert_eq!(cluster.gossip_counter(1, "refused_malformed").await, 0, "junk passed authentication");
     });
 }

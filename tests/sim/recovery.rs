@@ -262,7 +262,7 @@ fn online_rollback_causes_no_resurrection_or_stale_read() {
 #[test]
 fn check_detects_resurrection_when_peers_forget() {
     let violations = simulate(2_000, 0.1, |simulation| rollback_scenario(simulation, NodeState::Down, Sabotage::PeersForget));
-    assert!(violations.iter().any(|text| text.contains("no deleted value was resurrected: {violations:#?}")), "what was deleted did not return: {violations:#?}");
+    assert!(violations.iter().any(|text| text.contains("shows")), "no deleted value was resurrected: {violations:#?}");
 }
 
 /// No checkpoint was written and no tombstone was collected since the snapshot, so only the progress that peers have

@@ -28,7 +28,7 @@ const ROUNDS: usize = 60;
 /// Returns a function that reports whether the time budget is spent. Tests run in parallel, so their budgets overlap.
 #[expect(clippy::disallowed_methods, reason = "fuzzing is bounded by real time")]
 fn time_budget() -> impl Fn() -> bool {
-    let seconds = std::env::var("FUZZ_SECONDS must be a number").ok().map(|text| text.parse().expect("FUZZ_SECONDS is a number"));
+    let seconds = std::env::var("FUZZ_SECONDS").ok().map(|text| text.parse().expect("FUZZ_SECONDS must be a number"));
     let (start, budget) = (std::time::Instant::now(), Duration::from_secs(seconds.unwrap_or(8)));
     move || start.elapsed() >= budget
 }
