@@ -193,13 +193,13 @@ async fn node_reports_rejection_by_seed_and_exits_on_sigterm() {
 #[tokio::test]
 async fn node_waits_for_renewed_certificate() {
     let mut node = StandaloneNode::new("");
-    node.issue(&crate::refusals::days_ago(20), 10);
+    node.issue(&crate::rejections::days_ago(20), 10);
     node.start();
     wait_until_blocked_on(&node.admin, &["n9.crt expired on"]).await;
 
     let cert = node.dir.path().join("n9.crt");
     let old = std::fs::read(&cert).unwrap();
-    node.issue(&crate::refusals::days_ago(20), 10);
+    node.issue(&crate::rejections::days_ago(20), 10);
     std::fs::write(&cert, old).unwrap();
     wait_until_blocked_on(&node.admin, &["n9.key does not belong to the certificate"]).await;
 
@@ -265,7 +265,7 @@ async fn node_reports_rejection_by_peers_to_systemd() {
 async fn node_is_not_ready_after_certificate_expires() {
     let mut node = StandaloneNode::new("");
     // The one-day certificate expires in twenty seconds.
-    node.issue(&crate::refusals::ago(Duration::from_secs(86_400 - 20)), 1);
+    node.issue(&crate::rejections::ago(Duration::from_secs(86_400 - 20)), 1);
     node.start();
     wait_until_ready(&node.admin).await;
     wait_until_blocked_on(&node.admin, &["certificate", "expired"]).await;

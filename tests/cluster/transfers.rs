@@ -19,7 +19,7 @@ use dynamomini::wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
 use crate::ownership::{add_node, cli};
 use crate::processes::{Cluster, eventually};
 use crate::steady::{self, Load};
-use crate::sync::converged;
+use crate::anti_entropy::converged;
 
 /// The number of keys that are written once, before the change.
 const KEYS: usize = 400;

@@ -14,7 +14,7 @@ mod processes;
 #[path = "../support/steady.rs"]
 mod steady;
 
-mod example;
+mod samples;
 mod lists;
 mod released;
 mod resp;

@@ -11,7 +11,7 @@ use dynamomini::wire::rpc::{Reply, Traced};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::example::samples;
+use crate::samples::samples;
 use crate::lists;
 
 const LIST: &str = "messages.txt";

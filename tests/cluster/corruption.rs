@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dynamomini::client::{Client, PutOptions};
 
 use crate::processes::{Cluster, counter, eventually};
-use crate::sync::{converged, fill, assert_has_all_keys, sizes, statuses, value};
+use crate::anti_entropy::{converged, fill, assert_has_all_keys, sizes, statuses, value};
 
 /// The index of the node whose files are corrupted.
 const VICTIM: usize = 1;
