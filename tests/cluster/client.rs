@@ -10,7 +10,8 @@ use dynamomini::types::{ConflictPolicy, Consistency, Copies, NamespacePolicy};
 use dynamomini::wire::rpc::ServeError;
 use tokio::time::Instant;
 
-use crate::inprocess::{Cluster, Setup, Storage, bytes, eventually, namespace};
+use crate::inprocess::{Cluster, Setup, Storage, bytes, namespace};
+use crate::processes::eventually;
 
 fn values(found: &Found) -> BTreeSet<Bytes> {
     found.siblings.iter().map(|sibling| sibling.value.clone()).collect()
@@ -143,7 +144,7 @@ async fn values_expire() {
     let found = client.get("k").await.unwrap();
     assert!(found.siblings.iter().all(|sibling| sibling.expires_at.is_some()));
     for client in [&client, &brief] {
-        eventually("the value expires", async || (!client.get("k").await.unwrap().exists()).then_some(())).await;
+        eventually("the value expires", async || !client.get("k").await.unwrap().exists()).await;
     }
     assert!(brief.get("longer").await.unwrap().exists());
     assert_eq!(all_keys(&brief, "", ScanOptions::default()).await, ["longer"]);

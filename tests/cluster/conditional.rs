@@ -4,7 +4,8 @@ use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, ClientError, PutOptions};
 use futures_util::future::join_all;
 
-use crate::inprocess::{Cluster, Setup, Storage, bytes, eventually};
+use crate::inprocess::{Cluster, Setup, Storage, bytes};
+use crate::processes::eventually;
 
 fn is_condition_failure(error: &ClientError) -> bool {
     matches!(error, ClientError::Condition(_)) && !error.may_have_applied() && !error.is_retryable()
@@ -92,10 +93,10 @@ async fn conditional_write_needs_majority_of_owners() {
     cluster.stop(2).await;
     let wait_for_peers_up = async |cluster: &Cluster, others: usize| {
         eventually("n1 sees that the peer is down", async || {
-            let status = client.status(&cluster.name(0)).await.ok()?;
+            let Ok(status) = client.status(&cluster.name(0)).await else { return false };
             let count_in = |state: &str| status.peers.iter().filter(|peer| peer.state == state).count();
             // A write would wait for peers that are still connecting.
-            (count_in("up") == others && count_in("connecting") == 0).then_some(())
+            count_in("up") == others && count_in("connecting") == 0
         })
         .await;
     };

@@ -17,7 +17,8 @@ use futures_util::{StreamExt, stream};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use crate::inprocess::{ADMIN, Cluster, Setup, Storage, bytes, eventually, material};
+use crate::inprocess::{ADMIN, Cluster, Setup, Storage, bytes, material};
+use crate::processes::eventually;
 use crate::processes::{Cluster as Processes, send_signal};
 use crate::steady::{Phases, Report, Load, run};
 
@@ -111,7 +112,7 @@ async fn address_changes_cause_no_errors() {
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         cluster.relocate(1).await;
-        eventually("the client learns the new address", async || (address(&client) == Some(cluster.address(1))).then_some(())).await;
+        eventually("the client learns the new address", async || address(&client) == Some(cluster.address(1))).await;
         sleep(Duration::from_millis(500)).await;
         endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     };

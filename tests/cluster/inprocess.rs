@@ -1,7 +1,6 @@
 //! An in-process cluster with real QUIC and any storage engine. Tests can stop, kill and restart its nodes.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -31,6 +30,7 @@ use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
 use crate::certs::{Authority, IssuedCert};
 use crate::gossip;
+use crate::processes::eventually;
 use crate::redis::Server;
 
 /// The maximum time to wait for a shutdown or a response.
@@ -212,8 +212,13 @@ impl Cluster {
             StoreIdentity { cluster: self.info.cluster.clone(), node: name.clone(), buckets: self.info.partitions };
         let config = self.store_config(index);
         // A killed node may hold its file locks for a moment.
-        let engine =
-            eventually("the storage engine opens", async || Engine::open(&config, &identity, &env).await.ok()).await.0;
+        let mut opened = None;
+        eventually("the storage engine opens", async || {
+            opened = Engine::open(&config, &identity, &env).await.ok();
+            opened.is_some()
+        })
+        .await;
+        let (engine, _) = opened.unwrap();
         let member = &mut self.members[index];
         let issued = self.authority.issue(&[&format!("dynamomini://node/{name}")]);
         member.faults = Arc::default();
@@ -337,9 +342,8 @@ impl Cluster {
         let names: Vec<NodeName> = running.map(|member| member.name.clone()).collect();
         for name in &names {
             eventually("all peers are up", async || {
-                let status = client.status(name).await.ok()?;
-                let peers = status.peers.iter().filter(|peer| names.contains(&peer.name));
-                peers.clone().all(|peer| peer.state == "up").then_some(())
+                let Ok(status) = client.status(name).await else { return false };
+                status.peers.iter().filter(|peer| names.contains(&peer.name)).all(|peer| peer.state == "up")
             })
             .await;
         }
@@ -428,19 +432,6 @@ fn links() -> LinkSettings {
 
 pub(crate) fn namespace(name: &str) -> Namespace {
     Namespace::new(name).unwrap()
-}
-
-/// Asks again and again until there is an answer.
-pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(description: &str, ask: impl Fn() -> F) -> T {
-    let waiting = async {
-        loop {
-            if let Some(answer) = ask().await {
-                return answer;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("waited in vain until {description}"))
 }
 
 pub(crate) fn bytes(text: &'static str) -> Bytes {

@@ -10,7 +10,8 @@ use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
 
-use crate::inprocess::{Cluster, Setup, RawLink, eventually, namespace};
+use crate::inprocess::{Cluster, Setup, RawLink, namespace};
+use crate::processes::eventually;
 
 fn item(key: &[u8], value: usize, sequence: u64) -> PutItem {
     PutItem {
@@ -148,7 +149,7 @@ async fn quorums_above_n_are_rejected() {
         assert!(written.acks >= count, "{level}: {}", written.acks);
         // With R = 1, the read may at first go to a replica that does not have the write yet.
         let description = format!("the key is readable with R = {level}");
-        eventually(&description, async || client.get_with("k", r(level)).await.unwrap().exists().then_some(())).await;
+        eventually(&description, async || client.get_with("k", r(level)).await.unwrap().exists()).await;
     }
 }
 
