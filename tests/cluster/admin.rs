@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::exposition::Family;
-use crate::processes::{Cluster, stderr, eventually, run, send_signal};
+use crate::processes::{report_skip, Cluster, stderr, eventually, run, send_signal};
 use crate::{exposition, inprocess};
 
 /// The page that documents the alerts.
@@ -76,7 +76,7 @@ fn promtool(text: &str) {
     let checker =
         Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let Ok(mut checker) = checker else {
-        eprintln!("########## promtool is not installed: only the checks of this test were made ##########");
+        report_skip("the promtool check, because promtool is not installed");
         return;
     };
     checker.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();

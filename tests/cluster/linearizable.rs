@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep};
 
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Servers, Workload};
-use crate::processes::{Cluster, eventually, has_redis, send_signal, unshared};
+use crate::processes::{report_skip, Cluster, eventually, has_redis, send_signal, unshared};
 use crate::redis::Server;
 use crate::resp_client::Connection;
 
@@ -78,7 +78,7 @@ async fn model_matches_real_redis() {
     eventually("redis-server accepts connections", async || socket.connect(1).await.is_ok()).await;
     let mut control = socket.connect(1).await.unwrap();
     if control.call("SET probe 1 NX GET").await.is_error() {
-        return eprintln!("########## SKIPPED: the model describes Redis 7.0 or later ##########");
+        return report_skip("the model describes Redis 7.0 or later");
     }
 
     for clients in [1, 4] {

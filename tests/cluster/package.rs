@@ -4,12 +4,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::{PROGRAM, stderr, output};
+use crate::processes::{report_skip, PROGRAM, stderr, output};
 
 #[tokio::test]
 async fn debian_package_is_complete() {
     if Command::new("dpkg-deb").arg("--version").output().is_err() {
-        eprintln!("########## SKIPPED: there is no dpkg-deb: the package was not built ##########");
+        report_skip("dpkg-deb is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();

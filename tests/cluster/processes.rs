@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
@@ -34,13 +35,19 @@ pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut
     }
 }
 
+/// Reports that a test, or a part of one, was skipped.
+pub(crate) fn report_skip(reason: &str) {
+    // The test harness hides the output of `eprintln!` when a test passes, but does not capture direct writes.
+    std::io::stderr().write_all(format!("########## SKIPPED: {reason} ##########\n").as_bytes()).unwrap();
+}
+
 /// Checks whether redis-server is installed. If not, reports the test as skipped, or fails if Redis is required.
 pub(crate) fn has_redis() -> bool {
     const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS";
     let found = Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_ok();
     if !found {
         assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "redis-server is not installed, and {REQUIRE}=1");
-        eprintln!("########## SKIPPED: redis-server is not installed ({REQUIRE}=1 makes this an error) ##########");
+        report_skip(&format!("redis-server is not installed ({REQUIRE}=1 makes this an error)"));
     }
     found
 }
@@ -86,7 +93,7 @@ pub(crate) fn unshared(kind: char, setup: &str, script: &str, dir: &Path) -> Opt
     let is_allowed = |flags: &String| inside(flags, "true").output().is_ok_and(|output| output.status.success());
     let flags = [format!("-{kind}"), format!("-r{kind}")].into_iter().find(is_allowed);
     if flags.is_none() {
-        eprintln!("########## SKIPPED: unshare is not allowed here for: {setup} ##########");
+        report_skip(&format!("namespaces are not allowed, or this setup failed: {setup}"));
     }
     Some(inside(&flags?, script))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
-use crate::processes::{Cluster, stderr, has_redis, output};
+use crate::processes::{report_skip, Cluster, stderr, has_redis, output};
 
 /// The directory of the client scripts.
 const SCRIPTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");
@@ -24,7 +24,7 @@ fn check_script(script: &str, result: &Output) -> bool {
         return true;
     }
     assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "{script}: {printed}");
-    eprintln!("########## SKIPPED: {script}: {printed} ({REQUIRE}=1 makes this an error) ##########");
+    report_skip(&format!("{script}: {printed} ({REQUIRE}=1 makes this an error)"));
     false
 }
 

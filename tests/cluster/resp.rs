@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
-use crate::processes::{Cluster, eventually, has_redis, send_signal};
+use crate::processes::{report_skip, Cluster, eventually, has_redis, send_signal};
 use crate::redis::Server;
 
 /// Commands whose replies must match those of Redis.
@@ -367,7 +367,7 @@ fn allowed_connections(wanted: u64) -> u64 {
         setrlimit(Resource::Nofile, Rlimit { current: Some(max_files), maximum: limit.maximum }).unwrap();
     }
     if max_files < wanted + OTHERS {
-        eprintln!("########## {max_files} open files are allowed: fewer connections than {wanted} are tried ##########");
+        report_skip(&format!("some of the {wanted} connections, because the open-file limit is {max_files}"));
     }
     max_files - OTHERS
 }

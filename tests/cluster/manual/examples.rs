@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::{Page, is_recording, path_of};
-use crate::processes::{PROGRAM, command, eventually, has_redis, output, send_signal};
+use crate::processes::{report_skip, PROGRAM, command, eventually, has_redis, output, send_signal};
 
 /// The first port of `dynamomini dev` as the manual shows it. The tests use whichever ports are free.
 const SHOWN_BASE_PORT: u64 = 7600;
@@ -177,7 +177,7 @@ impl Workspace {
         };
         if !self.command(interpreter, &[flag, import]).output().is_ok_and(|probe| probe.status.success()) {
             assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "{interpreter} failed to run `{import}`");
-            eprintln!("########## SKIPPED: {page}: `{import}` failed ({REQUIRE}=1 makes this an error) ##########");
+            report_skip(&format!("{page}: `{import}` failed ({REQUIRE}=1 makes this an error)"));
             return None;
         }
         let source = move_ports(source, SHOWN_BASE_PORT, self.base_port);
