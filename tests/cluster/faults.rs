@@ -89,6 +89,7 @@ async fn killed_and_paused_processes_cause_no_errors() {
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     check(&report, LOAD.requests);
     eprintln!("longest: {}", report.longest_by_phase(&phases));
+    assert!(client.metrics().failovers > 0, "no request was affected by the faults: {:?}", client.metrics());
     client.close().await;
 }
 

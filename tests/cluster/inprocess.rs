@@ -25,6 +25,7 @@ use dynamomini::storage::{Durability, Engine, RedisConfig, StoreConfig, StoreIde
 use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, TraceId, Zone};
 use dynamomini::wire::blob;
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
+use dynamomini::wire::sync::RepairRequest;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
@@ -348,6 +349,22 @@ impl Cluster {
             .await;
         }
         client.close().await;
+    }
+
+    /// Starts a repair on every node, and waits until each has compared all of its partitions with their other owners.
+    pub(crate) async fn run_anti_entropy(&self, client: &Client) {
+        for member in &self.members {
+            let mut since_ms = None;
+            eventually("the node has compared all of its partitions", async || {
+                let request = RepairRequest { partition: None, since_ms };
+                let Ok(progress) = client.repair(&member.name, request).await else { return false };
+                since_ms = Some(progress.since_ms);
+                !progress.trees.is_empty()
+                    && progress.sync.known == progress.sync.partitions
+                    && progress.trees.iter().all(|tree| tree.done == tree.peers)
+            })
+            .await;
+        }
     }
 
     pub(crate) fn name(&self, index: usize) -> NodeName {

@@ -89,7 +89,8 @@ async fn restored_data_directory_resurrects_nothing() {
         status.is_some_and(|status| counter(&status, "went_back_dropped") >= dropped / 2 && status.health == "ok")
     })
     .await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    // Anti-entropy would spread any old value that the node still has.
+    cluster.run_anti_entropy(&client).await;
     for number in 0..KEYS {
         let (values, _) = read_all(&client, key(number)).await;
         assert_eq!(values, usize::from(number % 3 == 0), "{}", key(number));

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
@@ -230,15 +232,31 @@ fn all_differences_are_documented() {
     }
 }
 
-/// Adds one so many times through one node after the other, as clients with retries do. Returns the numbers that were
-/// answered, and how often it is not known whether one was added.
+/// The state that the counter test shares with its client threads.
+#[derive(Default)]
+struct Progress {
+    successes: AtomicUsize,
+    stopped: AtomicBool,
+}
+
+impl Progress {
+    /// Waits until the clients have completed another 100 increments.
+    async fn advance(&self, phase: &str) {
+        let target = self.successes.load(Ordering::Relaxed) + 100;
+        let description = format!("increments succeed {phase}");
+        eventually(&description, async || self.successes.load(Ordering::Relaxed) >= target).await;
+    }
+}
+
+/// Increments the counter until the test stops, moving to the next node after a failure. Returns the replies of the
+/// successful increments, and the number of increments with an unknown outcome.
 #[expect(clippy::disallowed_methods, reason = "ordinary Redis clients block their threads")]
-fn count(nodes: &[String], first: usize, times: usize) -> (Vec<i64>, usize) {
+fn increment_until_stopped(nodes: &[String], first: usize, progress: &Progress) -> (Vec<i64>, usize) {
     let (mut numbers, mut unknown, mut node) = (Vec::new(), 0, first);
     let mut connection: Option<Connection<TcpStream>> = None;
-    let deadline = Instant::now() + Duration::from_secs(90);
-    while numbers.len() + unknown < times {
-        assert!(Instant::now() < deadline, "{} of {times} in 90 s", numbers.len());
+    let deadline = Instant::now() + Duration::from_secs(600);
+    while !progress.stopped.load(Ordering::Relaxed) {
+        assert!(Instant::now() < deadline, "the test never stopped its clients");
         let Some(open) = &mut connection else {
             node = (node + 1) % nodes.len();
             connection = TcpStream::connect(&nodes[node]).ok().map(|stream| {
@@ -249,13 +267,16 @@ fn count(nodes: &[String], first: usize, times: usize) -> (Vec<i64>, usize) {
             continue;
         };
         match open.call("incr hits") {
-            Ok(reply) if reply.head.starts_with(b":") => numbers.push(reply.value().parse().unwrap()),
+            Ok(reply) if reply.head.starts_with(b":") => {
+ numbers.push(reply.value().parse().unwrap());
+ progress.successes.fetch_add(1, Ordering::Relaxed);
+ }
             Ok(reply) if reply.head.starts_with(b"-TRYAGAIN") => connection = None,
             Ok(reply) => {
                 assert!(reply.head.starts_with(b"-UNCERTAIN"), "{}", reply.text());
                 unknown += 1;
             }
-            // It may have been added before the node died.
+            // The increment may have been applied before the node died.
             Err(_) => {
                 unknown += 1;
                 connection = None;
@@ -269,37 +290,39 @@ fn count(nodes: &[String], first: usize, times: usize) -> (Vec<i64>, usize) {
 #[expect(clippy::disallowed_methods, reason = "ordinary Redis clients block their threads")]
 async fn counter_is_exact_while_nodes_are_killed_and_paused() {
     const CLIENTS: usize = 6;
-    const TIMES: usize = 150;
     let mut cluster = Cluster::start(&[]).await;
     let nodes: Vec<String> = (0..cluster.size()).map(|node| cluster.field(node, "redis").to_owned()).collect();
+    let progress = Arc::new(Progress::default());
     let counting: Vec<_> = (0..CLIENTS)
         .map(|client| {
-            let nodes = nodes.clone();
-            std::thread::spawn(move || count(&nodes, client, TIMES))
+            let (nodes, progress) = (nodes.clone(), progress.clone());
+            std::thread::spawn(move || increment_until_stopped(&nodes, client, &progress))
         })
         .collect();
 
-    // One node after the other: a majority goes on.
-    let pause = || tokio::time::sleep(Duration::from_millis(700));
-    pause().await;
+    // Only one node is affected at a time, so a majority must keep the counter available.
+    progress.advance("before any fault").await;
     cluster.kill(0).await;
-    pause().await;
+    progress.advance("while n1 is down").await;
     cluster.launch(0);
     cluster.wait_until_connected().await;
+    progress.advance("after n1 has restarted").await;
     send_signal(cluster.pid(1, "pid"), Signal::STOP);
-    pause().await;
+    progress.advance("while n2 is paused").await;
     send_signal(cluster.pid(1, "pid"), Signal::CONT);
+    progress.advance("after n2 has resumed").await;
+    progress.stopped.store(true, Ordering::Relaxed);
 
     let counted: Vec<_> = counting.into_iter().map(|counting| counting.join().unwrap()).collect();
     let unknown: usize = counted.iter().map(|(_, unknown)| unknown).sum();
     let mut numbers: Vec<i64> = counted.into_iter().flat_map(|(numbers, _)| numbers).collect();
-    let answered = numbers.len();
+    let succeeded = numbers.len();
     numbers.sort_unstable();
     numbers.dedup();
-    assert_eq!(numbers.len(), answered, "two clients were told one number: an increment was lost");
+    assert_eq!(numbers.len(), succeeded, "two increments returned the same number");
     let total: i64 = connect(&cluster, 2).unwrap().call("get hits").unwrap().value().parse().unwrap();
     let total = usize::try_from(total).unwrap();
-    assert!((answered..=answered + unknown).contains(&total), "{total} of {answered} and {unknown} that are not known");
+    assert!((succeeded..=succeeded + unknown).contains(&total), "the counter is {total} after {succeeded} successful and {unknown} uncertain increments");
 }
 
 #[tokio::test]

@@ -87,13 +87,13 @@ async fn has_expected_keys(cluster: &Cluster, index: usize) -> bool {
     all
 }
 
-async fn assert_no_resurrection(cluster: &Cluster) {
+async fn assert_no_resurrection(cluster: &Cluster, client: &Client) {
     for _ in 0..2 {
         for index in 0..3 {
             eventually("the node has the expected keys", async || has_expected_keys(cluster, index).await).await;
         }
-        // Comparisons and rounds of dropping go on.
-        tokio::time::sleep(GRACE_PERIOD).await;
+        // Anti-entropy would spread any old value that a node still has.
+        cluster.run_anti_entropy(client).await;
     }
     for index in 0..3 {
         assert!(has_expected_keys(cluster, index).await, "a key was resurrected on {}", cluster.name(index));
@@ -119,13 +119,13 @@ async fn tombstones_are_kept_until_down_node_returns() {
     cluster.start_node(VICTIM).await;
     cluster.wait_until_connected().await;
     wait_until_collected(&cluster, &client).await;
-    assert_no_resurrection(&cluster).await;
+    assert_no_resurrection(&cluster, &client).await;
     // Stop the node again. After the collection, it has nothing left to resurrect.
     cluster.stop(VICTIM).await;
     tokio::time::sleep(GRACE_PERIOD).await;
     cluster.start_node(VICTIM).await;
     cluster.wait_until_connected().await;
-    assert_no_resurrection(&cluster).await;
+    assert_no_resurrection(&cluster, &client).await;
 }
 
 /// Restores a Redis dump from before the deletes were collected. The node is either running, or stopped and has its own
@@ -156,7 +156,7 @@ async fn rollback_scenario(running: bool) {
         })
     })
     .await;
-    assert_no_resurrection(&cluster).await;
+    assert_no_resurrection(&cluster, &client).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
