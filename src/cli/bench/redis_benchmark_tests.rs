@@ -1,5 +1,6 @@
 //! Compares this benchmark's percentiles with those of `redis-benchmark`, against a server with known delays.
 
+use std::io::Write as _;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -105,7 +106,7 @@ async fn redis_benchmark(port: u16) -> Option<Vec<(f64, f64)>> {
     command.args(["-n", &REQUESTS.to_string(), "-c", &CLIENTS.to_string()]);
     let Ok(result) = command.stdin(Stdio::null()).output().await else {
         assert!(std::env::var_os("DYNAMOMINI_REQUIRE_REDIS").is_none(), "redis-benchmark is not installed");
-        eprintln!("########## redis-benchmark is not installed: nothing was compared ##########");
+        writeln!(std::io::stderr(), "########## SKIPPED: redis-benchmark is not installed ##########").unwrap();
         return None;
     };
     let text = String::from_utf8_lossy(&result.stdout).replace('\r', "\n");

@@ -1,5 +1,6 @@
 //! Tests of issuing, storing, verifying and renewing certificates, with the built-in CA and an external one.
 
+use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -207,7 +208,7 @@ fn sign_with_openssl(dir: &Path) -> bool {
         "x509 -req -in n1.csr -CA ca.crt -CAkey root.key -CAcreateserial -days 30 -copy_extensions copy -out n1.crt";
     if openssl(dir, &split(root)).is_none() {
         // Print a notice, so that a run without openssl is not mistaken for a pass.
-        eprintln!("SKIPPED: openssl is not installed: signing by an outside authority was not tested");
+        writeln!(std::io::stderr(), "SKIPPED: openssl is not installed: signing by an outside authority was not tested").unwrap();
         return false;
     }
     openssl(dir, &split(sign)).unwrap();

@@ -1,5 +1,6 @@
 //! A private `redis-server` for one test. It runs in a temporary directory and is killed on drop.
 
+use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -23,7 +24,7 @@ impl TestServer {
     pub(super) async fn start(args: &[&str]) -> Option<Self> {
         if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
             assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "redis-server is not installed, and {REQUIRE}=1");
-            eprintln!("########## SKIPPED: redis-server is not installed ({REQUIRE}=1 makes this an error) ##########");
+            writeln!(std::io::stderr(), "########## SKIPPED: redis-server is not installed ({REQUIRE}=1 makes this an error) ##########").unwrap();
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
