@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 #[path = "../tests/support/steady.rs"]
 mod steady;
 
-use steady::{Phases, Report, Load};
+use steady::{Load, Phases, Report};
 
 /// Number of requests per scenario.
 const REQUESTS: usize = 10_000;

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 #[path = "../tests/support/steady.rs"]
 mod steady;
 
-use steady::{Phases, Load};
+use steady::{Load, Phases};
 
 /// Duration of the measurement before and after the change.
 const BEFORE: Duration = Duration::from_secs(20);

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::exposition::Family;
-use crate::processes::{report_skip, Cluster, stderr, eventually, run, send_signal};
+use crate::processes::{Cluster, eventually, report_skip, run, send_signal, stderr};
 use crate::{exposition, inprocess};
 
 /// The page that documents the alerts.
@@ -154,7 +154,10 @@ async fn alerts_and_dashboard_use_existing_metrics() {
         let named: Vec<&str> = text.split(|c| !is_part(c)).filter(is_metric).collect();
         assert!(named.len() >= 6, "{file}: {named:?}");
         for metric in named {
-            assert!(families.contains_key(metric.trim_end_matches("_bucket")), "{file} uses the unknown metric {metric}");
+            assert!(
+                families.contains_key(metric.trim_end_matches("_bucket")),
+                "{file} uses the unknown metric {metric}"
+            );
         }
     }
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
@@ -248,7 +251,8 @@ async fn slow_and_malformed_http_clients_are_harmless() {
     assert!(many.is_none_or(|(status, _)| status == 431), "too many headers");
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(2 * limits::ADMIN_REQUEST_MAX));
     assert!(http_request(&address, &long).await.is_none_or(|(status, _)| status >= 400), "too long a path");
-    let (status, _) = http_request(&address, "POST /log HTTP/1.1\r\nHost: n\r\nContent-Length: 5\r\n\r\ntrace").await.unwrap();
+    let (status, _) =
+        http_request(&address, "POST /log HTTP/1.1\r\nHost: n\r\nContent-Length: 5\r\n\r\ntrace").await.unwrap();
     assert_eq!(status, 405);
 
     // Open more connections than the limit, and send nothing or an incomplete request.

@@ -161,8 +161,10 @@ async fn flushed_redis_is_refilled() {
     converged(&client, &cluster, "redis, before").await;
     let epoch = statuses(&client, &cluster).await[1].epoch;
     assert!(crate::restart::redis_command(&cluster, 1, "FLUSHALL").unwrap().starts_with("+OK"));
-    crate::processes::eventually("the node starts a new epoch", async || statuses(&client, &cluster).await[1].epoch != epoch)
-        .await;
+    crate::processes::eventually("the node starts a new epoch", async || {
+        statuses(&client, &cluster).await[1].epoch != epoch
+    })
+    .await;
     converged(&client, &cluster, "redis, flushed").await;
     assert_has_all_keys(&mut cluster, 1).await;
 }
@@ -193,7 +195,10 @@ async fn trees_are_reused_only_after_graceful_restart() {
     assert!(trees_path(&cluster).exists());
     cluster.restart_dev(&[]).await;
     let client = cluster.client().await;
-    assert!(!trees_path(&cluster).exists(), "the saved trees must be deleted at startup, or a crash would leave stale ones");
+    assert!(
+        !trees_path(&cluster).exists(),
+        "the saved trees must be deleted at startup, or a crash would leave stale ones"
+    );
     converged(&client, &cluster, "after a graceful restart").await;
     let built = |status: &NodeStatus| crate::processes::counter(status, "trees_built");
     assert!(statuses(&client, &cluster).await.iter().all(|status| built(status) == 0), "the trees were rebuilt");

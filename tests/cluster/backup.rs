@@ -12,7 +12,7 @@ use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::processes::{Cluster, stderr, eventually, has_redis, output, program};
+use crate::processes::{Cluster, eventually, has_redis, output, program, stderr};
 use crate::redis::{Server, send_command};
 
 /// The number of keys that stay unchanged during the backup. They fill more than one block.
@@ -92,7 +92,10 @@ async fn restore_in_two_parts(other: &Cluster, other_client: &Client, dir: &Path
     fs::write(&file, &intact).unwrap();
     let restored = cli(other, &["backup", "restore", location]).await;
     let keys = restored["keys"].as_u64().unwrap();
-    assert!(before > 100 && (1..KEYS as u64 - 50).contains(&keys), "{before} keys after the first attempt; the second reported {restored}");
+    assert!(
+        before > 100 && (1..KEYS as u64 - 50).contains(&keys),
+        "{before} keys after the first attempt; the second reported {restored}"
+    );
 }
 
 #[tokio::test]
@@ -123,7 +126,10 @@ async fn backup_under_load_restores_without_overwriting_newer_data() {
     }
     let second = cli(&source, &["backup", "create", location]).await;
     assert_eq!((second["run"].as_u64(), second["after"].as_u64()), (Some(2), Some(1)));
-    assert!((20..=70).contains(&second["keys"].as_u64().unwrap()), "an incremental backup must contain only changes: {second}");
+    assert!(
+        (20..=70).contains(&second["keys"].as_u64().unwrap()),
+        "an incremental backup must contain only changes: {second}"
+    );
     assert_eq!(cli(&source, &["backup", "verify", location]).await["whole"], true);
     let expected = contents(&client).await;
 
@@ -180,7 +186,8 @@ async fn rdb_files_round_trip_with_redis() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start(dir.path().to_owned());
     let socket = server.socket();
-    eventually("Redis responds", async || send_command(&socket, "PING").is_ok_and(|reply| reply.starts_with("+PONG"))).await;
+    eventually("Redis responds", async || send_command(&socket, "PING").is_ok_and(|reply| reply.starts_with("+PONG")))
+        .await;
 
     let long = "abcdefghij".repeat(50);
     let lines = [
@@ -217,7 +224,8 @@ async fn rdb_files_round_trip_with_redis() {
 
     cli(&cluster, &["export", file]).await;
     server.restore(&fs::read(file).unwrap());
-    eventually("Redis responds", async || send_command(&socket, "PING").is_ok_and(|reply| reply.starts_with("+PONG"))).await;
+    eventually("Redis responds", async || send_command(&socket, "PING").is_ok_and(|reply| reply.starts_with("+PONG")))
+        .await;
     assert_eq!(send_command(&socket, "DBSIZE").unwrap(), ":8\r\n+OK\r\n");
     assert_eq!(queries.map(|line| send_command(&socket, line).unwrap()), replies);
     client.close().await;

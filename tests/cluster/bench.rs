@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::processes::{Cluster, stderr, run};
+use crate::processes::{Cluster, run, stderr};
 
 /// Runs `bench` on a small data set, and returns its exit code and JSON report.
 async fn bench(cluster: &Cluster, arguments: &str) -> (Option<i32>, Value) {

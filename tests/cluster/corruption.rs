@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use dynamomini::client::{Client, PutOptions};
 
+use crate::anti_entropy::{assert_has_all_keys, converged, fill, sizes, statuses, value};
 use crate::processes::{Cluster, counter, eventually};
-use crate::anti_entropy::{converged, fill, assert_has_all_keys, sizes, statuses, value};
 
 /// The index of the node whose files are corrupted.
 const VICTIM: usize = 1;
@@ -54,7 +54,10 @@ async fn corrupt_record_is_reported_and_repaired() {
     .await;
     cluster.wait_until_connected().await;
     converged(&client, &cluster, "after damage").await;
-    assert!(counter(&statuses(&client, &cluster).await[VICTIM], "records_damaged") > 0, "the corruption was not reported");
+    assert!(
+        counter(&statuses(&client, &cluster).await[VICTIM], "records_damaged") > 0,
+        "the corruption was not reported"
+    );
     assert_has_all_keys(&mut cluster, VICTIM).await;
 }
 

@@ -51,8 +51,10 @@ async fn killing_any_node_causes_no_errors() {
             // Kill the node once part of the writes has completed.
             let observer = cluster.client().await;
             let key = format!("{victim}/40");
-            eventually("the load is in progress", async || observer.get(key.clone()).await.is_ok_and(|found| found.exists()))
-                .await;
+            eventually("the load is in progress", async || {
+                observer.get(key.clone()).await.is_ok_and(|found| found.exists())
+            })
+            .await;
             cluster.kill(victim).await;
         };
         let (longest, ()) = tokio::join!(load, kill);
@@ -116,8 +118,11 @@ async fn fallback_nodes_accept_writes_and_hand_them_off() {
     let client = cluster.client().await;
     // Choose keys with the same owners, so that killing two of the owners affects every key.
     let preference_list = owners(&client, "first");
-    let keys: Vec<String> =
-        (0..).map(|number| format!("key{number}")).filter(|key| owners(&client, key) == preference_list).take(10).collect();
+    let keys: Vec<String> = (0..)
+        .map(|number| format!("key{number}"))
+        .filter(|key| owners(&client, key) == preference_list)
+        .take(10)
+        .collect();
     let down: Vec<usize> = preference_list[1..].iter().map(|name| cluster.index_of(name)).collect();
     for node in &down {
         cluster.kill(*node).await;

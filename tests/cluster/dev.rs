@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::process::Signal;
 
 use crate::processes::{
-    Cluster, PROGRAM, stderr, eventually, has_redis, is_running, output, program, run, send_signal, unshared,
+    Cluster, PROGRAM, eventually, has_redis, is_running, output, program, run, send_signal, stderr, unshared,
 };
 
 fn mode(path: &Path) -> u32 {
@@ -99,7 +99,10 @@ async fn dead_node_is_reported_and_not_restarted() {
     assert!(event["restart"].as_str().unwrap().contains(cluster.field(1, "config")), "{event}");
     let file = std::fs::read_to_string(cluster.dir().join("cluster.json")).unwrap();
     let file: serde_json::Value = serde_json::from_str(&file).unwrap();
-    assert!(file["nodes"][1]["pid"].is_null() && file["nodes"][0]["pid"].is_u64(), "cluster.json lists a dead process: {file}");
+    assert!(
+        file["nodes"][1]["pid"].is_null() && file["nodes"][0]["pid"].is_u64(),
+        "cluster.json lists a dead process: {file}"
+    );
     cluster.launch(1);
     cluster.wait_until_connected().await;
     assert!(cluster.terminate().await.success(), "dev must ignore a node that it did not start");
@@ -190,13 +193,17 @@ async fn redis_server_stops_even_without_its_guard() {
     let mut cluster = Cluster::start(&["--nodes", "2", "--storage", "redis"]).await;
     let servers = [cluster.pid(0, "redis_pid"), cluster.pid(1, "redis_pid")];
     let guards = servers.map(parent);
-    assert!(guards.iter().all(|guard| parent(*guard) == cluster.dev_pid()), "each server must have a guard that is a child of dev");
+    assert!(
+        guards.iter().all(|guard| parent(*guard) == cluster.dev_pid()),
+        "each server must have a guard that is a child of dev"
+    );
     cluster.kill(0).await;
     send_signal(guards[0], Signal::INT);
     eventually("the interrupted guard stops its server", async || !is_running(servers[0])).await;
     send_signal(guards[1], Signal::KILL);
-    let is_reported =
-        async || cluster.dev_output().contains("only its guard exited (signal 9 (SIGKILL)), and the server is still running");
+    let is_reported = async || {
+        cluster.dev_output().contains("only its guard exited (signal 9 (SIGKILL)), and the server is still running")
+    };
     eventually("dev reports that the guard has exited", is_reported).await;
     assert!(is_running(servers[1]));
     send_signal(cluster.dev_pid(), Signal::TERM);

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::admin::{exchange, get, metrics};
 use crate::inprocess;
-use crate::processes::{Cluster, stderr, eventually, run};
+use crate::processes::{Cluster, eventually, run, stderr};
 
 /// Returns the findings in a report, except those about the test machine's own disk.
 fn findings(report: &Value) -> Vec<Value> {
@@ -86,7 +86,7 @@ async fn healthy_cluster_has_no_findings_and_problems_are_reported() {
 
     cluster.kill(2).await;
     let is_reported = |found: &[Value]| found.first().is_some_and(|worst| is_about(worst, "member_down", "n3"));
-    eventually("the dead member is the first finding", async || is_reported(&doctor(&cluster).await)).await;
+    eventually("the down member is the first finding", async || is_reported(&doctor(&cluster).await)).await;
     eventually("/health reports the same finding", async || {
         let health: Value = serde_json::from_str(&get(&address, "/health").await.1).unwrap();
         is_reported(&findings(&health))
@@ -103,7 +103,8 @@ async fn check_key_diagnostics(cluster: &Cluster) {
     let set = run(&["set", "--config", &config, "k", "v", "--explain", "--json"]).await;
     assert!(set.status.success(), "{}", stderr(&set));
     let explanation = stderr(&set);
-    let explanation: Value = serde_json::from_str(explanation.lines().find(|line| line.starts_with('{')).unwrap()).unwrap();
+    let explanation: Value =
+        serde_json::from_str(explanation.lines().find(|line| line.starts_with('{')).unwrap()).unwrap();
     let peers = explanation["asked"].as_array().unwrap();
     assert!(peers.iter().any(|peer| peer["answered_us"].is_u64() && peer["error"].is_null()), "{explanation}");
     let read = run(&["get", "--config", &config, "k", "--explain"]).await;

@@ -18,9 +18,8 @@ use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use crate::inprocess::{ADMIN, Cluster, Setup, Storage, bytes, material};
-use crate::processes::eventually;
-use crate::processes::{Cluster as Processes, send_signal};
-use crate::steady::{Phases, Report, Load, run};
+use crate::processes::{Cluster as Processes, eventually, send_signal};
+use crate::steady::{Load, Phases, Report, run};
 
 fn check(report: &Report, requests: usize) {
     assert_eq!(report.latencies.len(), requests);

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use dynamomini::client::{Client, ClientBuilder, ErrorKind};
 use serde_json::Value;
 
-use crate::processes::{Cluster, stderr, program, run};
+use crate::processes::{Cluster, program, run, stderr};
 
 /// Runs a subcommand against the cluster, with `input` as its standard input.
 fn try_cli(cluster: &Cluster, arguments: &[&str], input: &str) -> Output {

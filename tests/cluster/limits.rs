@@ -10,7 +10,7 @@ use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
 
-use crate::inprocess::{Cluster, Setup, RawLink, namespace};
+use crate::inprocess::{Cluster, RawLink, Setup, namespace};
 use crate::processes::eventually;
 
 fn item(key: &[u8], value: usize, sequence: u64) -> PutItem {

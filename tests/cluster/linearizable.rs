@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep};
 
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Servers, Workload};
-use crate::processes::{report_skip, Cluster, eventually, has_redis, send_signal, unshared};
+use crate::processes::{Cluster, eventually, has_redis, report_skip, send_signal, unshared};
 use crate::redis::Server;
 use crate::resp_client::Connection;
 
@@ -187,7 +187,8 @@ impl Injector<'_> {
 
     fn drop_rule(&self, from: &[usize], to: &[usize]) -> String {
         let ports = |nodes: &[usize]| {
-            let addresses = nodes.iter().flat_map(|node| ["quic", "gossip"].map(|kind| self.cluster.field(*node, kind)));
+            let addresses =
+                nodes.iter().flat_map(|node| ["quic", "gossip"].map(|kind| self.cluster.field(*node, kind)));
             addresses.map(|address| address.rsplit(':').next().unwrap()).collect::<Vec<_>>().join(",")
         };
         format!("add rule inet cut packets udp sport {{ {} }} udp dport {{ {} }} drop\n", ports(from), ports(to))
@@ -244,7 +245,8 @@ async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) 
     let mut rng = || StdRng::from_rng(&mut seeds);
     let options = options(Duration::from_secs(6));
     let workload = Workload::new(options, &mut rng());
-    let mut redis: Vec<_> = (1..=REDIS_CLIENTS).map(|index| RedisClient::new(&workload, &listeners, index, rng())).collect();
+    let mut redis: Vec<_> =
+        (1..=REDIS_CLIENTS).map(|index| RedisClient::new(&workload, &listeners, index, rng())).collect();
     let mut native = clients.map(|(name, client)| NativeClient::new(&workload, client, name, rng()));
 
     let start = Instant::now();

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::processes::{Cluster, stderr, eventually, has_redis, is_running, program, run, send_signal};
+use crate::processes::{Cluster, eventually, has_redis, is_running, program, run, send_signal, stderr};
 
 /// Returns the status of a member as the client's node sees it.
 pub(crate) async fn member_status(client: &Client, name: &str) -> Option<MemberStatus> {
@@ -26,7 +26,10 @@ async fn wait_for_state(cluster: &Cluster, nodes: &[usize], name: &str, state: M
     for node in nodes {
         let client = cluster.pinned(*node).await;
         let description = format!("{} sees {name} as {state:?}", cluster.name(*node));
-        eventually(&description, async || member_status(&client, name).await.is_some_and(|member| member.state == state)).await;
+        eventually(&description, async || {
+            member_status(&client, name).await.is_some_and(|member| member.state == state)
+        })
+        .await;
         client.close().await;
     }
 }
@@ -140,7 +143,11 @@ async fn gossip_key_rotates_online() {
     let rejected = try_cli(&cluster, &["cluster", "keys", "use", &old]).await.unwrap_err();
     assert!(rejected.contains("was removed"), "{rejected}");
     for node in 0..3 {
-        assert!(!log(&cluster, node).contains(" failed"), "a member was declared dead during the rotation: {}", log(&cluster, node));
+        assert!(
+            !log(&cluster, node).contains(" failed"),
+            "a member was marked as down during the rotation: {}",
+            log(&cluster, node)
+        );
     }
     // The command works although one node is down.
     cluster.kill(1).await;
@@ -157,7 +164,8 @@ async fn storage_outage_and_recovery_are_gossiped() {
     let mut cluster = Cluster::start(&["--nodes", "3", "--storage", "redis"]).await;
     wait_until_all_alive(&cluster).await;
     let client = cluster.pinned(0).await;
-    let health = async |expected: &str| member_status(&client, "n2").await.is_some_and(|member| member.storage == expected);
+    let health =
+        async |expected: &str| member_status(&client, "n2").await.is_some_and(|member| member.storage == expected);
     cluster.kill_redis(1).await;
     eventually("n1 sees the storage of n2 as down", async || health("down").await).await;
     // A storage outage does not affect membership, and writes continue with hints.
@@ -236,8 +244,10 @@ async fn node_waits_for_its_seed() {
     cluster.kill(1).await;
     let (mut node, log) = start_with_seeds(&cluster, "n9", &[]);
     let logged = || std::fs::read_to_string(&log).unwrap();
-    eventually("the node waits for its seed", async || logged().contains("waiting for a seed to provide the cluster description"))
-        .await;
+    eventually("the node waits for its seed", async || {
+        logged().contains("waiting for a seed to provide the cluster description")
+    })
+    .await;
     assert!(node.0.try_wait().unwrap().is_none(), "{}", logged());
     assert!(!logged().contains("node started"), "the node serves without knowing its cluster: {}", logged());
     cluster.launch(1);
@@ -261,7 +271,10 @@ async fn later_process_with_duplicate_name_exits() {
     let (mut second, log) = start_with_seeds(&cluster, "n9", &[]);
     eventually("the later process exits", async || second.0.try_wait().unwrap().is_some()).await;
     let logged = std::fs::read_to_string(log).unwrap();
-    assert!(!second.0.wait().unwrap().success() && logged.contains("another process is running as node n9"), "{logged}");
+    assert!(
+        !second.0.wait().unwrap().success() && logged.contains("another process is running as node n9"),
+        "{logged}"
+    );
     wait_for_state(&cluster, &[0, 1], "n9", MemberState::Alive).await;
     assert!(first.0.try_wait().unwrap().is_none(), "the earlier process exited too");
 }

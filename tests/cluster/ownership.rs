@@ -7,7 +7,7 @@ use dynamomini::wire::layout::Despite;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::processes::{Cluster, stderr, eventually, run, send_signal};
+use crate::processes::{Cluster, eventually, run, send_signal, stderr};
 use crate::steady::{self, Load};
 
 /// The number of keys in the data set.
@@ -117,7 +117,10 @@ async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
     }
     let five = owners(cluster).await;
     assert_eq!(names(&five), ["n1", "n2", "n3", "n4", "n5"]);
-    assert!(five.iter().all(|(_, owned)| (30..=41).contains(owned)), "expected 192 replicas spread over five nodes: {five:?}");
+    assert!(
+        five.iter().all(|(_, owned)| (30..=41).contains(owned)),
+        "expected 192 replicas spread over five nodes: {five:?}"
+    );
 
     let plan = cli(cluster, "cluster plan leave n2").await;
     assert_eq!(plan["not_safe"], serde_json::json!([]), "{plan}");
@@ -199,11 +202,11 @@ async fn killed_nodes_are_replaced_and_removed() {
     assert!(rejected["refused"].to_string().contains("n2 answers"), "{rejected}");
     cluster.kill(1).await;
     let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 1;
-    eventually("n2 is declared dead", is_dead).await;
+    eventually("n2 is marked as down", is_dead).await;
     let (status, rejected) = try_cli(&cluster, "cluster plan leave n2").await;
     assert_eq!(status, Some(1), "{rejected}");
     assert!(rejected["not_safe"].to_string().contains("use `remove`"), "{rejected}");
-    check(&client, "n2 is dead").await;
+    check(&client, "n2 is down").await;
 
     let before = owners(&cluster).await;
     let replaced = cli(&cluster, "cluster replace n2 n5 --yes --wait").await;
@@ -211,7 +214,11 @@ async fn killed_nodes_are_replaced_and_removed() {
     check(&client, "n5 has replaced n2").await;
     let after = owners(&cluster).await;
     let owned = |owners: &[(String, u64)], name: &str| owners.iter().find(|(owner, _)| owner == name).unwrap().1;
-    assert_eq!(owned(&before, "n2"), owned(&after, "n5"), "n5 must take over exactly the partitions of n2: {before:?} {after:?}");
+    assert_eq!(
+        owned(&before, "n2"),
+        owned(&after, "n5"),
+        "n5 must take over exactly the partitions of n2: {before:?} {after:?}"
+    );
     for name in ["n1", "n3", "n4"] {
         assert_eq!(owned(&before, name), owned(&after, name), "no other partitions may move: {before:?} {after:?}");
     }
@@ -219,7 +226,7 @@ async fn killed_nodes_are_replaced_and_removed() {
 
     cluster.kill(0).await;
     let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 2;
-    eventually("n1 is declared dead", is_dead).await;
+    eventually("n1 is marked as down", is_dead).await;
     let removed = cli(&cluster, "cluster remove n1 --yes --wait").await;
     assert_eq!(removed["waited"]["outcome"], "done", "{removed}");
     assert_eq!(names(&owners(&cluster).await), ["n3", "n4", "n5"]);
@@ -258,7 +265,7 @@ async fn change_can_be_paused_resumed_and_cancelled() {
     send_signal(paused_pid, Signal::STOP);
     let quic = cluster.field(3, "quic").to_owned();
     let join = Change::Join { name: "n4".parse().unwrap(), quic, zone: "default".parse().unwrap(), weight: 100 };
-    // Use the library. The command's plan would query the paused member and wait until it is declared dead.
+    // Use the library. The command's plan would query the paused member and wait until it is marked as down.
     let id = format!("layout-{}", pinned.change_layout(join, Despite::Nothing).await.unwrap().version);
     assert_eq!(cli(&cluster, &format!("tasks pause {id}")).await["id"], *id);
     send_signal(paused_pid, Signal::CONT);
@@ -284,7 +291,10 @@ async fn change_can_be_paused_resumed_and_cancelled() {
     let leave = Change::Leave { name: "n4".parse().unwrap() };
     let id = format!("layout-{}", pinned.change_layout(leave, Despite::Nothing).await.unwrap().version);
     let (status, rejected) = try_cli(&cluster, &format!("tasks cancel {id}")).await;
-    assert!(status == Some(2) && rejected.to_string().contains("--yes"), "the command needs confirmation and has no terminal: {rejected}");
+    assert!(
+        status == Some(2) && rejected.to_string().contains("--yes"),
+        "the command needs confirmation and has no terminal: {rejected}"
+    );
     cli(&cluster, &format!("tasks cancel {id} --yes")).await;
     send_signal(paused_pid, Signal::CONT);
     let is_cancelled = async || task(&cluster, &id).await.is_some_and(|task| task["state"] == "cancelled");

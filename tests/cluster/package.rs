@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::{report_skip, PROGRAM, stderr, output};
+use crate::processes::{PROGRAM, output, report_skip, stderr};
 
 #[tokio::test]
 async fn debian_package_is_complete() {

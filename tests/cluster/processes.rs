@@ -333,7 +333,8 @@ impl Cluster {
             let name = self.name(node);
             let is_connected = |status: &NodeStatus| status.peers.iter().all(|peer| peer.state == "up");
             let description = format!("{name} is connected to all peers");
-            eventually(&description, async || client.status(&name).await.is_ok_and(|status| is_connected(&status))).await;
+            eventually(&description, async || client.status(&name).await.is_ok_and(|status| is_connected(&status)))
+                .await;
         }
         client.close().await;
     }
@@ -344,7 +345,11 @@ impl Cluster {
         let status = self.wait_for_dev_exit().await;
         for node in 0..self.size() {
             for field in ["pid", "redis_pid"].into_iter().filter(|field| !self.nodes[node][*field].is_null()) {
-                assert!(!is_running(self.pid(node, field)), "the {field} of {node} outlived dev: {}", self.dev_output());
+                assert!(
+                    !is_running(self.pid(node, field)),
+                    "the {field} of {node} outlived dev: {}",
+                    self.dev_output()
+                );
             }
         }
         status

@@ -45,7 +45,8 @@ async fn status(cluster: &Cluster, client: &Client, index: usize) -> Option<Node
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_data_directory_resurrects_nothing() {
-    let setup = Setup { storage: Storage::Embedded, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
+    let setup =
+        Setup { storage: Storage::Embedded, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
     let mut cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
     let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
-use crate::processes::{report_skip, Cluster, stderr, has_redis, output};
+use crate::processes::{Cluster, has_redis, output, report_skip, stderr};
 
 /// The directory of the client scripts.
 const SCRIPTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");

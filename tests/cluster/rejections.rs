@@ -9,7 +9,7 @@ use dynamomini::common::env::{Env, RealWorld, World};
 use dynamomini::net::certs::{Authority, Subject};
 use dynamomini::types::NodeName;
 
-use crate::processes::{Cluster, PROGRAM, stderr, output, run, unshared};
+use crate::processes::{Cluster, PROGRAM, output, run, stderr, unshared};
 
 /// The real world with a wall clock that is behind by this duration.
 struct Past(Duration);
@@ -91,8 +91,14 @@ fn assert_contains(text: &str, parts: &[&str]) {
 async fn malformed_config_is_rejected_with_line_number() {
     let node_dir = NodeDir::new();
     assert_contains(&node_dir.startup_error_for(2, "[cluster]\nname = shop\n").await, &["node.toml:2:", "error"]);
-    assert_contains(&node_dir.startup_error(2, "[namespaces.default]\nn = 3\nw = 4\n").await, &["node.toml:3", "namespaces.default.w"]);
-    assert_contains(&node_dir.startup_error(2, "[net]\nlane = 1\n").await, &["node.toml:2", "net.lane", "did you mean"]);
+    assert_contains(
+        &node_dir.startup_error(2, "[namespaces.default]\nn = 3\nw = 4\n").await,
+        &["node.toml:3", "namespaces.default.w"],
+    );
+    assert_contains(
+        &node_dir.startup_error(2, "[net]\nlane = 1\n").await,
+        &["node.toml:2", "net.lane", "did you mean"],
+    );
     let missing = run(&["node", "--config", node_dir.path("none.toml").to_str().unwrap()]).await;
     assert_eq!(missing.status.code(), Some(2));
     assert_contains(&stderr(&missing), &["none.toml", "file not found"]);
@@ -127,7 +133,9 @@ async fn read_only_key_mount_gets_no_chmod_advice() {
     // With `fsGroup` and with systemd, the key belongs to root and is group-readable. In the namespace, we are root.
     std::fs::set_permissions(node_dir.path("n1.key"), std::fs::Permissions::from_mode(0o440)).unwrap();
     let mut check = unshared('m', mount, "exec \"$@\"", node_dir.dir.path()).unwrap();
-    check.args([PROGRAM, "config", "check", "--set", "storage.engine=memory", "--config"]).arg(node_dir.path("node.toml"));
+    check
+        .args([PROGRAM, "config", "check", "--set", "storage.engine=memory", "--config"])
+        .arg(node_dir.path("node.toml"));
     let data = tempfile::tempdir().unwrap();
     check.arg("--node-data-dir").arg(data.path());
     let checked = output(check).await;

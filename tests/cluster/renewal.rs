@@ -7,7 +7,7 @@ use dynamomini::client::{Client, PutOptions};
 use dynamomini::net::TlsMaterial;
 use rustix::process::Signal;
 
-use crate::processes::{Cluster, stderr, eventually, run, send_signal};
+use crate::processes::{Cluster, eventually, run, send_signal, stderr};
 
 fn log(cluster: &Cluster, node: usize) -> String {
     std::fs::read_to_string(PathBuf::from(cluster.field(node, "dir")).join("node.log")).unwrap()
@@ -53,7 +53,10 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     renew(&cert).await;
     send_signal(pid, Signal::HUP);
     wait_for_log(cluster, 1, "reloaded certificates", 1).await;
-    eventually("n1 knows the renewed certificate", async || expiry(&observer, "n2").await.is_some_and(|now| now < before)).await;
+    eventually("n1 knows the renewed certificate", async || {
+        expiry(&observer, "n2").await.is_some_and(|now| now < before)
+    })
+    .await;
     let renewed = expiry(&observer, "n2").await;
 
     // Another node's certificate and an unparsable file are each rejected once, and the renewed certificate stays in
@@ -109,5 +112,6 @@ async fn certificates_are_renewed_without_errors() {
     cluster.launch(2);
     cluster.wait_until_connected().await;
     let fresh = cluster.pinned(2).await;
-    eventually("the restarted node accepts the renewed certificate", async || expiry(&fresh, "n2").await == renewed).await;
+    eventually("the restarted node accepts the renewed certificate", async || expiry(&fresh, "n2").await == renewed)
+        .await;
 }

@@ -7,7 +7,7 @@ use dynamomini::client::{Client, PutOptions};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::ownership::{try_cli, cli};
+use crate::ownership::{cli, try_cli};
 use crate::processes::{Cluster, eventually};
 
 /// The number of keys in the load.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
-use crate::processes::{report_skip, Cluster, eventually, has_redis, send_signal};
+use crate::processes::{Cluster, eventually, has_redis, report_skip, send_signal};
 use crate::redis::Server;
 
 /// Commands whose replies must match those of Redis.
@@ -121,7 +121,12 @@ impl Comparison {
     }
 
     fn assert_no_mismatches(self, hello: &str) {
-        assert!(self.mismatches.is_empty(), "{hello}: {} differ\n{}", self.mismatches.len(), self.mismatches.join("\n"));
+        assert!(
+            self.mismatches.is_empty(),
+            "{hello}: {} differ\n{}",
+            self.mismatches.len(),
+            self.mismatches.join("\n")
+        );
     }
 }
 
@@ -202,7 +207,10 @@ impl Forms {
     fn read() -> Self {
         let (placeholders, forms) = lines(FORMS).partition::<Vec<_>, _>(|line| line.contains(" = "));
         let placeholders = placeholders.into_iter().filter_map(|line| line.split_once(" = "));
-        Self { arguments: placeholders.map(|(letter, placeholders)| (letter, placeholders.split(' ').collect())).collect(), forms }
+        Self {
+            arguments: placeholders.map(|(letter, placeholders)| (letter, placeholders.split(' ').collect())).collect(),
+            forms,
+        }
     }
 
     /// Generates a random command.
@@ -217,7 +225,9 @@ impl Forms {
             let choices: Vec<_> = part.trim_start_matches('*').split('|').collect();
             for _ in 0..times {
                 let chosen = rng.choose(&choices).split(':');
-                arguments.extend(chosen.map(|word| self.arguments.get(word).map_or(word, |arguments| rng.choose(arguments))));
+                arguments.extend(
+                    chosen.map(|word| self.arguments.get(word).map_or(word, |arguments| rng.choose(arguments))),
+                );
             }
         }
         arguments.join(" ")
@@ -268,9 +278,9 @@ fn increment_until_stopped(nodes: &[String], first: usize, progress: &Progress) 
         };
         match open.call("incr hits") {
             Ok(reply) if reply.head.starts_with(b":") => {
- numbers.push(reply.value().parse().unwrap());
- progress.successes.fetch_add(1, Ordering::Relaxed);
- }
+                numbers.push(reply.value().parse().unwrap());
+                progress.successes.fetch_add(1, Ordering::Relaxed);
+            }
             Ok(reply) if reply.head.starts_with(b"-TRYAGAIN") => connection = None,
             Ok(reply) => {
                 assert!(reply.head.starts_with(b"-UNCERTAIN"), "{}", reply.text());
@@ -322,7 +332,10 @@ async fn counter_is_exact_while_nodes_are_killed_and_paused() {
     assert_eq!(numbers.len(), succeeded, "two increments returned the same number");
     let total: i64 = connect(&cluster, 2).unwrap().call("get hits").unwrap().value().parse().unwrap();
     let total = usize::try_from(total).unwrap();
-    assert!((succeeded..=succeeded + unknown).contains(&total), "the counter is {total} after {succeeded} successful and {unknown} uncertain increments");
+    assert!(
+        (succeeded..=succeeded + unknown).contains(&total),
+        "the counter is {total} after {succeeded} successful and {unknown} uncertain increments"
+    );
 }
 
 #[tokio::test]
@@ -417,7 +430,8 @@ async fn unread_large_replies_use_bounded_memory() {
 #[tokio::test]
 async fn junk_and_idle_connections_are_harmless() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let idle: Vec<_> = (0..allowed_connections(10_000)).map(|_| TcpStream::connect(cluster.field(0, "redis")).unwrap()).collect();
+    let idle: Vec<_> =
+        (0..allowed_connections(10_000)).map(|_| TcpStream::connect(cluster.field(0, "redis")).unwrap()).collect();
     let pieces: [&[u8]; 12] = [
         b"*",
         b"$",

@@ -126,7 +126,11 @@ async fn graceful_shutdown_under_load_loses_no_acknowledged_write() {
         assert!(cluster.terminate().await.success());
     };
     tokio::join!(write_until_error(&client, &acknowledged), end);
-    assert!(cluster.events().iter().filter(|event| event["how"] == "exit status 0").count() == 3, "{}", cluster.dev_output());
+    assert!(
+        cluster.events().iter().filter(|event| event["how"] == "exit status 0").count() == 3,
+        "{}",
+        cluster.dev_output()
+    );
     cluster.restart_dev(&[]).await;
     assert_all_present(&cluster, &acknowledged.into_inner()).await;
 }
@@ -203,7 +207,8 @@ async fn node_recovers_after_redis_crash() {
         client.put(key(number), value(number), PutOptions::default()).await.unwrap();
     }
     cluster.kill_redis(1).await;
-    let has_exited = async || cluster.events().iter().any(|event| event["process"] == "redis-server" && event["id"] == "n2");
+    let has_exited =
+        async || cluster.events().iter().any(|event| event["process"] == "redis-server" && event["id"] == "n2");
     eventually("dev reports the exit", has_exited).await;
     // The node cannot store anything, but the other two form a quorum.
     for number in 200..300 {

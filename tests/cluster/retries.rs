@@ -7,7 +7,7 @@ use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request};
 use futures_util::{StreamExt, stream};
 
-use crate::inprocess::{Cluster, Setup, RawLink, namespace};
+use crate::inprocess::{Cluster, RawLink, Setup, namespace};
 
 /// Returns the number of puts to send twice: `DYNAMOMINI_RETRIED_PUTS`, or 1,000 by default.
 fn puts() -> u64 {
@@ -36,7 +36,10 @@ async fn send_put(link: &RawLink, request: &Request) -> PutAck {
 
 async fn get(link: &RawLink, key: &str) -> KeyRead {
     let keys = vec![Blob::copy(key.as_bytes())];
-    match link.request(&Request::Get(GetRequest { namespace: namespace("default"), keys, r: None, strict: false })).await {
+    match link
+        .request(&Request::Get(GetRequest { namespace: namespace("default"), keys, r: None, strict: false }))
+        .await
+    {
         Reply::Get(mut outcomes) => outcomes.remove(0).unwrap(),
         other => panic!("{other:?}"),
     }

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::ownership::{try_cli, check, cli, fill, task};
+use crate::ownership::{check, cli, fill, task, try_cli};
 use crate::processes::{Cluster, eventually, has_redis, send_signal};
 use crate::steady::{self, Load};
 

@@ -20,8 +20,8 @@ use crate::restart::redis_command;
 /// Waits until a node reports that it is not ready, with a reason that contains all `parts`.
 pub(crate) async fn wait_until_blocked_on(address: &str, parts: &[&str]) {
     eventually(&format!("the node is not ready because of {parts:?}"), async || {
-        let answer = admin::try_get(address, "/health/ready").await;
-        answer.is_some_and(|(status, text)| status == 503 && parts.iter().all(|word| text.contains(word)))
+        let response = admin::try_get(address, "/health/ready").await;
+        response.is_some_and(|(status, text)| status == 503 && parts.iter().all(|word| text.contains(word)))
     })
     .await;
 }

@@ -15,8 +15,8 @@ use crate::admin;
 use crate::membership::member_status;
 use crate::processes::{Cluster, eventually, has_redis, unshared};
 use crate::restart::redis_command;
-use crate::startup::{wait_until_ready, wait_until_blocked_on};
-use crate::steady::{Report, Load, run};
+use crate::startup::{wait_until_blocked_on, wait_until_ready};
+use crate::steady::{Load, Report, run};
 
 /// The index and name of the node whose storage fails.
 const VICTIM: usize = 1;
@@ -54,7 +54,10 @@ async fn use_up_files(cluster: &Cluster, client: &Client) {
 
 /// Asserts that the victim rejects local writes but still serves requests.
 async fn assert_read_only(cluster: &Cluster, watcher: &Client) {
-    eventually("the victim is reported as read-only", async || reports_health(cluster, watcher, "read-only", false).await).await;
+    eventually("the victim is reported as read-only", async || {
+        reports_health(cluster, watcher, "read-only", false).await
+    })
+    .await;
     let pinned = cluster.pinned(VICTIM).await;
     let local = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
     let found = pinned.get_with("before", local).await.unwrap();
@@ -166,8 +169,11 @@ async fn redis_out_of_memory_causes_no_errors_and_recovers() {
     let cluster = Cluster::start(&["--nodes", "3", "--storage", "redis"]).await;
     let (client, watcher) = (cluster.client().await, cluster.pinned(0).await);
     client.put("before", "value", PutOptions { w: Some(Consistency::All), ..PutOptions::default() }).await.unwrap();
-    let limit =
-        |max_memory: &str| assert!(redis_command(&cluster, VICTIM, &format!("CONFIG SET maxmemory {max_memory}")).unwrap().starts_with("+OK"));
+    let limit = |max_memory: &str| {
+        assert!(
+            redis_command(&cluster, VICTIM, &format!("CONFIG SET maxmemory {max_memory}")).unwrap().starts_with("+OK")
+        )
+    };
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         limit("1mb");
@@ -197,7 +203,11 @@ async fn redis_crash_under_load_causes_no_errors() {
                 member_status(&watcher, VICTIM_NAME).await.is_some_and(|member| member.storage == "down")
             })
             .await;
-            assert_eq!(member_status(&watcher, VICTIM_NAME).await.unwrap().state, MemberState::Alive, "the node must stay alive");
+            assert_eq!(
+                member_status(&watcher, VICTIM_NAME).await.unwrap().state,
+                MemberState::Alive,
+                "the node must stay alive"
+            );
             cluster.launch_redis(VICTIM);
             wait_until_recovered(&cluster, &watcher).await;
         }

@@ -16,10 +16,10 @@ use dynamomini::types::{Consistency, Copies, NodeName, Partitions};
 use dynamomini::wire::layout::Despite;
 use dynamomini::wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
 
+use crate::anti_entropy::converged;
 use crate::ownership::{add_node, cli};
 use crate::processes::{Cluster, eventually};
 use crate::steady::{self, Load};
-use crate::anti_entropy::converged;
 
 /// The number of keys that are written once, before the change.
 const KEYS: usize = 400;
@@ -60,7 +60,10 @@ async fn wait_until_midway(client: &Client) -> Task {
     })
     .await;
     let seen = seen.unwrap();
-    assert!(seen.state == TaskState::Running && seen.done < seen.total * 3 / 4, "the transfer is too far advanced: {seen:?}");
+    assert!(
+        seen.state == TaskState::Running && seen.done < seen.total * 3 / 4,
+        "the transfer is too far advanced: {seen:?}"
+    );
     seen
 }
 

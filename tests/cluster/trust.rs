@@ -59,7 +59,8 @@ async fn forbidden_key_does_not_fail_its_batch() {
 async fn wrong_ca_fails_fast() {
     let cluster = Cluster::start(Setup::default()).await;
     let other = Authority::new("another authority");
-    let add = |builder: dynamomini::client::ClientBuilder| (0..3).fold(builder, |b, index| b.node(cluster.address(index)));
+    let add =
+        |builder: dynamomini::client::ClientBuilder| (0..3).fold(builder, |b, index| b.node(cluster.address(index)));
 
     // The client does not trust the nodes' CA.
     let error = permanent_error(add(Client::builder(material(&other.issue(&[ADMIN]), &other.root)))).await;
@@ -101,7 +102,8 @@ async fn unresponsive_seed_is_reported_and_skipped() {
     let unresponsive = unresponsive.local_addr().unwrap().to_string();
     let admin = || Client::builder(material(&cluster.authority.issue(&[ADMIN]), &cluster.authority.root));
 
-    let error = admin().node(&unresponsive).node("no.such.host.invalid:7").timeout(Duration::from_secs(1)).connect().await;
+    let error =
+        admin().node(&unresponsive).node("no.such.host.invalid:7").timeout(Duration::from_secs(1)).connect().await;
     let error = error.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     let text = error.to_string();

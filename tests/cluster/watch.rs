@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout};
 use tokio::time::timeout;
 
-use crate::processes::{Cluster, stderr, has_redis, program, run, send_signal};
+use crate::processes::{Cluster, has_redis, program, run, send_signal, stderr};
 
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 const FEW_PARTITIONS: [&str; 3] = ["--", "--set", "cluster.partitions=16"];

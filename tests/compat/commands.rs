@@ -6,7 +6,7 @@ use std::process::Output;
 use serde_json::Value;
 
 use crate::lists;
-use crate::processes::{stderr, program};
+use crate::processes::{program, stderr};
 
 /// Runs the program. These tests only exercise its argument parsing.
 fn run(arguments: &[&str]) -> Output {

@@ -84,7 +84,8 @@ fn values_match(one: &Values, other: &Values) -> bool {
         (Some(one), Some(other)) => one.abs_diff(*other) < TOLERANCE_MS,
         _ => one == other,
     };
-    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one.0 == other.0 && expiries_match(&one.1, &other.1))
+    one.len() == other.len()
+        && one.iter().zip(other).all(|(one, other)| one.0 == other.0 && expiries_match(&one.1, &other.1))
 }
 
 fn in_namespace(client: &Client, namespace: &str) -> Client {
@@ -102,8 +103,9 @@ impl Stored {
                 ttl: (number.is_multiple_of(7)).then_some(DECADE),
                 condition: None,
             };
-            let written =
-                in_namespace(client, namespace).multi_put(keys.clone().map(item).collect(), PutOptions::default()).await;
+            let written = in_namespace(client, namespace)
+                .multi_put(keys.clone().map(item).collect(), PutOptions::default())
+                .await;
             written.into_iter().for_each(|written| drop(written.unwrap()));
             keys.clone().for_each(|number| drop(self.0.insert((namespace, key(number)), Values::new())));
         }
@@ -143,7 +145,10 @@ impl Stored {
             let client = cluster.pinned(node).await;
             for ((namespace, key), expected) in &self.0 {
                 let found = in_namespace(&client, namespace).get(key.clone()).await.unwrap();
-                assert!(values_match(&values(&found), expected), "{when}, through {node}: {namespace} {key:?} is {found:?}");
+                assert!(
+                    values_match(&values(&found), expected),
+                    "{when}, through {node}: {namespace} {key:?} is {found:?}"
+                );
             }
             client.close().await;
         }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::process::Command;
 
 use crate::cargo::{cargo, target_dir};
-use crate::processes::{Cluster, stderr, output};
+use crate::processes::{Cluster, output, stderr};
 use crate::released::{D87AF99, RELEASES, Release};
 
 /// The name of each example, and text that its output must contain.

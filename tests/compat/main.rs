@@ -14,10 +14,10 @@ mod processes;
 #[path = "../support/steady.rs"]
 mod steady;
 
-mod samples;
 mod lists;
 mod released;
 mod resp;
+mod samples;
 mod workload;
 
 mod api;

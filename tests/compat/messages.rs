@@ -11,8 +11,8 @@ use dynamomini::wire::rpc::{Reply, Traced};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::samples::samples;
 use crate::lists;
+use crate::samples::samples;
 
 const LIST: &str = "messages.txt";
 
@@ -46,7 +46,12 @@ fn reencode<T: Serialize + DeserializeOwned>(kind: &str, encoded: &Bytes) -> Str
 #[test]
 fn released_messages_keep_their_meaning() {
     if lists::recording() {
-        let lines = [sample_lines::<Traced>("request"), sample_lines::<Reply>("reply"), sample_lines::<Credential>("credential")].concat();
+        let lines = [
+            sample_lines::<Traced>("request"),
+            sample_lines::<Reply>("reply"),
+            sample_lines::<Credential>("credential"),
+        ]
+        .concat();
         return lists::record(LIST, lines);
     }
     let released = lists::read(LIST);

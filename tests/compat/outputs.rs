@@ -113,7 +113,9 @@ fn collect_keys(value: &Value, path: &str, found: &mut BTreeSet<String>) {
     }
     match value {
         Value::Array(values) => values.iter().for_each(|value| collect_keys(value, &format!("{path}[]"), found)),
-        Value::Object(fields) => fields.iter().for_each(|(name, value)| collect_keys(value, &format!("{path}.{name}"), found)),
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, value)| collect_keys(value, &format!("{path}.{name}"), found))
+        }
         _ => {}
     }
 }

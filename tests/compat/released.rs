@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use crate::cargo::target_dir;
-use crate::processes::{command, stderr, output};
+use crate::processes::{command, output, stderr};
 
 /// A release, and the properties in which it differs from other releases.
 pub(crate) struct Release {

@@ -11,7 +11,7 @@ use dynamomini::types::NodeName;
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
-use crate::processes::{Cluster, PROGRAM, command, stderr, eventually, output};
+use crate::processes::{Cluster, PROGRAM, command, eventually, output, stderr};
 use crate::released::{D87AF99, Release, run, test_each_release};
 use crate::steady::{Load, run_until};
 use crate::workload::Workload;

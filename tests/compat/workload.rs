@@ -170,7 +170,8 @@ impl Workload {
         {
             let before: Vec<usize> = (0..self.nodes.len()).map(|node| counter.acknowledged_by(node)).collect();
             for (node, before) in before.into_iter().enumerate() {
-                let description = format!("node {node} increments {key} (last error: {:?})", counter.last_error.borrow());
+                let description =
+                    format!("node {node} increments {key} (last error: {:?})", counter.last_error.borrow());
                 eventually(&description, async || counter.acknowledged_by(node) >= before + 3).await;
             }
         }

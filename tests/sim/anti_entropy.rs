@@ -311,8 +311,8 @@ fn hints_are_reported_and_delivered_in_batches() {
         tokio::time::sleep(Duration::from_secs(10)).await;
         client.put("another", "value", PutOptions::default()).await.unwrap();
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let held = [hints_for(&cluster, &client, 1, "n3").await.0, hints_for(&cluster, &client, 2, "n3").await.0];
-        let holder = if held[0] > 0 { 1 } else { 2 };
+        let counts = [hints_for(&cluster, &client, 1, "n3").await.0, hints_for(&cluster, &client, 2, "n3").await.0];
+        let holder = if counts[0] > 0 { 1 } else { 2 };
         let copy = cluster.snapshot(holder);
         cluster.crash(holder);
         cluster.start_node_on(holder, Some(copy)).await;
@@ -346,7 +346,8 @@ fn repair_reports_unmergeable_trees() {
         };
         for (number, from) in [(1, 1_000), (2, 2_000)] {
             let engine = &cluster.engines()[&number];
-            let put = Mutation::Put { slot: storage_key.clone(), value: unmergeable_record(&cluster, &storage_key, from) };
+            let put =
+                Mutation::Put { slot: storage_key.clone(), value: unmergeable_record(&cluster, &storage_key, from) };
             engine.write(engine.epoch(), vec![put]).await.unwrap();
             // The restart rebuilds the hash trees, which the direct write bypassed.
             let copy = cluster.snapshot(number);
@@ -363,6 +364,9 @@ fn repair_reports_unmergeable_trees() {
         let trees = progress.trees.iter();
         let (all, done, refused) = trees
             .fold((0, 0, 0), |(all, done, refused), tree| (all + tree.peers, done + tree.done, refused + tree.refused));
-        assert!(refused > 0 && done + refused == all, "of {all} comparisons, {done} completed and {refused} were rejected");
+        assert!(
+            refused > 0 && done + refused == all,
+            "of {all} comparisons, {done} completed and {refused} were rejected"
+        );
     });
 }

@@ -89,7 +89,10 @@ struct FaultInjector {
 impl FaultInjector {
     fn new(cluster: &Cluster, mut rng: StdRng, durability: Durability, clock_jumps: bool) -> Self {
         let lossy_node = rng.random_range(1..=cluster.info.members.len());
-        let kinds = ALL_FAULTS.into_iter().filter(|kind| rng.random_bool(0.6) && (clock_jumps || *kind != Fault::ClockJump)).collect();
+        let kinds = ALL_FAULTS
+            .into_iter()
+            .filter(|kind| rng.random_bool(0.6) && (clock_jumps || *kind != Fault::ClockJump))
+            .collect();
         let snapshot = cluster.host(lossy_node).disk.copy();
         Self { rng, kinds, durability, lossy_node, snapshot, active: Vec::new(), corrupted: false }
     }
@@ -111,7 +114,8 @@ impl FaultInjector {
             || (kind == Fault::PowerCut && self.durability != Durability::EveryBatch);
         let victim = if loses_data { Some(&self.lossy_node) } else { running.choose(&mut self.rng) };
         // Skip a victim that is down or about to lose power.
-        let Some(victim) = victim.copied().filter(|victim| running.contains(victim) && !self.awaits_power_cut(*victim)) else {
+        let Some(victim) = victim.copied().filter(|victim| running.contains(victim) && !self.awaits_power_cut(*victim))
+        else {
             return;
         };
         cluster.network.event(&format!("{kind:?} at n{victim}"));

@@ -52,7 +52,9 @@ fn acknowledged_writes_survive(history: &History, final_state: &FinalState, _: u
 fn replaced_values_stay_gone(history: &History, final_state: &FinalState, _: u64) -> Vec<String> {
     let acknowledged = history.writes.iter().filter(|write| write.outcome == Outcome::Acknowledged);
     let gone = acknowledged.flat_map(|write| write.seen.iter().map(move |value| (&write.key, value)));
-    let in_final_state = gone.filter(|(key, value)| contains(final_state, key, value)).map(|(_, value)| format!("{value:?} was resurrected"));
+    let in_final_state = gone
+        .filter(|(key, value)| contains(final_state, key, value))
+        .map(|(_, value)| format!("{value:?} was resurrected"));
     let returned = history.reads.iter().flat_map(|read| read.siblings.iter().map(move |(_, value)| (read, value)));
     let in_reads = returned.filter(|(read, value)| read.replaced.contains(*value));
     let in_reads = in_reads.map(|(read, value)| format!("client {} read {value:?} again", read.client));
@@ -79,7 +81,8 @@ fn rejected_writes_have_no_effect(history: &History, final_state: &FinalState, _
     let rejected: Vec<_> = rejected.filter_map(|write| Some((&write.key, write.value.as_ref()?))).collect();
     let seen: BTreeSet<&String> =
         history.reads.iter().flat_map(|read| read.siblings.iter()).map(|(_, value)| value).collect();
-    let happened = rejected.into_iter().filter(|(key, value)| seen.contains(value) || contains(final_state, key, value));
+    let happened =
+        rejected.into_iter().filter(|(key, value)| seen.contains(value) || contains(final_state, key, value));
     happened.map(|(_, value)| format!("{value:?}")).collect()
 }
 
@@ -144,7 +147,16 @@ mod tests {
     fn write(value: Option<&str>, seen: &[&str], outcome: Outcome) -> Write {
         let value = value.map(str::to_owned);
         let (seen, wrote) = (set(seen), set(&[]));
-        Write { key: "k".to_owned(), value, expires: false, seen, unread_writes: wrote, replaces_all: false, time: (1, 2), outcome }
+        Write {
+            key: "k".to_owned(),
+            value,
+            expires: false,
+            seen,
+            unread_writes: wrote,
+            replaces_all: false,
+            time: (1, 2),
+            outcome,
+        }
     }
 
     fn read(count: u64, values: &[&str], gone: &[&str]) -> Read {
@@ -170,7 +182,10 @@ mod tests {
 
     fn assert_violates(name: &str, history: &History, final_state: &FinalState) {
         let violations = find_violations(history, final_state, NOW_MS);
-        assert!(!violations.is_empty() && violations.iter().all(|violations| violations.starts_with(name)), "{name}: {violations:?}");
+        assert!(
+            !violations.is_empty() && violations.iter().all(|violations| violations.starts_with(name)),
+            "{name}: {violations:?}"
+        );
     }
 
     #[test]

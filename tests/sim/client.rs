@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, address};
 use crate::network::Conditions;
-use crate::steady::{Phases, Report, Load, run};
+use crate::steady::{Load, Phases, Report, run};
 use crate::world::{Simulation, seeds, simulate};
 
 /// The host number of the client.
@@ -36,7 +36,12 @@ fn blackhole(cluster: &Cluster, number: usize, blocked: bool) {
 fn check(report: &Report, longest: Duration) {
     assert!(report.errors.is_empty(), "{:?}", report.errors);
     assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
-    assert!(report.longest.0 <= longest, "the slowest request took {:?} and was due at {:?}", report.longest.0, report.longest.1);
+    assert!(
+        report.longest.0 <= longest,
+        "the slowest request took {:?} and was due at {:?}",
+        report.longest.0,
+        report.longest.1
+    );
 }
 
 /// A node that stops responding causes no errors and delays no request by more than 100 ms.

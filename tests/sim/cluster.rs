@@ -167,8 +167,19 @@ impl Cluster {
         let running = BTreeMap::new();
         let (hosts, surviving, one_off_connections) = (BTreeMap::new(), BTreeMap::new(), Cell::new(0));
         let listeners = Listeners::default();
-        let mut cluster =
-            Self { simulation, network, listeners, authority, info, running, incarnations: 0, setup, hosts, surviving, one_off_connections };
+        let mut cluster = Self {
+            simulation,
+            network,
+            listeners,
+            authority,
+            info,
+            running,
+            incarnations: 0,
+            setup,
+            hosts,
+            surviving,
+            one_off_connections,
+        };
         for number in 1..=nodes {
             cluster.start_node(number).await;
         }
@@ -182,13 +193,17 @@ impl Cluster {
 
     /// Takes a snapshot of a node's memory storage.
     pub(crate) fn snapshot(&self, number: usize) -> MemoryCopy {
-        let Engine::Memory(memory) = &self.running[&number].engine else { panic!("the node does not use memory storage") };
+        let Engine::Memory(memory) = &self.running[&number].engine else {
+            panic!("the node does not use memory storage")
+        };
         memory.copy()
     }
 
     /// Rolls the storage of a running node back to a snapshot.
     pub(crate) fn roll_back(&self, number: usize, snapshot: MemoryCopy) {
-        let Engine::Memory(memory) = &self.running[&number].engine else { panic!("the node does not use memory storage") };
+        let Engine::Memory(memory) = &self.running[&number].engine else {
+            panic!("the node does not use memory storage")
+        };
         memory.go_back(snapshot);
     }
 
@@ -244,8 +259,10 @@ impl Cluster {
 
     async fn run_as(&mut self, name_number: usize, number: usize, snapshot: Option<MemoryCopy>, joins: bool) {
         self.incarnations += 1;
-        let surviving = self.setup.survives_crash.then(|| self.surviving.entry(number).or_insert_with(SurvivingState::empty));
-        let (surviving, data_dir) = surviving.map(|surviving| (surviving.engine.clone(), surviving.directory.path().to_owned())).unzip();
+        let surviving =
+            self.setup.survives_crash.then(|| self.surviving.entry(number).or_insert_with(SurvivingState::empty));
+        let (surviving, data_dir) =
+            surviving.map(|surviving| (surviving.engine.clone(), surviving.directory.path().to_owned())).unzip();
         let zone = "default".parse().unwrap();
         let joining = joins.then(|| Joining { quic: address(number).to_string(), zone, weight: 100 });
         let name = format!("n{name_number}");
@@ -390,7 +407,8 @@ impl Cluster {
     pub(crate) async fn request_as(&self, name: &str, number: usize, request: Request) -> Result<Reply, String> {
         self.one_off_connections.set(self.one_off_connections.get() + 1);
         let (uri, from) = (format!("dynamomini://{name}"), address(150 + self.one_off_connections.get()));
-        let world = self.simulation.world(&format!("{uri}/asks"), u32::try_from(self.one_off_connections.get()).unwrap());
+        let world =
+            self.simulation.world(&format!("{uri}/asks"), u32::try_from(self.one_off_connections.get()).unwrap());
         let endpoint = self.endpoint(&world.env(), &uri, from);
         let expect = Expect::Node(NodeName::new(format!("n{number}")).unwrap());
         let addresses = vec![address(number).to_string()];

@@ -39,7 +39,8 @@ struct Size {
 const SHORT_DELAY: Duration = TTL.saturating_add(Duration::from_millis(300));
 
 /// `later_writes` exceeds the number of predecessors that a version can list.
-const DEFAULT_SIZE: Size = Size { keys: 12, later_writes: 20, warm_up_writes: 50, early_checks: 10, delay: SHORT_DELAY };
+const DEFAULT_SIZE: Size =
+    Size { keys: 12, later_writes: 20, warm_up_writes: 50, early_checks: 10, delay: SHORT_DELAY };
 
 /// The place where the duplicate is delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,7 +121,10 @@ async fn run_scenario(cluster: &Cluster, delay_point: DelayPoint, size: Size) ->
     let later = cluster.client(2).await;
     // Establish all connections.
     for client in [&first, &later] {
-        join_all((0..size.warm_up_writes).map(|number| client.put(format!("warm {number}"), "w", PutOptions::default()))).await;
+        join_all(
+            (0..size.warm_up_writes).map(|number| client.put(format!("warm {number}"), "w", PutOptions::default())),
+        )
+        .await;
     }
     let host = address(2).ip();
     let set_delayed = |delayed: bool| match delay_point {
@@ -135,7 +139,8 @@ async fn run_scenario(cluster: &Cluster, delay_point: DelayPoint, size: Size) ->
     let keys: Vec<(Case, String)> = CASES.into_iter().flat_map(keys_for).collect();
     let acknowledged = keys.iter().map(|(case, key)| run_case(*case, key.clone(), size, &first, &later));
     let acknowledged = join_all(acknowledged).await;
-    let acknowledged: Vec<&(Case, String)> = keys.iter().zip(acknowledged).filter(|(_, all_acknowledged)| *all_acknowledged).map(|(key, _)| key).collect();
+    let acknowledged: Vec<&(Case, String)> =
+        keys.iter().zip(acknowledged).filter(|(_, all_acknowledged)| *all_acknowledged).map(|(key, _)| key).collect();
     tokio::time::sleep(size.delay.saturating_sub(start.elapsed())).await;
     set_delayed(false);
     let check = async |when: &str| {
@@ -161,7 +166,10 @@ fn test_delay_point(delay_point: DelayPoint) {
             let setup = Setup { nodes: 4, ..Setup::default() };
             let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
             let acknowledged = run_scenario(&cluster, delay_point, size).await;
-            assert!(acknowledged > CASES.len() * size.keys / 2, "{delay_point:?}: only {acknowledged} keys had all writes acknowledged");
+            assert!(
+                acknowledged > CASES.len() * size.keys / 2,
+                "{delay_point:?}: only {acknowledged} keys had all writes acknowledged"
+            );
         });
     }
 }
@@ -388,7 +396,8 @@ fn lose_first_request(also_lose_handshake: bool) {
         let reader = cluster.client(2).await;
         // The client discovers the cluster through another node, and only connects to its pinned node for the write.
         let writer = cluster.pinned(1, 2).await;
-        let set_blocked = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+        let set_blocked =
+            |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
 
         let start = Instant::now();
         set_blocked(also_lose_handshake);
@@ -417,7 +426,8 @@ fn concurrent_writes_share_one_timing_probe() {
     simulate(3, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let writer = cluster.pinned(1, 2).await;
-        let set_blocked = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+        let set_blocked =
+            |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
 
         set_blocked(true);
         let write = |number| writer.set_with(format!("key {number}"), "value", SetOptions::default().ttl(TTL));

@@ -91,12 +91,16 @@ fn simultaneous_connects_settle_on_one_connection() {
                     link
                 };
 
-                let _links = join(requests(&nodes[0], second, Duration::ZERO), requests(&nodes[1], first, head_start)).await;
+                let _links =
+                    join(requests(&nodes[0], second, Duration::ZERO), requests(&nodes[1], first, head_start)).await;
                 sleep(SETTLE_TIME).await;
                 for node in &nodes {
                     assert_eq!(node.endpoint.open_connections(), 1, "n{first} connected {head_start:?} earlier");
                     // There is only one handshake, unless the initial packets crossed.
-                    assert!(head_start < LATENCY || node.endpoint.counters().handshakes_ok.get() == 1, "{head_start:?}");
+                    assert!(
+                        head_start < LATENCY || node.endpoint.counters().handshakes_ok.get() == 1,
+                        "{head_start:?}"
+                    );
                 }
             });
         }
@@ -213,7 +217,8 @@ fn closing_node_still_sends_while_peer_requests_fail_fast() {
             drop(echo(&from_peer, 1).await);
             start.elapsed()
         }));
-        let (relayed, dropped, latencies) = join3(from_third.request_bytes(SETTLE_TIME, "slow".into()), closes, requests).await;
+        let (relayed, dropped, latencies) =
+            join3(from_third.request_bytes(SETTLE_TIME, "slow".into()), closes, requests).await;
 
         assert_eq!((relayed.unwrap(), dropped), ("slow".into(), 0));
         assert!(latencies.iter().all(|latencies| *latencies < 30 * LATENCY), "{latencies:?}");

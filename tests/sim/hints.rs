@@ -136,7 +136,8 @@ async fn write(clients: &[Client], rng: &mut StdRng, round: u64, acknowledged: &
     for number in 0..OVERFLOW_KEYS {
         let (key, client) = (format!("key{number}"), &clients[rng.random_range(0..clients.len())]);
         let value = format!("{number} in round {round}");
-        let read = client.get_with(key.clone(), GetOptions { r: Some(Consistency::One), ..GetOptions::default() }).await;
+        let read =
+            client.get_with(key.clone(), GetOptions { r: Some(Consistency::One), ..GetOptions::default() }).await;
         let options = read.map_or_else(|_| PutOptions::default(), |read| PutOptions::after(&read.context));
         let mut tries = 0;
         while let Err(error) = client.put(key.clone(), value.clone(), options.clone()).await {

@@ -122,7 +122,19 @@ impl Worker {
     ) -> Self {
         let (seen, unread_writes, replaced) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (client, session) = (client.clone(), client.session());
-        Self { number, client, session, last_write_wins, rng, network, history, seen, unread_writes, replaced, steps: 0 }
+        Self {
+            number,
+            client,
+            session,
+            last_write_wins,
+            rng,
+            network,
+            history,
+            seen,
+            unread_writes,
+            replaced,
+            steps: 0,
+        }
     }
 
     /// Runs random operations until `stopped` is set.

@@ -25,30 +25,30 @@ mod world;
 mod client;
 mod cluster;
 
+mod anti_entropy;
+mod availability;
+mod batching;
+mod chaos;
 mod consistency;
+mod dedup;
 mod duplex;
+mod duplicate_names;
 mod gossip;
 mod hints;
 mod kv;
-mod dedup;
 mod linearizable;
 mod membership;
-mod duplicate_names;
 mod overload;
+mod overwrite;
 mod ownership;
 mod quorum;
-mod tombstones;
 mod recovery;
 mod redis_errors;
 mod refill;
-mod overwrite;
 mod round_trips;
-mod chaos;
-mod anti_entropy;
-mod batching;
+mod tombstones;
 mod traces;
 mod transport;
-mod availability;
 mod watch;
 
 /// `SIM_SEED=7 cargo test --release --test sim seed_from_environment -- --exact --nocapture` runs one seed of the chaos

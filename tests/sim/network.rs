@@ -450,7 +450,10 @@ impl Datagrams for SimSocket {
     fn is_closed(&self, address: SocketAddr, timeout: Duration) -> BoxFuture<'static, bool> {
         let (network, own) = (self.network.clone(), self.address.ip());
         Box::pin(async move {
-            let rtt = network.sample_delay(own, address.ip()).zip(network.sample_delay(address.ip(), own)).map(|(to, back)| to + back);
+            let rtt = network
+                .sample_delay(own, address.ip())
+                .zip(network.sample_delay(address.ip(), own))
+                .map(|(to, back)| to + back);
             tokio::time::sleep(rtt.unwrap_or(timeout).min(timeout)).await;
             rtt.is_some_and(|rtt| rtt < timeout) && !network.lock().inboxes.contains_key(&address)
         })

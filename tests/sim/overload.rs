@@ -71,11 +71,7 @@ fn overloaded_node_keeps_throughput_and_sheds_excess() {
         let (outcomes, peak) = tokio::join!(work, watch);
         let served = outcomes.iter().filter(|outcome| **outcome == Outcome::Served).count();
         let metrics = client.metrics();
-        println!(
-            "{served} of {} served, {} rejected, at most {peak} in flight",
-            outcomes.len(),
-            metrics.overloads
-        );
+        println!("{served} of {} served, {} rejected, at most {peak} in flight", outcomes.len(), metrics.overloads);
         // The capacity is 16 requests every 40 ms.
         assert!(served >= 1_000, "{served} of 1200");
         assert!(metrics.overloads > 1_000, "{}", metrics.overloads);

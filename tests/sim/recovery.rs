@@ -245,7 +245,8 @@ async fn rollback_scenario(simulation: Simulation, node_state: NodeState, sabota
 #[test]
 fn offline_rollback_causes_no_resurrection_or_stale_read() {
     for seed in seeds(2_000, 2) {
-        let violations = simulate(seed, 0.1, |simulation| rollback_scenario(simulation, NodeState::Down, Sabotage::Nothing));
+        let violations =
+            simulate(seed, 0.1, |simulation| rollback_scenario(simulation, NodeState::Down, Sabotage::Nothing));
         assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
     }
 }
@@ -253,7 +254,8 @@ fn offline_rollback_causes_no_resurrection_or_stale_read() {
 #[test]
 fn online_rollback_causes_no_resurrection_or_stale_read() {
     for seed in seeds(2_800, 4) {
-        let violations = simulate(seed, 0.1, |simulation| rollback_scenario(simulation, NodeState::Running, Sabotage::Nothing));
+        let violations =
+            simulate(seed, 0.1, |simulation| rollback_scenario(simulation, NodeState::Running, Sabotage::Nothing));
         assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
     }
 }
@@ -261,7 +263,8 @@ fn online_rollback_causes_no_resurrection_or_stale_read() {
 /// Verifies that the scenario detects resurrections if the other nodes remember nothing.
 #[test]
 fn check_detects_resurrection_when_peers_forget() {
-    let violations = simulate(2_000, 0.1, |simulation| rollback_scenario(simulation, NodeState::Down, Sabotage::PeersForget));
+    let violations =
+        simulate(2_000, 0.1, |simulation| rollback_scenario(simulation, NodeState::Down, Sabotage::PeersForget));
     assert!(violations.iter().any(|text| text.contains("shows")), "no deleted value was resurrected: {violations:#?}");
 }
 

@@ -162,7 +162,10 @@ async fn scenario(simulation: Simulation) -> u64 {
         let before = tombstone_counts(&cluster).await.values().sum::<usize>();
         tokio::time::sleep(GRACE_PERIOD).await;
         let after = tombstone_counts(&cluster).await.values().sum::<usize>();
-        assert!(before > 0 && after >= before, "tombstones were removed while n{victim} was down: {before}, then {after}");
+        assert!(
+            before > 0 && after >= before,
+            "tombstones were removed while n{victim} was down: {before}, then {after}"
+        );
         if loses_disk {
             cluster.start_node(victim).await;
         } else {
@@ -338,7 +341,10 @@ fn nothing_is_collected_while_owners_differ() {
             [(1, 1_000..1_300, Some("kept")), (2, 2_000..2_300, None), (3, 2_000..2_300, None)]
         {
             let engine = &cluster.engines()[&number];
-            let put = Mutation::Put { slot: divergent.clone(), value: unmergeable_record(&cluster, &divergent, actors, value) };
+            let put = Mutation::Put {
+                slot: divergent.clone(),
+                value: unmergeable_record(&cluster, &divergent, actors, value),
+            };
             engine.write(engine.epoch(), vec![put]).await.unwrap();
             // The restart rebuilds the hash trees, which the direct write bypassed.
             let copy = cluster.snapshot(number);
@@ -363,7 +369,10 @@ fn nothing_is_collected_while_owners_differ() {
                 left.extend(engine.get_many(&[same_partition.clone(), other_partition.clone()]).await.unwrap());
             }
             let present: Vec<bool> = left.iter().map(Option::is_some).collect();
-            assert!(present.iter().step_by(2).all(|present| *present), "a tombstone was removed although the owners differ");
+            assert!(
+                present.iter().step_by(2).all(|present| *present),
+                "a tombstone was removed although the owners differ"
+            );
             if present.iter().skip(1).step_by(2).all(|present| !present) {
                 break;
             }

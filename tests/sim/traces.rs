@@ -103,7 +103,8 @@ fn batched_records_keep_their_request_ids() {
         join_all(puts).await.into_iter().for_each(|put| drop(put.unwrap()));
 
         let spans = spans.0.lock().unwrap().clone();
-        let has_field = |fields: &Fields, name: &str, value: &str| fields.0.get(name).is_some_and(|actual| actual == value);
+        let has_field =
+            |fields: &Fields, name: &str, value: &str| fields.0.get(name).is_some_and(|actual| actual == value);
         let request_ids = |path: &str, name: &str, value: &str| -> BTreeSet<String> {
             let found = spans.iter().filter(|(at, fields)| at == path && has_field(fields, name, value));
             found.map(|(_, fields)| fields.0["request"].clone()).collect()

@@ -185,7 +185,10 @@ fn one_way_partition_blocks_replies_until_healed() {
         let request = || connection.request(Duration::from_millis(500), |buffer| buffer.put_u8(1));
         request().await.unwrap();
         network.set(server.address.ip(), client.address.ip(), |link| link.blocked = true);
-        assert!(!request().await.unwrap_err().surely_not_executed(), "the request was sent, so it may have been executed");
+        assert!(
+            !request().await.unwrap_err().surely_not_executed(),
+            "the request was sent, so it may have been executed"
+        );
         network.set(server.address.ip(), client.address.ip(), |link| link.blocked = false);
         request().await.unwrap();
         assert!(network.log().is_empty());
@@ -226,8 +229,7 @@ fn small_request_overtakes_large_one() {
             simulation.elapsed() - before
         };
         tokio::pin!(large);
-        let elapsed =
-            tokio::select! { biased; _ = &mut large => panic!("the large request finished first"), elapsed = small => elapsed };
+        let elapsed = tokio::select! { biased; _ = &mut large => panic!("the large request finished first"), elapsed = small => elapsed };
         assert!(elapsed < 4 * latency, "the small request waited {elapsed:?} behind the large one");
         assert_eq!(large.await.unwrap().len(), 4_000_000);
     });

@@ -107,7 +107,11 @@ impl Watcher {
         };
         let caught_up = timeout(Duration::from_secs(600), catching_up).await.is_ok();
         let differs = expected.iter().find(|(key, values)| self.reported.get(*key) != Some(values));
-        assert!(caught_up, "expected {differs:?}, but the watch reported {:?}", differs.map(|(key, _)| self.reported.get(key)));
+        assert!(
+            caught_up,
+            "expected {differs:?}, but the watch reported {:?}",
+            differs.map(|(key, _)| self.reported.get(key))
+        );
     }
 }
 

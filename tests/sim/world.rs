@@ -72,7 +72,8 @@ fn derive(seed: u64, label: &str) -> [u8; 32] {
 
 /// Reads a number from an environment variable, or returns `default`.
 pub(crate) fn env_or(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}")))
+    std::env::var(name)
+        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}")))
 }
 
 /// Returns the seeds of one scenario. `SIM_FIRST` overrides the first seed, and `SIM_SEEDS` their number.

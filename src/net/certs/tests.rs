@@ -208,7 +208,11 @@ fn sign_with_openssl(dir: &Path) -> bool {
         "x509 -req -in n1.csr -CA ca.crt -CAkey root.key -CAcreateserial -days 30 -copy_extensions copy -out n1.crt";
     if openssl(dir, &split(root)).is_none() {
         // Print a notice, so that a run without openssl is not mistaken for a pass.
-        writeln!(std::io::stderr(), "SKIPPED: openssl is not installed: signing by an outside authority was not tested").unwrap();
+        writeln!(
+            std::io::stderr(),
+            "SKIPPED: openssl is not installed: signing by an outside authority was not tested"
+        )
+        .unwrap();
         return false;
     }
     openssl(dir, &split(sign)).unwrap();

@@ -24,7 +24,11 @@ impl TestServer {
     pub(super) async fn start(args: &[&str]) -> Option<Self> {
         if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
             assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "redis-server is not installed, and {REQUIRE}=1");
-            writeln!(std::io::stderr(), "########## SKIPPED: redis-server is not installed ({REQUIRE}=1 makes this an error) ##########").unwrap();
+            writeln!(
+                std::io::stderr(),
+                "########## SKIPPED: redis-server is not installed ({REQUIRE}=1 makes this an error) ##########"
+            )
+            .unwrap();
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::{Page, is_recording, path_of};
-use crate::processes::{report_skip, PROGRAM, command, eventually, has_redis, output, send_signal};
+use crate::processes::{PROGRAM, command, eventually, has_redis, output, report_skip, send_signal};
 
 /// The first port of `dynamomini dev` as the manual shows it. The tests use whichever ports are free.
 const SHOWN_BASE_PORT: u64 = 7600;

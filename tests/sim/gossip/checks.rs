@@ -12,18 +12,27 @@ fn fail(net: &Net, scenario: &str, checker: &str, description: &str) -> ! {
 }
 
 /// Asserts that an event happened within the limit, and returns the time that it took.
-pub(crate) fn within(net: &Net, scenario: &str, description: &str, elapsed: Option<Duration>, limit: Duration) -> Duration {
+pub(crate) fn within(
+    net: &Net,
+    scenario: &str,
+    description: &str,
+    elapsed: Option<Duration>,
+    limit: Duration,
+) -> Duration {
     match elapsed {
         Some(elapsed) if elapsed <= limit => elapsed,
         elapsed => fail(net, scenario, "within", &format!("{description} took {elapsed:?}, more than {limit:?}")),
     }
 }
 
-/// Asserts that no healthy member declared another healthy member dead.
+/// Asserts that no healthy member marked another healthy member as down.
 pub(crate) fn no_false_death(net: &Net, scenario: &str) {
     if !net.false_deaths.is_empty() {
         let first: Vec<_> = net.false_deaths.iter().take(5).collect();
-        let description = format!("{} healthy members were declared dead, first (time, observer, subject): {first:?}", net.false_deaths.len());
+        let description = format!(
+            "{} healthy members were marked as down, first (time, observer, subject): {first:?}",
+            net.false_deaths.len()
+        );
         fail(net, scenario, "no_false_death", &description);
     }
 }

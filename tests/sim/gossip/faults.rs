@@ -81,8 +81,8 @@ fn powered_off_neighbours_are_detected_within_12_s() {
         let (first, second) = (order[3], order[4]);
         net.power_off(first);
         net.power_off(second);
-        let both_dead = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
-        let elapsed = net.wait_until(MINUTE, both_dead);
+        let both_down = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
+        let elapsed = net.wait_until(MINUTE, both_down);
         checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
         checks::no_false_death(&net, scenario);
     }
@@ -132,11 +132,20 @@ fn repeatedly_paused_members_do_not_flap() {
         checks::no_false_death(&net, scenario);
         let healthy: Vec<usize> = net.healthy().collect();
         for observer in healthy {
-            let failures = net.hosts[observer].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
-            checks::at_most(&net, scenario, "deaths that one member saw among four unstable members", failures as f64, 16.0);
+            let failures =
+                net.hosts[observer].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
+            checks::at_most(
+                &net,
+                scenario,
+                "deaths that one member saw among four unstable members",
+                failures as f64,
+                16.0,
+            );
         }
         let elapsed = net.wait_until(3 * MINUTE, |net| {
-            (0..16).all(|observer| (0..16).all(|subject| observer == subject || net.state_of(observer, subject) == Some(Liveness::Alive)))
+            (0..16).all(|observer| {
+                (0..16).all(|subject| observer == subject || net.state_of(observer, subject) == Some(Liveness::Alive))
+            })
         });
         checks::within(&net, scenario, "convergence after the pauses ended", elapsed, Duration::from_secs(25));
     }
@@ -213,7 +222,8 @@ fn member_with_wrong_address_is_reported() {
         net.with_member(0, |swim, now| swim.update(now, |record| record.gossip = wrong).unwrap());
         net.run_for(MINUTE);
         for observer in 1..5 {
-            let events = |is: fn(&Event) -> bool| net.hosts[observer].events.iter().filter(|(_, event)| is(event)).count();
+            let events =
+                |is: fn(&Event) -> bool| net.hosts[observer].events.iter().filter(|(_, event)| is(event)).count();
             assert!(
                 events(|event| matches!(event, Event::WrongGossipAddress(_))) >= 1,
                 "seed {seed}: {observer} did not report the wrong address"

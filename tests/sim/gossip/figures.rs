@@ -9,7 +9,13 @@ use super::net::Net;
 fn summarize(mut times: Vec<Duration>) -> String {
     times.sort_unstable();
     let percentile = |percent: usize| times[(times.len() - 1) * percent / 100];
-    format!("median {:.2?}, 99 % {:.2?}, worst {:.2?} of {}", percentile(50), percentile(99), percentile(100), times.len())
+    format!(
+        "median {:.2?}, 99 % {:.2?}, worst {:.2?} of {}",
+        percentile(50),
+        percentile(99),
+        percentile(100),
+        times.len()
+    )
 }
 
 fn detection_time(seed: u64, members: usize, power_off: bool) -> Duration {

@@ -14,8 +14,8 @@ use dynamomini::types::{ClusterName, NodeId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::malformed::capture_traffic;
 use super::checks;
+use super::malformed::capture_traffic;
 use super::net::Net;
 
 /// The number of messages injected before the simulation advances.
@@ -173,7 +173,12 @@ fn assert_no_forged_records(net: &Net, before: &BTreeMap<u64, (u64, u64)>) {
         for seen in swim.members() {
             // Only a member itself raises its incarnation.
             let max_incarnation = now[&seen.node.0].0.max(before[&seen.node.0].0);
-            assert!(seen.record.incarnation <= max_incarnation, "{} is listed with incarnation {}", seen.record.name, seen.record.incarnation);
+            assert!(
+                seen.record.incarnation <= max_incarnation,
+                "{} is listed with incarnation {}",
+                seen.record.name,
+                seen.record.incarnation
+            );
         }
     }
 }

@@ -158,7 +158,8 @@ fn departure_is_not_a_death_and_member_can_rejoin() {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
         let end = net.with_member(0, |swim, now| swim.leave(now)).unwrap();
-        let elapsed = net.wait_until(MINUTE, |net| (1..16).all(|observer| net.state_of(observer, 0) == Some(Liveness::Left)));
+        let elapsed =
+            net.wait_until(MINUTE, |net| (1..16).all(|observer| net.state_of(observer, 0) == Some(Liveness::Left)));
         checks::within(&net, scenario, "the departure", elapsed, Duration::from_secs(2));
         net.run_until(end);
         net.kill(0);
@@ -195,7 +196,10 @@ fn later_process_with_duplicate_name_yields() {
         assert!(yields(0).all(|yields| !yields), "seed {seed}: the first process yielded");
         let observers = (1..8).filter(|index| yields(*index).next().is_some()).count() + yields(0).count();
         assert!(observers > 0, "seed {seed}: no other member detected the conflict");
-        assert!((1..8).all(|observer| net.state_of(observer, 0) == Some(Liveness::Alive)), "seed {seed}: the original is not alive");
+        assert!(
+            (1..8).all(|observer| net.state_of(observer, 0) == Some(Liveness::Alive)),
+            "seed {seed}: the original is not alive"
+        );
     }
 }
 

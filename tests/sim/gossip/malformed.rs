@@ -67,7 +67,8 @@ fn corrupted_datagrams_cannot_raise_incarnations() {
         let mut rng = StdRng::seed_from_u64(seed);
         let (from, peer, own) = (net.hosts[2].address, net.hosts[2].id, net.hosts[0].id.0);
         let now = net.now;
-        let actual = |index: usize| net.hosts[index].swim.as_ref().map(|swim| (swim.me().0, swim.own().record().incarnation));
+        let actual =
+            |index: usize| net.hosts[index].swim.as_ref().map(|swim| (swim.me().0, swim.own().record().incarnation));
         let actual: BTreeMap<u64, u64> = (0..6).filter_map(actual).collect();
         let swim = net.hosts[0].swim.as_mut().unwrap();
         let (mut rejected, mut accepted) = (0, 0);

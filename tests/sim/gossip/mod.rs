@@ -3,17 +3,17 @@
 //! The state machine is pure, so no async runtime is needed. `net` is a discrete-event simulator, `checks` has the
 //! assertions, and the remaining modules are scenarios. A failure prints the command that reproduces it.
 
+mod checks;
 mod conditions;
 mod faults;
 mod figures;
 mod fuzz;
-mod malformed;
-mod checks;
 mod lifecycle;
+mod malformed;
 mod net;
-mod signer;
 mod presets;
 mod scale;
+mod signer;
 mod views;
 
 /// Returns the seeds of a scenario: only `SIM_SEED` if that is set, otherwise `default_count` times `SIM_SEEDS` seeds.

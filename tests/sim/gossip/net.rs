@@ -84,7 +84,7 @@ pub(crate) struct Host {
     /// Whether the machine is off, so that it does not even send port-unreachable messages.
     pub(crate) power_off: bool,
     backlog: Vec<(SocketAddr, Vec<u8>)>,
-    /// Whether the host is affected by a fault, so that declaring it dead is not a false positive.
+    /// Whether the host is affected by a fault, so that marking it as down is not a false positive.
     pub(crate) faulty: bool,
     pub(crate) events: Vec<(Duration, Event)>,
     pub(crate) bytes_out: u64,
@@ -105,7 +105,7 @@ pub(crate) struct Net {
     /// The additional loss rate of traffic to each host.
     pub(crate) inbound_loss: BTreeMap<usize, f64>,
     pub(crate) config: Config,
-    /// Healthy members that were declared dead, as (time, observer, subject).
+    /// Healthy members that were marked as down, as (time, observer, subject).
     pub(crate) false_deaths: Vec<(Duration, usize, usize)>,
     /// All messages sent, if capturing is enabled.
     pub(crate) captured: Option<Vec<Vec<u8>>>,
@@ -349,7 +349,8 @@ impl Net {
             }
             Effect::ProbePort { peer } => {
                 // Probe the advertised address if it is a port that the test has closed.
-                let advertised = self.hosts[index].swim.as_ref().and_then(|swim| Some(swim.member(peer)?.record.gossip));
+                let advertised =
+                    self.hosts[index].swim.as_ref().and_then(|swim| Some(swim.member(peer)?.record.gossip));
                 let advertised = advertised.filter(|address| self.closed.contains_key(address));
                 let to = advertised.unwrap_or(self.hosts[self.by_id[&peer]].address);
                 for late in 0..PORT_PROBES {
@@ -366,7 +367,8 @@ impl Net {
         let copies = if self.rng.random_bool(self.conditions.duplicated) { 2 } else { 1 };
         for _ in 0..copies {
             // Always draw the same amount of randomness, so that one fault does not change all later decisions.
-            let (loss_draw, jitter, late) = (self.rng.random::<f64>(), self.rng.random::<f64>(), self.rng.random::<f64>());
+            let (loss_draw, jitter, late) =
+                (self.rng.random::<f64>(), self.rng.random::<f64>(), self.rng.random::<f64>());
             let Some(target) = self.by_address.get(&to).or_else(|| self.closed.get(&to)).copied() else { continue };
             if loss_draw < self.loss(from, target) {
                 continue;
@@ -413,7 +415,9 @@ impl Net {
         };
         let outbound = self.one_way(host, peer, Duration::from_millis(40));
         match handshake.zip(outbound).map(|(handshake, outbound)| handshake + outbound) {
-            Some(delay) if delay < STREAM_TIMEOUT => self.schedule(self.now + delay, SimEvent::StreamArrives { stream }),
+            Some(delay) if delay < STREAM_TIMEOUT => {
+                self.schedule(self.now + delay, SimEvent::StreamArrives { stream })
+            }
             _ => self.schedule(self.now + STREAM_TIMEOUT, SimEvent::StreamReturns { stream, reply: None }),
         }
     }

@@ -24,7 +24,7 @@ fn wan_cluster(seed: u64, members: usize) -> Net {
     })
 }
 
-/// Kills or powers off a member, and returns the time until all others see it as dead.
+/// Kills or powers off a member, and returns the time until all others see it as down.
 fn detection_time(net: &mut Net, power_off: bool) -> Option<Duration> {
     net.run_for(Duration::from_millis(4_000 + net.seed * 1_237 % 12_007));
     let _disk = if power_off { net.power_off(0) } else { net.kill(0) };

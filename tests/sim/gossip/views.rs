@@ -25,7 +25,9 @@ impl Net {
         let healthy: Vec<usize> = self.healthy().collect();
         let processes: Vec<_> = healthy
             .iter()
-            .map(|index| (self.hosts[*index].id, self.hosts[*index].swim.as_ref().map(|swim| swim.own().record().process_id)))
+            .map(|index| {
+                (self.hosts[*index].id, self.hosts[*index].swim.as_ref().map(|swim| swim.own().record().process_id))
+            })
             .collect();
         healthy.iter().all(|observer| {
             let swim = self.hosts[*observer].swim.as_ref().expect("healthy hosts are running");

@@ -5,9 +5,11 @@ use dynamomini::placement::layout::Change;
 use dynamomini::types::Namespace;
 
 use crate::cluster::{Setup, second_namespace};
-use crate::ownership::history::History;
 use crate::ownership::checks::{converged, settled};
-use crate::ownership::{Scenario, KEYS, start_cluster_with, durable_setup, commit_change, incomplete_replicas, run_scenario};
+use crate::ownership::history::History;
+use crate::ownership::{
+    KEYS, Scenario, commit_change, durable_setup, incomplete_replicas, run_scenario, start_cluster_with,
+};
 use crate::world::{Simulation, rng, seeds, simulate};
 
 /// Returns the change that sets the replication factor of the default namespace.
@@ -63,7 +65,8 @@ fn replication_factor_change_survives_faults() {
 #[test]
 fn replication_factor_grows_and_shrinks_under_load() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(1), ..durable_setup(false) }).await;
+        let cluster =
+            start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(1), ..durable_setup(false) }).await;
         let (one, two) = (cluster.client(1).await, cluster.client(2).await);
         let history = History::default();
         history.fill(&one, 0..KEYS).await;

@@ -106,11 +106,17 @@ impl History {
     pub(super) fn check(&self, key: usize, before: u64, reader_name: &str, found: &[u64]) {
         let highest = found.iter().copied().max().unwrap_or(0);
         if highest < before && (!self.sloppy || reader_name == FINAL_READER) {
-            self.report(format!("{reader_name} read {highest} of {} after {before} had been acknowledged", key_name(key)));
+            self.report(format!(
+                "{reader_name} read {highest} of {} after {before} had been acknowledged",
+                key_name(key)
+            ));
         }
         let attempted = self.register(key).attempted;
         if highest > attempted {
-            self.report(format!("{reader_name} read {highest} of {}, and only {attempted} were written", key_name(key)));
+            self.report(format!(
+                "{reader_name} read {highest} of {}, and only {attempted} were written",
+                key_name(key)
+            ));
         }
         let (successes, failures) = self.counts.get();
         self.counts.set((successes + 1, failures));
@@ -134,7 +140,13 @@ impl History {
     }
 
     /// Reads a key once and checks the result.
-    async fn read(&self, client: &Client, reader_name: &str, key: usize, options: GetOptions) -> Result<Found, ClientError> {
+    async fn read(
+        &self,
+        client: &Client,
+        reader_name: &str,
+        key: usize,
+        options: GetOptions,
+    ) -> Result<Found, ClientError> {
         let before = self.register(key).acknowledged;
         let found = client.get_with(key_name(key), options).await?;
         let numbers: Vec<u64> = found.siblings.iter().map(|sibling| parse(&sibling.value)).collect();
@@ -287,7 +299,12 @@ impl History {
             }
         }
         let violations = self.violations();
-        assert!(violations.is_empty(), "{} violations: {:#?}", violations.len(), &violations[..violations.len().min(10)]);
+        assert!(
+            violations.is_empty(),
+            "{} violations: {:#?}",
+            violations.len(),
+            &violations[..violations.len().min(10)]
+        );
     }
 }
 

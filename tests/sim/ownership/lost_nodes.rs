@@ -8,9 +8,9 @@ use dynamomini::placement::layout::{Change, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
-use crate::ownership::history::History;
 use crate::ownership::checks::{converged, settled};
-use crate::ownership::{KEYS, STAGE_TIMEOUT, conditions, start_cluster, node, commit_change, wait_for_stage};
+use crate::ownership::history::History;
+use crate::ownership::{KEYS, STAGE_TIMEOUT, commit_change, conditions, node, start_cluster, wait_for_stage};
 use crate::world::{Simulation, simulate};
 
 /// Enough time to detect the death and to finish a change that is not blocked.
@@ -109,7 +109,10 @@ async fn death_scenario(simulation: Simulation, role: Victim, stage: Stage, reme
         let was_blocked = !is_finished(&cluster);
         if was_blocked {
             let (reported, remove) = (obstacles(&cluster), format!("`dynamomini cluster remove n{victim}`"));
-            assert!(reported.contains(&remove) && reported.contains("cluster cancel"), "{role:?} {stage:?}: {reported:?}");
+            assert!(
+                reported.contains(&remove) && reported.contains("cluster cancel"),
+                "{role:?} {stage:?}: {reported:?}"
+            );
             apply_remedy(&mut cluster, remedy, victim).await;
         }
         settled(&cluster).await;
@@ -136,22 +139,27 @@ async fn death_scenario(simulation: Simulation, role: Victim, stage: Stage, reme
 #[test]
 fn death_of_joining_node_can_be_resolved() {
     for remedy in [Remedy::Cancel, Remedy::Remove, Remedy::Replace] {
-        let was_blocked = simulate(1, 0.0, move |simulation| death_scenario(simulation, Victim::Joining, Stage::Spreading, remedy));
+        let was_blocked =
+            simulate(1, 0.0, move |simulation| death_scenario(simulation, Victim::Joining, Stage::Spreading, remedy));
         assert!(was_blocked, "the change finished although the joining node never fetched its data");
     }
     simulate(2, 0.0, |simulation| death_scenario(simulation, Victim::Joining, Stage::Copying, Remedy::Remove));
-    let was_blocked = simulate(3, 0.0, |simulation| death_scenario(simulation, Victim::Joining, Stage::Reading, Remedy::Remove));
+    let was_blocked =
+        simulate(3, 0.0, |simulation| death_scenario(simulation, Victim::Joining, Stage::Reading, Remedy::Remove));
     assert!(!was_blocked, "the change was blocked although the data was fully copied");
 }
 
 #[test]
 fn death_of_owner_during_change_can_be_resolved() {
     for remedy in [Remedy::Cancel, Remedy::Remove, Remedy::Replace] {
-        let was_blocked = simulate(4, 0.0, move |simulation| death_scenario(simulation, Victim::OwnerInLeave, Stage::Spreading, remedy));
+        let was_blocked = simulate(4, 0.0, move |simulation| {
+            death_scenario(simulation, Victim::OwnerInLeave, Stage::Spreading, remedy)
+        });
         assert!(was_blocked, "the change finished although the victim was to gain partitions");
     }
     for stage in [Stage::Spreading, Stage::Reading] {
-        let was_blocked = simulate(5, 0.0, move |simulation| death_scenario(simulation, Victim::OwnerInJoin, stage, Remedy::Remove));
+        let was_blocked =
+            simulate(5, 0.0, move |simulation| death_scenario(simulation, Victim::OwnerInJoin, stage, Remedy::Remove));
         assert!(!was_blocked, "the change was blocked although the victim was only to lose partitions");
     }
 }
@@ -159,14 +167,18 @@ fn death_of_owner_during_change_can_be_resolved() {
 #[test]
 fn death_of_leaving_node_does_not_block() {
     for stage in [Stage::Spreading, Stage::Copying, Stage::Reading] {
-        assert!(!simulate(6, 0.0, move |simulation| death_scenario(simulation, Victim::Leaving, stage, Remedy::Remove)), "at {stage:?}");
+        assert!(
+            !simulate(6, 0.0, move |simulation| death_scenario(simulation, Victim::Leaving, stage, Remedy::Remove)),
+            "at {stage:?}"
+        );
     }
 }
 
 /// With R = W = 1, a node that is down might still serve requests with the old layout. The change therefore waits until
 /// the node is removed, even if it was leaving or reads have already moved.
 async fn quorum_of_one_scenario(simulation: Simulation, role: Victim, stage: Stage) {
-    let setup = Setup { nodes: role.founders(), survives_crash: true, strict: true, quorum_of_one: true, ..Setup::default() };
+    let setup =
+        Setup { nodes: role.founders(), survives_crash: true, strict: true, quorum_of_one: true, ..Setup::default() };
     let conditions = conditions(&mut simulation.rng("conditions"));
     let mut cluster = Cluster::start_with(simulation.clone(), conditions, setup).await;
     let client = cluster.client(1).await;
@@ -179,7 +191,10 @@ async fn quorum_of_one_scenario(simulation: Simulation, role: Victim, stage: Sta
     cluster.crash(role.victim());
     sleep(DETECTION).await;
     let reported = obstacles(&cluster);
-    assert!(!is_finished(&cluster), "{role:?} {stage:?}: the change finished although the victim could still serve requests");
+    assert!(
+        !is_finished(&cluster),
+        "{role:?} {stage:?}: the change finished although the victim could still serve requests"
+    );
     assert!(reported.contains(&format!("`dynamomini cluster remove n{}`", role.victim())), "{reported:?}");
     let start = Instant::now();
     while let Err(error) = cluster.change_layout_safely(1, Change::Remove { name: node(role.victim()) }).await {

@@ -7,9 +7,9 @@ use dynamomini::placement::layout::{Change, Layout, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};
-use crate::ownership::history::History;
 use crate::ownership::checks::{converged, settled, settled_without};
-use crate::ownership::{KEYS, start_cluster, start_cluster_with, durable_setup, node, wait_for_stage};
+use crate::ownership::history::History;
+use crate::ownership::{KEYS, durable_setup, node, start_cluster, start_cluster_with, wait_for_stage};
 use crate::world::{Simulation, seeds, simulate};
 
 /// Three of the five members.
@@ -57,7 +57,8 @@ async fn add_node(cluster: &mut Cluster, number: usize) {
 /// The majority dies, optionally while a sixth node joins. The survivors recover and accept new nodes.
 async fn majority_dies(simulation: Simulation, during: Option<Stage>) {
     // With four replicas, every key has one on a survivor.
-    let mut cluster = start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(4), ..durable_setup(false) }).await;
+    let mut cluster =
+        start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(4), ..durable_setup(false) }).await;
     let client = cluster.client(1).await;
     let history = History::default();
     history.fill(&client, 0..KEYS).await;

@@ -5,15 +5,15 @@
 //! identical data, and no other node may have any. `history` generates and checks the load; `checks` verifies the final
 //! state.
 
-mod copies;
-mod lost_nodes;
-mod history;
 mod checks;
-mod stale;
+mod copies;
+mod history;
+mod lost_nodes;
 mod minority;
-mod unsafe_layouts;
 mod roles;
 mod split;
+mod stale;
+mod unsafe_layouts;
 
 use std::time::Duration;
 
@@ -28,9 +28,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
+use crate::ownership::checks::{converged, settled, settled_without};
 use crate::ownership::copies::{SecondaryLoad, set_copies};
 use crate::ownership::history::History;
-use crate::ownership::checks::{converged, settled, settled_without};
 use crate::replicas::records;
 use crate::world::{Simulation, env_or, rng, seeds, simulate};
 
@@ -109,7 +109,8 @@ struct Scenario {
 impl Scenario {
     fn draw(rng: &mut StdRng) -> Self {
         let pick = |rng: &mut StdRng, count: usize| rng.random_range(0..count);
-        let kinds = [ChangeKind::Join, ChangeKind::JoinTwo, ChangeKind::Leave, ChangeKind::LeaveThree, ChangeKind::Replace];
+        let kinds =
+            [ChangeKind::Join, ChangeKind::JoinTwo, ChangeKind::Leave, ChangeKind::LeaveThree, ChangeKind::Replace];
         let faults = [
             Fault::CrashLeader,
             Fault::CrashGaining,
@@ -257,7 +258,8 @@ impl Scenario {
                 let until = Instant::now() + self.duration;
                 if self.fault == Fault::Disagree {
                     let weight = |number: usize, weight| Change::Weight { name: node(number), weight };
-                    let (one, two) = tokio::join!(cluster.change_layout(1, weight(1, 70)), cluster.change_layout(2, weight(2, 80)));
+                    let (one, two) =
+                        tokio::join!(cluster.change_layout(1, weight(1, 70)), cluster.change_layout(2, weight(2, 80)));
                     committed.extend(one.is_ok().then_some((1, 70)));
                     committed.extend(two.is_ok().then_some((2, 80)));
                 }
@@ -459,12 +461,13 @@ async fn isolated_coordinator(simulation: Simulation, leaves_too: bool) {
     };
     let events = async {
         cluster.isolate(4, true);
-        // Wait until n4 is declared dead.
+        // Wait until n4 is marked as down.
         sleep(Duration::from_secs(15)).await;
         if leaves_too {
             commit_change(&cluster, 1, Change::Leave { name: node(4) }).await;
         } else {
-            commit_change(&cluster, 2, Change::Replace { old: node(4), new: node(7), quic: address(7).to_string() }).await;
+            commit_change(&cluster, 2, Change::Replace { old: node(4), new: node(7), quic: address(7).to_string() })
+                .await;
             cluster.start_node(7).await;
         }
         for leaves in 5..=6 {
@@ -516,11 +519,14 @@ fn storage_lost_after_copying_is_refilled_before_reads() {
         let view = ClusterView::new(cluster.info.with_layout(cluster.layout_of(4).layout)).unwrap();
         let owned = view.ring(Copies::settled(3)).unwrap().owned(ClusterHash::node_id(&node(4)));
         let owned: Vec<Bucket> = owned.map(|partition| Bucket(partition.number())).collect();
-        let held = records(&engines[&4], owned.iter().copied()).await;
-        assert!(!held.is_empty());
+        let copied = records(&engines[&4], owned.iter().copied()).await;
+        assert!(!copied.is_empty());
         for number in 1..=3 {
             let theirs = records(&engines[&number], owned.iter().copied()).await;
-            assert!(theirs.keys().all(|key| held.contains_key(key)), "n4 serves reads but lacks records of n{number}");
+            assert!(
+                theirs.keys().all(|key| copied.contains_key(key)),
+                "n4 serves reads but lacks records of n{number}"
+            );
         }
         settled(&cluster).await;
         converged(&cluster).await;

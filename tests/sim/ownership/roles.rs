@@ -8,9 +8,9 @@ use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Copies, PartitionId};
 
 use crate::cluster::Cluster;
-use crate::ownership::history::History;
 use crate::ownership::checks::{converged, settled};
-use crate::ownership::{KEYS, start_cluster, node, commit_change};
+use crate::ownership::history::History;
+use crate::ownership::{KEYS, commit_change, node, start_cluster};
 use crate::world::{Simulation, simulate};
 
 /// Returns the partitions that any of these nodes owns.

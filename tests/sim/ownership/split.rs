@@ -8,9 +8,11 @@ use dynamomini::types::Partitions;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::ownership::history::History;
 use crate::ownership::checks::{converged, settled};
-use crate::ownership::{Scenario, Fault, KEYS, ChangeKind, start_cluster, node, commit_change, wait_for_stage, run_scenario};
+use crate::ownership::history::History;
+use crate::ownership::{
+    ChangeKind, Fault, KEYS, Scenario, commit_change, node, run_scenario, start_cluster, wait_for_stage,
+};
 use crate::world::{Simulation, rng, seeds, simulate};
 
 /// The initial number of partitions.
@@ -60,7 +62,8 @@ fn scan_and_load_continue_through_two_splits() {
             let mut all: Vec<String> = (0..4 * KEYS).map(|key| format!("key{key}")).collect();
             all.sort();
             assert_eq!(keys, all, "the scan must return each key once");
-            commit_change(&cluster, 2, Change::Split { partitions: Partitions::new(4 * INITIAL_PARTITIONS).unwrap() }).await;
+            commit_change(&cluster, 2, Change::Split { partitions: Partitions::new(4 * INITIAL_PARTITIONS).unwrap() })
+                .await;
             settled(&cluster).await;
             history.stop();
         };

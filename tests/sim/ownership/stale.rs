@@ -18,9 +18,9 @@ use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
-use crate::ownership::history::History;
 use crate::ownership::checks::{converged, settled};
-use crate::ownership::{KEYS, STAGE_TIMEOUT, start_cluster, join, node, commit_change};
+use crate::ownership::history::History;
+use crate::ownership::{KEYS, STAGE_TIMEOUT, commit_change, join, node, start_cluster};
 use crate::replicas::records;
 use crate::world::{Simulation, seeds, simulate};
 
@@ -47,7 +47,7 @@ async fn stale_coordinator(simulation: Simulation) {
                 commit_change(&cluster, 1, Change::Leave { name: node(leaves) }).await;
             }
         };
-        // The node is not declared dead, because the peer that it reaches answers indirect probes.
+        // The node is not marked as down, because the peer that it reaches answers indirect probes.
         let monitor = async {
             let start = Instant::now();
             while cluster.layout_of(3).layout.version == 0 && start.elapsed() < Duration::from_secs(8) {
@@ -100,7 +100,7 @@ async fn removed_and_back(simulation: Simulation) {
         engine.write(engine.epoch(), unique.iter().cloned().map(delete).collect()).await.unwrap();
         cluster.restart_node(number).await;
     }
-    // Wait until n4 is declared dead.
+    // Wait until n4 is marked as down.
     sleep(Duration::from_secs(20)).await;
     commit_change(&cluster, 1, Change::Remove { name: node(4) }).await;
     settled(&cluster).await;
@@ -124,7 +124,8 @@ async fn owners_lose_data(simulation: Simulation) {
     sleep(Duration::from_secs(2)).await;
     let engines = cluster.engines();
     let former = records(&engines[&4], cluster.info.partitions.buckets()).await;
-    let is_on_former_owner = |key: &usize| former.keys().any(|(_, stored)| stored.ends_with(format!("key{key}").as_bytes()));
+    let is_on_former_owner =
+        |key: &usize| former.keys().any(|(_, stored)| stored.ends_with(format!("key{key}").as_bytes()));
     let history = History::default();
     for key in (0..KEYS).filter(is_on_former_owner) {
         history.fill(&client, key..key + 1).await;

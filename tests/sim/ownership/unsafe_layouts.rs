@@ -10,9 +10,9 @@ use dynamomini::wire::rpc::Request;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
-use crate::ownership::history::History;
 use crate::ownership::checks::imbalance;
-use crate::ownership::{KEYS, start_cluster, start_cluster_with, durable_setup, node};
+use crate::ownership::history::History;
+use crate::ownership::{KEYS, durable_setup, node, start_cluster, start_cluster_with};
 use crate::replicas::difference_for_view;
 use crate::world::{Simulation, simulate};
 
@@ -70,7 +70,8 @@ async fn violations_after(simulation: Simulation, founders: usize, layout: Layou
 
 #[test]
 fn detects_reads_moved_before_copying() {
-    let violations = simulate(1, 0.0, |simulation| violations_after(simulation, 3, move_everything(Some(Stage::Reading))));
+    let violations =
+        simulate(1, 0.0, |simulation| violations_after(simulation, 3, move_everything(Some(Stage::Reading))));
     assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
@@ -94,7 +95,8 @@ fn detects_change_without_stages() {
 #[test]
 fn detects_split_without_stages() {
     let current = placement_with(128, &[1, 2, 3, 4, 5, 6], |_| 100);
-    let violations = simulate(4, 0.0, |simulation| violations_after(simulation, 6, Layout { version: 1, current, next: None }));
+    let violations =
+        simulate(4, 0.0, |simulation| violations_after(simulation, 6, Layout { version: 1, current, next: None }));
     assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
