@@ -28,6 +28,8 @@ const RECORDING_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone, Copy)]
 enum Compare {
     Everything,
+    /// All lines in any order, without the numbers that precede siblings, whose order depends on the coordinators.
+    Unordered,
     /// The first words of the last line. Progress messages and notes may precede that line.
     LastLine(usize),
     /// The first words of every line.
@@ -47,6 +49,7 @@ fn rule(command: &str) -> (Compare, bool) {
         ["set" | "put" | "delete" | "import", ..] | ["backup", "create" | "verify" | "restore", ..] => {
             (Compare::LastLine(1), false)
         }
+        ["get", ..] => (Compare::Unordered, false),
         ["backup", "list", ..] => (Compare::Columns(1), false),
         ["members" | "status", ..] => (Compare::Columns(2), true),
         // `doctor` may also report a problem of the test machine, such as a nearly full disk.
@@ -62,12 +65,23 @@ impl Compare {
         let columns = |text: &str, count| text.lines().map(|line| words(line, count)).collect::<Vec<_>>();
         match self {
             Self::Everything => shown == actual,
+            Self::Unordered => unordered(shown) == unordered(actual),
             Self::LastLine(count) => columns(shown, count).last() == columns(actual, count).last(),
             Self::Columns(count) => columns(shown, count) == columns(actual, count),
             Self::Headline => actual.lines().any(|line| Some(line) == shown.lines().next()),
             Self::Nothing => true,
         }
     }
+}
+
+/// Returns the sorted lines of a text, without the numbers of an indented list.
+fn unordered(text: &str) -> Vec<&str> {
+    let mut lines: Vec<&str> = text
+        .lines()
+        .map(|line| line.strip_prefix("  ").map_or(line, |item| item.trim_start_matches(|c: char| c.is_ascii_digit())))
+        .collect();
+    lines.sort_unstable();
+    lines
 }
 
 /// A reader's working directory, with a running `dynamomini dev`.
@@ -129,7 +143,10 @@ impl Workspace {
             return (true, String::new());
         }
         let line = move_ports(line, SHOWN_BASE_PORT, self.base_port);
-        let result = output(self.command("script", &["--quiet", "--return", "--command", &line, "/dev/null"])).await;
+        let mut terminal = self.command("script", &["--quiet", "--return", "--command", &line, "/dev/null"]);
+        // The default timeout is too short for a busy test machine.
+        terminal.env("DYNAMOMINI_CLIENT_TIMEOUT_MS", "15000");
+        let result = output(terminal).await;
         (result.status.success(), self.as_shown(&String::from_utf8_lossy(&result.stdout)))
     }
 
