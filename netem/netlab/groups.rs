@@ -85,7 +85,7 @@ fn shape(arguments: &[&str], nodes: usize) -> Result<Vec<NodeSet>, String> {
         ["bridge", middle] => Ok(bridge(node(middle, nodes)?, nodes)),
         ["ring"] => Ok((0..nodes).map(|one| NodeSet::from([one, (one + 1) % nodes])).collect()),
         ["isolate", ..] => Err("isolate takes one set: isolate n1,n2".to_owned()),
-        ["bridge takes at most one node: bridge n3", ..] => Err("bridge takes one node, or none: bridge n3".to_owned()),
+        ["bridge", ..] => Err("bridge takes at most one node: bridge n3".to_owned()),
         [shape, ..] => Err(format!("{shape} takes no arguments")),
         [] => Ok(Vec::new()),
     }

@@ -79,7 +79,7 @@ impl RunningLab {
         let mut command = netlab(dir, &[&["up"], arguments].concat());
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.starts_with("{command:?} did not start")), "{command:?} did not come up");
+        assert!(lines.any(|line| line.starts_with("ready")), "{command:?} did not start");
         process
     }
 

@@ -180,8 +180,8 @@ fn accusation_of_old_record_version_is_ignored() {
     assert_eq!((liveness(&swim, "ccc"), swim.counters.stale), (Liveness::Alive, 1));
     assert_eq!(
         decode(&reply).unwrap().parts,
-        [Part::Record(signed("the reply carries the newer record").envelope())],
-        "the newer one is told"
+        [Part::Record(signed("ccc").envelope())],
+        "the reply carries the newer record"
     );
 }
 
