@@ -20,18 +20,18 @@ want_apply() {
 }
 
 want_link() {
-    local pairs spec ways from to one=
+    local pairs spec directions from to one_way=
     [ $# -ge 3 ] || { usage_error "link takes two sets and a SPEC: link n1 n3 profile 3g"; return; }
     pairs=$(cuts_one_way "$1" "$2") || return
     shift 2
     if [ "$1" = one-way ]; then
-        one=1
+        one_way=1
         shift
     fi
     spec=$(resolve_spec "$@") || return
-    ways=$pairs
-    if [ -z "$one" ]; then ways+=$'\n'$(awk '{ print $2, $1 }' <<<"$pairs"); fi
-    while read -r from to; do set_path "$from" "$to" "$spec"; done <<<"$ways"
+    directions=$pairs
+    if [ -z "$one_way" ]; then directions+=$'\n'$(awk '{ print $2, $1 }' <<<"$pairs"); fi
+    while read -r from to; do set_path "$from" "$to" "$spec"; done <<<"$directions"
 }
 
 # want_cuts TEXT: adds each `FROM TO` line to the desired cuts.

@@ -91,10 +91,10 @@ impl Net {
         self.apply_rules(member, rules)
     }
 
-    fn apply_rules(&self, member: usize, apply_rules: &str) -> Result<(), String> {
+    fn apply_rules(&self, member: usize, rules: &str) -> Result<(), String> {
         let mut command = inside(member, "nft");
         command.args(["-f", "-"]);
-        run_with_input(command, apply_rules)
+        run_with_input(command, rules)
     }
 
     /// Drops this percentage of the packets on every path.

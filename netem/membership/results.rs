@@ -39,14 +39,14 @@ impl Results {
         &mut self,
         scenario: &str,
         label: &str,
-        record_times: &[Duration],
+        times: &[Duration],
         target: Option<Duration>,
     ) {
-        let seconds: Vec<f64> = record_times.iter().map(Duration::as_secs_f64).collect();
+        let seconds: Vec<f64> = times.iter().map(Duration::as_secs_f64).collect();
         print_row(scenario, label, &summarize(&seconds, 2, " s"), target.map(|target| target.as_secs_f64()));
         // The test run uses a debug build and shares the machine with other tests, so it gets ten times as long.
         let bound = target.map(|target| if self.options.brief { 10 * target } else { target });
-        let worst = record_times.iter().max();
+        let worst = times.iter().max();
         if let (Some(bound), Some(worst)) = (bound, worst)
             && worst > &bound
         {
@@ -55,10 +55,10 @@ impl Results {
     }
 
     /// Prints values, and records a miss if any exceeds the target.
-    pub(crate) fn record_values(&mut self, scenario: &str, label: &str, record_values: &[f64], target: Option<f64>) {
-        let digits = usize::from(record_values.iter().any(|value| value.fract() != 0.0)) * 2;
-        print_row(scenario, label, &summarize(record_values, digits, ""), target);
-        if target.is_some_and(|target| record_values.iter().any(|value| *value > target)) {
+    pub(crate) fn record_values(&mut self, scenario: &str, label: &str, values: &[f64], target: Option<f64>) {
+        let digits = usize::from(values.iter().any(|value| value.fract() != 0.0)) * 2;
+        print_row(scenario, label, &summarize(values, digits, ""), target);
+        if target.is_some_and(|target| values.iter().any(|value| *value > target)) {
             self.missed.push(format!("{scenario}: {label}"));
         }
     }

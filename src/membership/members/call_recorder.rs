@@ -60,7 +60,7 @@ impl CallRecorder {
         Some(calls.len() - 1)
     }
 
-    /// Records the completion of the call at index `place`, with its error if it failed.
+    /// Records the completion of the call at `index`, with its error if it failed.
     pub(crate) fn call_completed(&self, trace: TraceId, index: Option<usize>, error: impl FnOnce() -> Option<String>) {
         let Some(index) = index else { return };
         if let Some(call) = self.calls().get_mut(&trace).and_then(|calls| calls.get_mut(index)) {

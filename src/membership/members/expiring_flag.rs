@@ -21,7 +21,7 @@ impl ExpiringFlag {
         Self { created: Instant::now(), until_ms: AtomicU64::new(0) }
     }
 
-    /// Sets the flag for `lasts` from now, replacing any earlier expiry.
+    /// Sets the flag for `duration` from now, replacing any earlier expiry.
     pub(crate) fn set_for(&self, duration: Duration) {
         self.until_ms.store(millis(self.created.elapsed() + duration), Ordering::Relaxed);
     }

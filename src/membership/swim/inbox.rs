@@ -163,8 +163,8 @@ impl Swim {
                 reply.own = true;
             }
             Part::Ack { seq } => self.on_ack(now, from, seq),
-            Part::Relay { seq, target, held: known } => {
-                if !self.relay(now, from, seq, target, known) {
+            Part::Relay { seq, target, incarnation } => {
+                if !self.relay(now, from, seq, target, incarnation) {
                     reply.nacks.push(seq);
                 }
             }

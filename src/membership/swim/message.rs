@@ -89,13 +89,13 @@ pub(super) enum Part<'a> {
     },
     /// Acknowledges a `Ping`, or reports the success of a `Relay`.
     Ack { seq: u32 },
-    /// Requests an indirect ping of `target` (SWIM's `ping-req`). `held` is the target's incarnation as known to the
+    /// Requests an indirect ping of `target` (SWIM's `ping-req`). `incarnation` is the target's incarnation as known to the
     /// sender.
     Relay {
         seq: u32,
         #[serde(with = "id")]
         target: NodeId,
-        held: u64,
+        incarnation: u64,
     },
     /// A relay's report that the target has not responded. `refused` is set if the target's port was closed.
     Nack { seq: u32, refused: bool },
@@ -208,7 +208,7 @@ pub(super) struct SyncRequest<'a> {
     pub(super) from: NodeId,
     #[serde(borrow)]
     pub(super) records: Vec<Envelope<'a>>,
-    pub(super) held: Vec<MemberDigest>,
+    pub(super) digests: Vec<MemberDigest>,
 }
 
 /// A sync response: the records and deaths that the requester is missing, and the records that the responder needs.

@@ -390,6 +390,6 @@ impl Swim {
 
 fn member_snapshot(node: NodeId, member: &Member) -> MemberSnapshot {
     let record = member.signed.shared().clone();
-    let Member { since, rtt, last_heard: heard, indirect_acks: detours, .. } = *member;
-    MemberSnapshot { node, record, liveness: member.liveness(), since, rtt, last_heard: heard, indirect_acks: detours }
+    let Member { since, rtt, last_heard, indirect_acks, .. } = *member;
+    MemberSnapshot { node, record, liveness: member.liveness(), since, rtt, last_heard, indirect_acks }
 }

@@ -231,7 +231,7 @@ impl Swim {
         // Include any suspicion, so that the relay's ping informs the suspect and lets it refute.
         let accusation = self.accusation(target);
         for relay in &relays {
-            let mut parts = vec![Part::Relay { seq, target, held: known_incarnation }];
+            let mut parts = vec![Part::Relay { seq, target, incarnation: known_incarnation }];
             parts.extend(accusation.clone().map(Part::Suspect));
             self.send_parts(now, *relay, &parts);
         }

@@ -34,7 +34,7 @@ impl SplitMix {
         usize::try_from(high).unwrap_or(0)
     }
 
-    /// Returns a random duration between zero and `longest`, inclusive.
+    /// Returns a random duration between zero and `max`, inclusive.
     pub(super) fn up_to(&mut self, max: Duration) -> Duration {
         let micros = usize::try_from(max.as_micros()).unwrap_or(usize::MAX);
         Duration::from_micros(u64::try_from(self.below(micros.saturating_add(1))).unwrap_or(0))
@@ -52,7 +52,7 @@ impl SplitMix {
         }
     }
 
-    /// Returns up to `count` distinct items that satisfy `passes`, in random order.
+    /// Returns up to `count` distinct items that satisfy `filter`, in random order.
     pub(super) fn sample<T: Copy + PartialEq>(
         &mut self,
         items: &[T],

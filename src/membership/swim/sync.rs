@@ -74,7 +74,7 @@ impl Swim {
             cluster: self.own.record().cluster,
             from: self.me,
             records: all.into_iter().map(Signed::envelope).collect(),
-            held: self.member_digests(),
+            digests: self.member_digests(),
         };
         let bytes = postcard::to_stdvec(&request).expect("numbers and byte strings always encode");
         self.effects.push(Effect::Sync { peer, bytes });
@@ -117,25 +117,25 @@ impl Swim {
             self.counters.other_cluster += 1;
             return None;
         }
-        if request.from == self.me || request.held.len() > limits::MEMBERS_REMEMBERED_MAX {
+        if request.from == self.me || request.digests.len() > limits::MEMBERS_REMEMBERED_MAX {
             self.counters.syncs_malformed += 1;
             return None;
         }
 
-        let held: BTreeMap<NodeId, MemberDigest> = request.held.iter().map(|entry| (entry.node, *entry)).collect();
+        let digests: BTreeMap<NodeId, MemberDigest> = request.digests.iter().map(|entry| (entry.node, *entry)).collect();
         for envelope in &request.records {
             let dead = envelope.open(request.cluster).is_ok_and(|record| {
-                held.get(&record.node()).is_some_and(|entry| entry.dead && entry.record_version == record.version())
+                digests.get(&record.node()).is_some_and(|entry| entry.dead && entry.record_version == record.version())
             });
             self.on_record(now, envelope, dead);
         }
-        Some(self.build_sync_reply(now, request.from, &held))
+        Some(self.build_sync_reply(now, request.from, &digests))
     }
 
-    fn build_sync_reply(&mut self, now: Duration, from: NodeId, held: &BTreeMap<NodeId, MemberDigest>) -> Vec<u8> {
+    fn build_sync_reply(&mut self, now: Duration, from: NodeId, digests: &BTreeMap<NodeId, MemberDigest>) -> Vec<u8> {
         let mut wanted = Vec::new();
         let mut accused = Vec::new();
-        for (node, theirs) in held {
+        for (node, theirs) in digests {
             if *node == self.me {
                 if theirs.dead && theirs.record_version == self.own.record().version() {
                     self.refute(now);
@@ -160,7 +160,7 @@ impl Swim {
         }
 
         let is_newer =
-            |node: NodeId, version: RecordVersion| held.get(&node).is_none_or(|theirs| theirs.record_version < version);
+            |node: NodeId, version: RecordVersion| digests.get(&node).is_none_or(|theirs| theirs.record_version < version);
         let others = self
             .table
             .iter()
@@ -183,7 +183,7 @@ impl Swim {
             .table
             .iter()
             .filter(|(node, ours)| {
-                !held.get(node).is_some_and(|entry| entry.dead && entry.record_version == ours.version())
+                !digests.get(node).is_some_and(|entry| entry.dead && entry.record_version == ours.version())
             })
             .filter_map(|(node, _)| self.death(now, node))
             .collect();

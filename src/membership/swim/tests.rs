@@ -188,7 +188,7 @@ fn accusation_of_old_record_version_is_ignored() {
 #[test]
 fn relay_nacks_before_requester_times_out() {
     let mut swim = swim(&["bb", "ccc"]);
-    let relay = Part::Relay { seq: 42, target: node("ccc"), held: 3 };
+    let relay = Part::Relay { seq: 42, target: node("ccc"), incarnation: 3 };
     swim.handle(
         Duration::ZERO,
         Input::Datagram { from: record("bb").gossip, bytes: &datagram("bb", Belief::Up(3), &[relay]) },

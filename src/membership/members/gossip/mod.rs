@@ -266,8 +266,8 @@ impl Gossip {
 
     /// Sends a command to the driver, waiting for queue capacity. Intended for gossip's own tasks. If the driver has
     /// exited, the node is shutting down and the command is dropped.
-    pub(crate) async fn send_command(&self, send_command: DriverCommand) {
-        if self.commands.send(send_command).await.is_err() {
+    pub(crate) async fn send_command(&self, command: DriverCommand) {
+        if self.commands.send(command).await.is_err() {
             tracing::debug!("gossip has stopped; dropping command");
         }
     }
