@@ -35,13 +35,7 @@ impl Results {
     }
 
     /// Prints durations in seconds, and records a miss if any exceeds the target.
-    pub(crate) fn record_times(
-        &mut self,
-        scenario: &str,
-        label: &str,
-        times: &[Duration],
-        target: Option<Duration>,
-    ) {
+    pub(crate) fn record_times(&mut self, scenario: &str, label: &str, times: &[Duration], target: Option<Duration>) {
         let seconds: Vec<f64> = times.iter().map(Duration::as_secs_f64).collect();
         print_row(scenario, label, &summarize(&seconds, 2, " s"), target.map(|target| target.as_secs_f64()));
         // The test run uses a debug build and shares the machine with other tests, so it gets ten times as long.

@@ -202,9 +202,7 @@ pub(crate) fn parse_scenario(text: &str, nodes: usize, node_regions: &[String]) 
 
 fn parse_step(line: &str, nodes: usize, node_regions: &[String]) -> Result<Step, String> {
     let (at, text) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-    let at = at
-        .strip_prefix("t+")
-        .ok_or_else(|| format!("expected a time such as t+10s, found {at}"))?;
+    let at = at.strip_prefix("t+").ok_or_else(|| format!("expected a time such as t+10s, found {at}"))?;
     let at = parse_duration(at)
         .ok_or_else(|| format!("invalid duration {at}: expected a value such as 500ms, 10s, 1.5m or 1h"))?;
     Ok(Step { at, text: text.trim().to_owned(), action: parse(text, nodes, node_regions)? })

@@ -14,12 +14,12 @@ use crate::model::types::{NodeId, TraceId};
 #[derive(Debug, Default)]
 pub(crate) struct CallRecorder {
     count: AtomicUsize,
-    calls: Mutex<BTreeMap<TraceId, Vec<PeerCall>>>,
+    calls: Mutex<BTreeMap<TraceId, Vec<RecordedCall>>>,
 }
 
 /// One call to a peer.
 #[derive(Debug)]
-pub(crate) struct PeerCall {
+pub(crate) struct RecordedCall {
     pub(crate) node: NodeId,
     pub(crate) verb: &'static str,
     pub(crate) started: Instant,
@@ -28,7 +28,7 @@ pub(crate) struct PeerCall {
 }
 
 impl CallRecorder {
-    fn calls(&self) -> MutexGuard<'_, BTreeMap<TraceId, Vec<PeerCall>>> {
+    fn calls(&self) -> MutexGuard<'_, BTreeMap<TraceId, Vec<RecordedCall>>> {
         self.calls.lock()
     }
 
@@ -42,7 +42,7 @@ impl CallRecorder {
     }
 
     /// Stops recording and returns the request's peer calls.
-    pub(crate) fn end(&self, trace: TraceId) -> Vec<PeerCall> {
+    pub(crate) fn end(&self, trace: TraceId) -> Vec<RecordedCall> {
         let mut calls = self.calls();
         let recorded = calls.remove(&trace).unwrap_or_default();
         self.count.store(calls.len(), Ordering::Relaxed);
@@ -56,7 +56,7 @@ impl CallRecorder {
         }
         let mut calls = self.calls();
         let calls = calls.get_mut(&trace).filter(|calls| calls.len() < limits::EXPLAINED_PEERS_MAX)?;
-        calls.push(PeerCall { node, verb, started: Instant::now(), completed: None });
+        calls.push(RecordedCall { node, verb, started: Instant::now(), completed: None });
         Some(calls.len() - 1)
     }
 

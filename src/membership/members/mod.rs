@@ -16,4 +16,4 @@ pub(crate) mod peer;
 pub(crate) mod peers;
 pub(crate) mod views;
 
-pub(crate) use call_recorder::PeerCall;
+pub(crate) use call_recorder::RecordedCall;

@@ -122,7 +122,8 @@ impl Swim {
             return None;
         }
 
-        let digests: BTreeMap<NodeId, MemberDigest> = request.digests.iter().map(|entry| (entry.node, *entry)).collect();
+        let digests: BTreeMap<NodeId, MemberDigest> =
+            request.digests.iter().map(|entry| (entry.node, *entry)).collect();
         for envelope in &request.records {
             let dead = envelope.open(request.cluster).is_ok_and(|record| {
                 digests.get(&record.node()).is_some_and(|entry| entry.dead && entry.record_version == record.version())
@@ -159,8 +160,9 @@ impl Swim {
             self.notify_accused(now, node, from);
         }
 
-        let is_newer =
-            |node: NodeId, version: RecordVersion| digests.get(&node).is_none_or(|theirs| theirs.record_version < version);
+        let is_newer = |node: NodeId, version: RecordVersion| {
+            digests.get(&node).is_none_or(|theirs| theirs.record_version < version)
+        };
         let others = self
             .table
             .iter()

@@ -4,7 +4,7 @@
 use tokio::time::Instant;
 
 use crate::common::meter::micros;
-use crate::membership::members::PeerCall;
+use crate::membership::members::RecordedCall;
 use crate::model::types::TraceId;
 use crate::net::Identity;
 use crate::node::core::Core;
@@ -44,7 +44,7 @@ impl Explaining<'_> {
     /// The answer, with how it came about.
     pub(crate) fn end(self, reply: Reply, stages: &Stages) -> Reply {
         let since = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
-        let told = |note: PeerCall| PeerCall {
+        let told = |note: RecordedCall| PeerCall {
             node: self.core.views.name_of(note.node),
             verb: note.verb.to_owned(),
             asked_us: since(note.started),
