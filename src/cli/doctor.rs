@@ -57,13 +57,20 @@ async fn examine_all(
     let requests = view.info().members.iter().map(async |member| {
         let started = Instant::now();
         let sent_ms = context.env.wall_ms();
-        let result = match timeout(node_timeout, examine_node(client, &member.name)).await {
+        let mut result = match timeout(node_timeout, examine_node(client, &member.name)).await {
             // Missing permission is not a problem of the node, and every node would report the same.
             Ok(Err(error @ ClientError::Rejected(ServeError::Forbidden(_)))) => return Err(error),
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
         let within_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
+        // A node of an older release cannot report its tombstones.
+        if let Ok(checkup) = &mut result
+            && let Ok(Ok(ExamineReply::Tombstones(report))) =
+                timeout(node_timeout, client.examine(&member.name, ExamineRequest::Tombstones)).await
+        {
+            checkup.gc = report;
+        }
         Ok(QueryResult {
             node: member.name.clone(),
             checkup: result,

@@ -174,6 +174,10 @@ pub const BATCH_LINE_MAX: usize = 8 * (SIBLINGS_BYTES_MAX + KEY_MAX) + RECORD_OV
 pub const SCAN_PAGE_MAX: usize = 1_000;
 /// Size after which a scan page ends early.
 pub const SCAN_PAGE_BYTES: usize = 1024 * 1024;
+/// Number of dead records after which a replica ends its part of a scan page early.
+pub const SCAN_REPLICA_SKIPPED_MAX: usize = 4 * 1024;
+/// Number of dead records after which a coordinator ends a scan page early.
+pub const SCAN_SKIPPED_MAX: usize = 16 * 1024;
 /// Maximum number of records in one restore request.
 pub const RESTORED_RECORDS_MAX: usize = STORE_BATCH_MAX;
 /// Size after which a restore request ends early.
@@ -323,14 +327,20 @@ pub const RETRY_AGE_ASSUMED: Duration = Duration::from_secs(10);
 /// Shortest age at which a record without a live version may be dropped: whatever was asked for before has ended by
 /// then.
 pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
-/// Longest wait for the work that a node had begun.
-pub const REAP_DRAIN_MAX: Duration = Duration::from_secs(60);
-/// Longest time from the first question about a dead record to the order to drop it.
-pub const REAP_ROUND_MAX: Duration = DEADLINE_MAX;
-/// Dead records of one round.
-pub const REAP_KEYS_MAX: usize = 4 * 1024;
-/// Dead records in one message.
-pub const REAP_MESSAGE_KEYS_MAX: usize = 128;
+/// How long a round of garbage collection waits for messages that their senders have abandoned.
+pub const GC_GRACE: Duration = DEADLINE_MAX;
+/// Timeout for a member's in-flight work during a round of garbage collection.
+pub const GC_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of hash trees in one round of garbage collection.
+pub const GC_TREES_MAX: usize = 4 * PARTITIONS_MAX as usize;
+/// Pause between two passes that count tombstones and look for values that expire soon.
+pub const SURVEY_INTERVAL: Duration = Duration::from_secs(120);
+/// How long before its expiry a value is queued for stripping.
+pub const EXPIRY_HORIZON: Duration = Duration::from_secs(300);
+/// Maximum memory of that queue, in bytes.
+pub const EXPIRY_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Minimum size of the values in an expired record for which stripping saves more than the rewrite costs.
+pub const STRIPPED_VALUE_MIN: usize = 64;
 /// Largest count of a node's own dots in a record that is dropped: it becomes the least for all keys, and clients name
 /// counts, too.
 pub const REAP_COUNT_MAX: u64 = 1 << 60;
@@ -341,10 +351,6 @@ pub const COUNTS_PER_START_BITS: u32 = 32;
 pub const STARTS_MAX: u64 = (1 << 26) - 1;
 /// Keys that another owner is asked about in one message, whether they were dropped there.
 pub const DROPPED_KEYS_MAX: usize = 256;
-/// How long a node remembers the context of a record that was dropped.
-pub const DROPPED_KEY_LASTS: Duration = Duration::from_secs(3 * DEADLINE_MAX.as_secs());
-/// Bytes of all contexts that are remembered so. Beyond, nothing more is dropped until some lapse.
-pub const DROPPED_KEYS_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Time for which a node remembers that a request was replaced, unless [`REPLACED_MIN`] is exceeded.
 pub const REPLACED_RETENTION: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
 /// Number of retry markers that may wait to be stored. Further retried requests are rejected.
@@ -610,13 +616,8 @@ const _: () = assert!(
 const _: () = assert!(SYNC_ROOTS_MAX * 32 <= LANE_FRAME_MAX && SYNC_SUMS_MAX * 32 <= LANE_FRAME_MAX);
 const _: () = assert!(REAP_AFTER_MIN.as_secs() > DEADLINE_MAX.as_secs(), "no request is older than what is dropped");
 const _: () = assert!(SYNC_INTERVAL.as_secs() < SYNC_INTERVAL_UNCHANGED.as_secs());
-const _: () = assert!(
-    REAP_AFTER_MIN.as_secs() > SYNC_INTERVAL_UNCHANGED.as_secs() + SYNC_INTERVAL.as_secs(),
-    "all owners were found to agree since whatever is dropped had died"
-);
 const _: () =
     assert!(STARTS_MAX << COUNTS_PER_START_BITS < REAP_COUNT_MAX, "what was counted after a start may be dropped");
-const _: () = assert!(2 * REAP_DRAIN_MAX.as_secs() < REAP_ROUND_MAX.as_secs(), "a round must end");
-const _: () =
-    assert!(DROPPED_KEY_LASTS.as_secs() >= 2 * REAP_ROUND_MAX.as_secs(), "graves outlast the round that dug them");
-const _: () = assert!(REAP_MESSAGE_KEYS_MAX * (STORE_KEY_MAX + CONTEXT_ACTORS_MAX * 32 + 64) <= FRAME_MAX);
+const _: () = assert!(REAP_AFTER_MIN.as_secs() >= 2 * GC_GRACE.as_secs(), "every round gets the full grace period");
+const _: () = assert!(GC_TREES_MAX * 16 <= FRAME_MAX, "the trees of a round must fit in a frame");
+const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a value is queued before it expires");

@@ -46,6 +46,8 @@ pub enum Kind {
     PortBlocked,
     /// Replicas do not converge.
     ReplicasDiffer,
+    /// Garbage collection cannot remove tombstones that are old enough.
+    TombstonesBlocked,
     /// Settings that must match differ between nodes.
     SettingsDiffer,
     /// A key has too many siblings.
@@ -56,7 +58,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::MemberDown,
         Self::MemberFlaps,
         Self::AddressUnreachable,
@@ -69,6 +71,7 @@ impl Kind {
         Self::ClockSkew,
         Self::PortBlocked,
         Self::ReplicasDiffer,
+        Self::TombstonesBlocked,
         Self::SettingsDiffer,
         Self::TooManySiblings,
         Self::OpenFileLimit,
@@ -89,6 +92,7 @@ impl Kind {
             Self::ClockSkew => "clock_wrong",
             Self::PortBlocked => "port_blocked",
             Self::ReplicasDiffer => "replicas_differ",
+            Self::TombstonesBlocked => "tombstones_blocked",
             Self::SettingsDiffer => "settings_differ",
             Self::TooManySiblings => "siblings_pile_up",
             Self::OpenFileLimit => "few_open_files",

@@ -1,4 +1,4 @@
-//! Detects replicas that do not converge and keys that accumulate siblings.
+//! Detects replicas that do not converge, keys that accumulate siblings, and tombstones that cannot be collected.
 
 use crate::common::limits;
 use crate::doctor::format::{duration, list};
@@ -13,7 +13,26 @@ pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
         findings.extend(stuck(checkup));
         findings.extend(checkup.siblings.as_ref().map(|crowd| too_many_siblings(&checkup.node, crowd)));
     }
+    findings.extend(blocked_tombstones(reports));
     findings
+}
+
+/// Returns one finding for all nodes, because garbage collection stops for the whole cluster at once.
+fn blocked_tombstones(reports: &[QueryResult]) -> Option<Finding> {
+    let blocked: Vec<&NodeReport> =
+        responders(reports).map(|(_, checkup)| checkup).filter(|checkup| checkup.gc.blocked.is_some()).collect();
+    let reason = blocked.first()?.gc.blocked.as_ref()?;
+    let counts = list(blocked.iter().map(|checkup| format!("{} on {}", checkup.gc.tombstones, checkup.node)));
+    Some(Finding {
+        kind: Kind::TombstonesBlocked,
+        severity: Severity::Warning,
+        nodes: blocked.iter().map(|checkup| checkup.node.clone()).collect(),
+        summary: format!("tombstones cannot be removed: {reason}"),
+        evidence: format!("deleted and expired keys that still use memory and disk space: {counts}"),
+        remedy: "garbage collection needs every member: start, upgrade or remove the member that blocks it, or run \
+                 `dynamomini repair` if replicas differ; collection then resumes by itself"
+            .to_owned(),
+    })
 }
 
 fn partitions(counts: &[(NodeName, u64)]) -> String {

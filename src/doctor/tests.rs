@@ -6,6 +6,7 @@ use crate::wire::examine::{
     CertificateExpiry, ConnectFailure, DiskSpace, NodeReport, OpenFiles, PeerReport, RepairState, SiblingWarning,
     StorageState,
 };
+use crate::wire::gc::GcReport;
 use crate::wire::gossip::MemberState;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -41,6 +42,7 @@ fn healthy(node: &str) -> QueryResult {
         siblings: None,
         hints: 0,
         tasks: Vec::new(),
+        gc: GcReport::default(),
     };
     QueryResult { node: name(node), checkup: Ok(checkup), at_ms: NOW_MS, uncertainty_ms: 3 }
 }
@@ -392,4 +394,17 @@ fn long_node_lists_are_truncated() {
     reports[..99].iter_mut().for_each(|answer| checkup(answer).peers.push(unreached("n100", MemberState::Failed)));
     let finding = only(examine(&reports));
     assert!(finding.evidence.contains("n1, n2, n3, n4, n5, n6 and 93 more"), "{}", finding.evidence);
+}
+
+#[test]
+fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
+    let finding = only(examine_with(|answers| {
+        for (answer, tombstones) in answers.iter_mut().zip([70, 80]) {
+            checkup(answer).gc = GcReport { tombstones, blocked: Some("n3 is down".to_owned()) };
+        }
+        checkup(&mut answers[2]).gc = GcReport { tombstones: 90, blocked: None };
+    }));
+    assert_eq!((finding.kind, finding.nodes), (Kind::TombstonesBlocked, vec![name("n1"), name("n2")]));
+    assert_eq!(finding.summary, "tombstones cannot be removed: n3 is down");
+    assert!(finding.evidence.ends_with("70 on n1 and 80 on n2"), "{}", finding.evidence);
 }

@@ -4,17 +4,25 @@
 //! values. The checksum (keyed SipHash-1-3) covers the body, the namespaced key and the format, so every read detects a
 //! corrupt or misplaced record. The encoding is canonical: equal states have equal bytes. The checksum therefore also
 //! serves as the digest that replicas compare.
+//!
+//! A record whose versions are all dead can be *stripped* of its values. Its layout is then
+//! `[format: u8][checksum: u64 LE][digest: u64 LE][header]`, with the digest and the header of the original, so that
+//! replicas compare it as equal to the original. It decodes to the same versions without their values.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::model::hash::ClusterHash;
 use crate::model::types::Namespace;
 use crate::model::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, Stamp, Version};
 
-/// The only format version so far.
 const FORMAT: u8 = 1;
+const FORMAT_STRIPPED: u8 = 2;
+/// The length of the format and the checksum.
 const PREFIX: usize = 1 + 8;
+/// The offset of the header in a stripped record.
+const STRIPPED_PREFIX: usize = PREFIX + 8;
 
 /// The reason why stored bytes are not a valid record. Such bytes are never served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +31,7 @@ pub enum RecordError {
     #[error("record checksum mismatch: the record is corrupt or misplaced")]
     Corrupt,
     /// A newer release wrote the record.
-    #[error("the record has format {0}, but this version supports only up to {FORMAT}; upgrade this node")]
+    #[error("the record has format {0}, but this version supports only up to {FORMAT_STRIPPED}; upgrade this node")]
     UnknownFormat(u8),
     /// The checksum matches but the content is invalid, which indicates a bug in the writer.
     #[error("the record is malformed")]
@@ -95,8 +103,13 @@ pub fn encode(hash: &ClusterHash, namespaced_key: &[u8], siblings: &Siblings) ->
     for value in siblings.versions().iter().filter_map(|version| version.value.as_ref()) {
         bytes.extend_from_slice(value);
     }
-    bytes[0] = FORMAT;
-    let checksum = checksum(hash, namespaced_key, FORMAT, &bytes[PREFIX..]);
+    seal(hash, namespaced_key, FORMAT, bytes)
+}
+
+/// Fills in the prefix of a record whose body is complete.
+fn seal(hash: &ClusterHash, namespaced_key: &[u8], format: u8, mut bytes: Vec<u8>) -> Bytes {
+    bytes[0] = format;
+    let checksum = checksum(hash, namespaced_key, format, &bytes[PREFIX..]);
     bytes[1..PREFIX].copy_from_slice(&checksum.to_le_bytes());
     bytes.into()
 }
@@ -161,10 +174,109 @@ pub fn header_bytes(record: &[u8], state: &Siblings) -> usize {
 
 fn decode_with(record: &Bytes, has_values: bool) -> Result<Siblings, RecordError> {
     match record.first() {
-        Some(&FORMAT) if record.len() >= PREFIX => parse(record, has_values).ok_or(RecordError::Malformed),
-        Some(&format) if format != FORMAT => Err(RecordError::UnknownFormat(format)),
-        _ => Err(RecordError::Corrupt),
+        Some(&(FORMAT | FORMAT_STRIPPED)) => {
+            let header = header_and_values(record).ok_or(RecordError::Corrupt)?;
+            parse(record, header, has_values).ok_or(RecordError::Malformed)
+        }
+        Some(&format) => Err(RecordError::UnknownFormat(format)),
+        None => Err(RecordError::Corrupt),
     }
+}
+
+/// Returns the part of a record that starts with its header, or `None` for an unknown format.
+fn header_and_values(record: &[u8]) -> Option<&[u8]> {
+    match *record.first()? {
+        FORMAT => record.get(PREFIX..),
+        FORMAT_STRIPPED => record.get(STRIPPED_PREFIX..),
+        _ => None,
+    }
+}
+
+/// Checks whether the record has been stripped of its values.
+pub(crate) fn is_stripped(record: &[u8]) -> bool {
+    record.first() == Some(&FORMAT_STRIPPED)
+}
+
+/// Returns a verified record without its values. The input may end anywhere after its header. Returns `None` if the
+/// record has no values.
+pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) -> Option<Bytes> {
+    let (_, header_end) = read_lifetime(record).filter(|(lifetime, _)| lifetime.value_bytes > 0)?;
+    let mut bytes = Vec::with_capacity(STRIPPED_PREFIX + header_end - PREFIX);
+    bytes.resize(PREFIX, 0);
+    // The original's checksum is its digest, and its header follows directly.
+    bytes.extend_from_slice(&record[1..header_end]);
+    Some(seal(hash, namespaced_key, FORMAT_STRIPPED, bytes))
+}
+
+/// The times and sizes in a record's header that decide when the record dies. Times are milliseconds since the Unix
+/// epoch, and `u64::MAX` means never.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Lifetime {
+    /// The time from which the record has no value that a reader could see.
+    pub(crate) live_until: u64,
+    /// The time by which every version had been written and was deleted or expired. Stripping does not change it.
+    pub(crate) dead_at: u64,
+    /// Whether any version is an explicit delete.
+    pub(crate) has_delete: bool,
+    /// The total size of the values that the record still holds.
+    pub(crate) value_bytes: usize,
+}
+
+impl Lifetime {
+    pub(crate) fn is_live(self, wall_ms: u64) -> bool {
+        wall_ms < self.live_until
+    }
+
+    /// Checks whether the record has neither a live value nor an explicit delete.
+    pub(crate) fn is_expired(self, wall_ms: u64) -> bool {
+        !self.is_live(wall_ms) && !self.has_delete
+    }
+}
+
+/// Reads the lifetime from a record or from its header alone. It allocates nothing and does not verify the checksum.
+pub(crate) fn lifetime(record: &[u8]) -> Option<Lifetime> {
+    read_lifetime(record).map(|(lifetime, _)| lifetime)
+}
+
+/// Checks whether the bytes are a valid header that lacks its values.
+pub(crate) fn lacks_values(record: &[u8]) -> bool {
+    read_lifetime(record).is_some_and(|(lifetime, header_end)| lifetime.value_bytes > 0 && header_end == record.len())
+}
+
+/// Returns a record's lifetime and the offset at which its header ends.
+fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
+    fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Option<T> {
+        let (value, after) = postcard::take_from_bytes(rest).ok()?;
+        *rest = after;
+        Some(value)
+    }
+
+    let mut rest = header_and_values(record)?;
+    for _ in 0..take::<usize>(&mut rest)? {
+        take::<(Actor, u64)>(&mut rest)?;
+    }
+
+    let mut lifetime = Lifetime::default();
+    for _ in 0..take::<usize>(&mut rest)? {
+        // A sequence is encoded as its length followed by its elements.
+        let version = take::<VersionHeader<usize>>(&mut rest)?;
+        for _ in 0..version.supersedes {
+            take::<RequestId>(&mut rest)?;
+        }
+
+        lifetime.dead_at = lifetime.dead_at.max(version.stamp.wall_ms());
+        let Some(length) = version.value_len else {
+            lifetime.has_delete = true;
+            continue;
+        };
+        let expires_at = version.expires_at.unwrap_or(u64::MAX);
+        lifetime.dead_at = lifetime.dead_at.max(expires_at);
+        if !is_stripped(record) {
+            lifetime.live_until = lifetime.live_until.max(expires_at);
+            lifetime.value_bytes = lifetime.value_bytes.saturating_add(usize::try_from(length).ok()?);
+        }
+    }
+    Some((lifetime, record.len() - rest.len()))
 }
 
 /// Verifies the format and the checksum without decoding the record.
@@ -173,11 +285,11 @@ fn decode_with(record: &Bytes, has_values: bool) -> Result<Siblings, RecordError
 /// Fails if the bytes are not a valid record for this namespaced key.
 pub fn check(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Result<(), RecordError> {
     let format = *record.first().ok_or(RecordError::Corrupt)?;
-    let stored = digest(record).ok_or(RecordError::Corrupt)?;
+    let stored = read_u64(record, 1).ok_or(RecordError::Corrupt)?;
     if stored != checksum(hash, namespaced_key, format, &record[PREFIX..]) {
         return Err(RecordError::Corrupt);
     }
-    if format == FORMAT { Ok(()) } else { Err(RecordError::UnknownFormat(format)) }
+    if matches!(format, FORMAT | FORMAT_STRIPPED) { Ok(()) } else { Err(RecordError::UnknownFormat(format)) }
 }
 
 /// Computes the checksum. It depends on the format byte, because a corrupt format byte must not look like a record from
@@ -188,8 +300,11 @@ fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) 
 
 /// Returns a record's digest, which is equal for equal states, or `None` if the record is truncated.
 pub fn digest(record: &[u8]) -> Option<u64> {
-    let bytes = record.get(1..PREFIX)?;
-    bytes.try_into().ok().map(u64::from_le_bytes)
+    read_u64(record, if is_stripped(record) { PREFIX } else { 1 })
+}
+
+fn read_u64(record: &[u8], offset: usize) -> Option<u64> {
+    record.get(offset..)?.first_chunk().copied().map(u64::from_le_bytes)
 }
 
 /// Returns the ballot of a verified record without decoding its versions.
@@ -199,19 +314,20 @@ pub fn ballot(record: &[u8]) -> Ballot {
         let (entries, rest) = postcard::take_from_bytes::<usize>(body).ok()?;
         (entries > 0).then(|| postcard::from_bytes::<(Actor, u64)>(rest).ok())?
     };
-    match record.get(PREFIX..).and_then(first_entry) {
+    match header_and_values(record).and_then(first_entry) {
         Some((Actor::REGISTER, count)) => Ballot(count),
         _ => Ballot::NONE,
     }
 }
 
-fn parse(record: &Bytes, has_values: bool) -> Option<Siblings> {
-    let (header, rest): (Header, &[u8]) = postcard::take_from_bytes(&record[PREFIX..]).ok()?;
+fn parse(record: &Bytes, header: &[u8], has_values: bool) -> Option<Siblings> {
+    let (header, rest): (Header, &[u8]) = postcard::take_from_bytes(header).ok()?;
     let mut values = record.slice(record.len() - rest.len()..);
     let mut versions = Vec::with_capacity(header.versions.len());
     for version in header.versions {
         let (actor, _) = *header.context.get(usize::try_from(version.actor).ok()?)?;
         let value = match version.value_len {
+            Some(_) if is_stripped(record) => None,
             Some(_) if !has_values => Some(Bytes::new()),
             Some(len) => {
                 let len = usize::try_from(len).ok()?;
@@ -269,6 +385,40 @@ mod tests {
 
     const PINNED: &str = "016170b5b07560b71e020109010209010200018080a41f05010001010001018080a81f05020102000076";
 
+    /// Returns a record with a value that expires at 2000, and a delete.
+    fn expiring() -> Bytes {
+        let state = siblings(&[None, Some(vec![7; 100])]);
+        let expire = |version: &Version| Version { expires_at: Some(2_000), ..version.clone() };
+        let state = Siblings::from_parts(state.context().clone(), state.versions().iter().map(expire).collect());
+        encode(&hash(), b"k", &state.unwrap())
+    }
+
+    #[test]
+    fn stripping_keeps_digest_versions_and_time_of_death() {
+        let record = expiring();
+        let stripped = strip(&hash(), b"k", &record).unwrap();
+        assert_eq!((stripped.len(), digest(&stripped)), (record.len() - 100 + 8, digest(&record)));
+        assert_eq!(strip(&hash(), b"k", &record[..record.len() - 100]), Some(stripped.clone()));
+        assert_eq!(strip(&hash(), b"k", &stripped), None);
+
+        let expected = Lifetime { live_until: 2_000, dead_at: 2_000, has_delete: true, value_bytes: 100 };
+        assert_eq!(lifetime(&record), Some(expected));
+        assert_eq!(lifetime(&stripped), Some(Lifetime { live_until: 0, value_bytes: 0, ..expected }));
+
+        let (before, after) = (decode(&hash(), b"k", &record).unwrap(), decode(&hash(), b"k", &stripped).unwrap());
+        assert!(after.includes(&before) && before.includes(&after) && after.value_bytes() == 0);
+    }
+
+    #[test]
+    fn stripped_record_detects_every_bit_flip() {
+        let stripped = strip(&hash(), b"k", &expiring()).unwrap();
+        for bit in 0..stripped.len() * 8 {
+            let mut corrupt = stripped.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(check(&hash(), b"k", &corrupt.into()), Err(RecordError::Corrupt), "bit {bit}");
+        }
+    }
+
     #[test]
     fn record_under_another_key_is_corrupt() {
         let record = encode(&hash(), b"a", &siblings(&[Some(vec![1])]));
@@ -309,6 +459,15 @@ mod tests {
             let state = siblings(&values);
             let record = encode(&hash(), b"k", &state);
             prop_assert_eq!(decode(&hash(), b"k", &record), Ok(state));
+        }
+
+        #[test]
+        fn lifetime_agrees_with_the_decoded_record(values in prop::collection::vec(prop::option::of(Just(vec![1])), 1..6), now in 995..1_010_u64) {
+            let state = siblings(&values);
+            let lifetime = lifetime(&encode(&hash(), b"k", &state)).unwrap();
+            prop_assert_eq!(lifetime.dead_at <= now, state.is_dead(now));
+            prop_assert_eq!(lifetime.is_live(now), state.live(now).next().is_some());
+            prop_assert_eq!(lifetime.value_bytes, state.value_bytes());
         }
 
         #[test]

@@ -19,6 +19,7 @@ use crate::node::core::Core;
 use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
 use crate::replication::base::Base;
+use crate::replication::repair::gc::{self, Blocker};
 use crate::replication::stats::{Call, Meters, Outcome, Stage};
 use crate::wire::gossip::MemberState;
 use crate::wire::properties::RequestKind;
@@ -38,6 +39,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.extend(queues(core));
     families.extend(jobs(&core.env));
     families.extend(layout(core));
+    families.extend(tombstones(core));
     families.extend(peers(core));
     families.extend(gossip(&core.gossip).await);
     families.extend(network(&core.peers));
@@ -240,6 +242,23 @@ fn queues(core: &Core) -> Vec<Family> {
         Family::new("dynamomini_hints_oldest_seconds", "Age of the oldest hint that this node keeps; 0 without any.")
             .with([], Value::Gauge(oldest as f64 / 1e3)),
     ]
+}
+
+/// Returns the metrics of garbage collection.
+fn tombstones(core: &Core) -> Vec<Family> {
+    let status = gc::status(&core.repairer);
+    let blocker = status.blocked.map(|(blocker, _)| blocker);
+    let mut blocked = Family::new(
+        "dynamomini_tombstones_blocked",
+        "Tombstones that garbage collection cannot remove now, by reason.",
+    );
+    for reason in Blocker::ALL {
+        let count = if blocker == Some(reason) { status.tombstones } else { 0 };
+        blocked = blocked.with([("reason", reason.label())], Value::Gauge(count as f64));
+    }
+
+    let help = "Deleted and expired records that this node holds, counted every few minutes.";
+    vec![Family::gauge("dynamomini_tombstones", help, status.tombstones), blocked]
 }
 
 /// The other members as this node reaches them.

@@ -18,7 +18,7 @@ use crate::node::served::{Asker, Served};
 use crate::node::{backup, merge, rights, status, tasks};
 use crate::replication::coordinate::scope::{RequestScope, Stages};
 use crate::replication::coordinate::{self, Fetch, Outcomes, Put, Reader, consensus};
-use crate::replication::repair::{reap, recovery, sync};
+use crate::replication::repair::{gc, recovery, sync};
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
@@ -200,6 +200,10 @@ impl Serve {
             Request::Reserve(_) => Err(merge::no_reservations()),
             Request::Release { .. } => Ok(Reply::Done),
             Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
+            Request::FetchLivePage(request) => {
+                core.places.check_partition(request.page.partition)?;
+                Box::pin(coordinate::live_page(&core.coordinator, &request, scope.deadline)).await.map(Reply::LivePage)
+            }
             Request::Gossip(request) => match from {
                 Identity::Node(name) => Box::pin(gossip::serve(&core.gossip, name, request)).await.map(Reply::Gossip),
                 other => Err(ServeError::Forbidden(format!("{other} is not a node"))),
@@ -212,7 +216,11 @@ impl Serve {
             Request::SyncRecords(records) => {
                 Box::pin(sync::answer::records(&core.repairer, from, records)).await.map(Reply::SyncRecords)
             }
-            Request::Reap(order) => Box::pin(reap::obey(&core.repairer, order)).await.map(Reply::Reap),
+            Request::Reap(_) => {
+                Err(ServeError::Unavailable("tombstones are kept until all members are upgraded".to_owned()))
+            }
+            Request::Gc(request) => Box::pin(gc::serve(&core.repairer, request)).await.map(Reply::Gc),
+            Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::Layout(order) => Box::pin(core.mover.serve(order, scope.deadline)).await.map(Reply::Layout),
             Request::Checkpoint(now) => {

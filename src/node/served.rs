@@ -104,7 +104,7 @@ impl Served {
                 | RequestKind::Gossip
                 | RequestKind::Layout
                 | RequestKind::SyncRoots
-                | RequestKind::Checkpoint
+                | RequestKind::Checkpoint | RequestKind::Reap
         ) {
             core.env.record_activity();
         }

@@ -60,6 +60,7 @@ pub(crate) use state_file::StateFile;
 
 use crate::common::env::Env;
 use crate::common::limits;
+use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 
 /// The full key of a record: its bucket and its key within the bucket.
@@ -424,7 +425,20 @@ impl Engine {
         limit: usize,
         bytes: usize,
     ) -> Result<ScanPage, StoreError> {
-        let range = ScanRange::new(bucket, prefix, after, limit, bytes)?;
+        self.scan_live_values(bucket, prefix, after, (limit, bytes), None).await
+    }
+
+    /// Like [`Self::scan`], but for a record that has expired by `wall_ms` the engine may return only the header, if
+    /// that saves a disk read.
+    pub(crate) async fn scan_live_values(
+        &self,
+        bucket: Bucket,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        (limit, bytes): (usize, usize),
+        wall_ms: Option<u64>,
+    ) -> Result<ScanPage, StoreError> {
+        let range = ScanRange { live_at: wall_ms, ..ScanRange::new(bucket, prefix, after, limit, bytes)? };
         dispatch!(self, engine => {
             check_bucket(bucket, engine.buckets())?;
             engine.scan(range).await
@@ -511,9 +525,17 @@ struct ScanRange {
     after: Option<Bytes>,
     limit: usize,
     bytes: usize,
+    /// If set, the values of records that have expired by this time are not needed.
+    live_at: Option<u64>,
 }
 
 impl ScanRange {
+    /// Checks whether a record's header can be returned in place of the record, which has `length` bytes.
+    fn accepts_header(&self, header: &[u8], length: usize) -> bool {
+        let is_expired = |wall_ms| record::lifetime(header).is_some_and(|lifetime| lifetime.is_expired(wall_ms));
+        !header.is_empty() && self.live_at.is_some_and(|wall_ms| header.len() == length || is_expired(wall_ms))
+    }
+
     fn new(
         bucket: Bucket,
         prefix: &[u8],
@@ -533,7 +555,7 @@ impl ScanRange {
 
         // A cursor that sorts before the prefix has no effect.
         let after = after.filter(|after| *after >= prefix).map(Bytes::copy_from_slice);
-        Ok(Self { bucket, prefix: Bytes::copy_from_slice(prefix), after, limit, bytes })
+        Ok(Self { bucket, prefix: Bytes::copy_from_slice(prefix), after, limit, bytes, live_at: None })
     }
 }
 

@@ -12,6 +12,7 @@ use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::data::{GetRequest, KeyRead, PutAck, PutRequest};
 use crate::wire::error::ServeError;
+use crate::wire::gc::GcReport;
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
@@ -30,6 +31,8 @@ pub enum ExamineRequest {
     },
     /// Execute a request and report which nodes took part.
     Explain(ExplainableRequest),
+    /// Protocol 3: report the node's tombstones.
+    Tombstones,
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
@@ -53,6 +56,7 @@ pub enum ExamineReply {
     Key(KeyState),
     /// The outcome and explanation of the request.
     Explained(Box<Explained>),
+    Tombstones(GcReport),
 }
 
 /// A node's state and its view of its peers.
@@ -92,6 +96,10 @@ pub struct NodeReport {
     pub hints: u64,
     /// The node's long-running tasks.
     pub tasks: Vec<Task>,
+    /// The node's tombstones. The encoding of this struct is fixed, so the caller fills the field from the response to
+    /// [`ExamineRequest::Tombstones`]. It stays empty for a node of an older release.
+    #[serde(skip)]
+    pub gc: GcReport,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -313,6 +321,7 @@ mod tests {
     #[test]
     fn node_report_encoding_is_stable() {
         let report = NodeReport {
+            gc: GcReport::default(),
             node: name("n"),
             version: "v".to_owned(),
             quic: "q".to_owned(),

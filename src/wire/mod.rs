@@ -11,6 +11,7 @@ pub mod consensus;
 mod data;
 mod error;
 pub mod examine;
+pub mod gc;
 #[cfg(test)]
 mod golden;
 pub mod gossip;

@@ -4,6 +4,7 @@
 use crate::common::meter::labels;
 use crate::model::types::{Namespace, TraceId};
 use crate::wire::consensus::{Operation, Submission};
+use crate::wire::examine::ExamineRequest;
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::{Reply, Request, ServeError, Traced, UntilRequest};
 use crate::wire::tasks::TaskOrder;
@@ -103,6 +104,7 @@ impl Request {
             Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
             Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
             Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
+            Self::Examine(ExamineRequest::Tombstones) => (3, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),
             Self::Keys(_) => (1, RequestKind::Keys, GarbageCollection, Admins, 0),
@@ -140,6 +142,9 @@ impl Request {
             Self::SyncSums(_) => (1, RequestKind::SyncSums, GarbageCollection, Members, 0),
             Self::SyncRecords(_) => (1, RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
             Self::Reap(_) => (1, RequestKind::Reap, GarbageCollection, Members, 0),
+            Self::Gc(_) => (3, RequestKind::Reap, Nobody, Members, 0),
+            Self::Clock => (3, RequestKind::Reap, Nobody, Members, 0),
+            Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::Drain => (1, RequestKind::Drain, Nobody, Members, 0),
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
             Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
@@ -209,6 +214,9 @@ impl Reply {
             | Self::SyncRecords(_)
             | Self::Repair(_)
             | Self::Reap(_)
+            | Self::Gc(_)
+            | Self::Clock(_)
+            | Self::LivePage(_)
             | Self::Checkpoint(_)
             | Self::Dropped(_)
             | Self::Layout(_)

@@ -1,5 +1,5 @@
-//! Messages for reaping dead records, whose versions are all deleted or expired. Reaping has two phases: all members
-//! first agree that a record can go, and then its owners drop it.
+//! The messages with which releases before protocol 3 removed tombstones key by key. Current nodes decode and reject
+//! them, and use [`crate::wire::gc`] instead.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub struct ReapOrder {
     /// the record only if that epoch is still current.
     #[serde(rename = "life")]
     pub process_epoch: Option<ProcessEpoch>,
-    /// The records, at most [`crate::common::limits::REAP_MESSAGE_KEYS_MAX`].
+    /// The records.
     pub keys: Vec<DeadRecord>,
     /// In the second phase, the checkpoints of the members' stores when they agreed. They are persisted before anything
     /// is dropped, so that a store that is later rolled back can be detected.

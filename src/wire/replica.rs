@@ -59,6 +59,27 @@ pub struct PageRequest {
     pub limit: u32,
 }
 
+/// A request for a page of records that omits the dead ones.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct LivePageRequest {
+    pub page: PageRequest,
+    /// The coordinator's wall clock, in milliseconds since the Unix epoch, which decides whether a value has expired.
+    pub wall_ms: u64,
+    /// Whether records with an explicit delete are returned too.
+    pub with_deletes: bool,
+}
+
+/// A page of records that omits the dead ones.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct LivePage {
+    /// The namespaced keys and their records, in order.
+    pub items: Vec<(Blob, Blob)>,
+    /// The last key examined, if the partition has more records.
+    pub resume: Option<Blob>,
+    /// The number of dead records that were omitted.
+    pub skipped: u32,
+}
+
 /// A replica's response for one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Fetched {

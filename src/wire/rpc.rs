@@ -19,11 +19,12 @@ pub use crate::wire::data::{
 };
 pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
+use crate::wire::gc::{GcReply, GcRequest};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::reap::{ReapAnswer, ReapOrder};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
-pub use crate::wire::replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
+pub use crate::wire::replica::{Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{
     RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeRoot,
@@ -108,7 +109,7 @@ pub enum Request {
     SyncRecords(RecordsRequest),
     /// Administrators only: start an anti-entropy repair, or report its progress.
     Repair(RepairRequest),
-    /// Peers only: one phase of dropping tombstones and expired records.
+    /// Peers only: remove tombstones key by key. Sent by releases before protocol 3, and always rejected.
     Reap(ReapOrder),
     /// Peers only: reply once all work that was in progress when this request arrived has finished.
     #[serde(rename = "Settle")]
@@ -165,6 +166,12 @@ pub enum Request {
     Fence(Ballot),
     /// Protocol 3: a [`Request::Put`] or [`Request::Set`] that is sent again.
     Retry(RetryRequest),
+    /// Protocol 3, peers only: a step in a round of garbage collection.
+    Gc(GcRequest),
+    /// Protocol 3, peers only: return the node's wall clock.
+    Clock,
+    /// Protocol 3, peers only: like [`Request::FetchPage`], but without the dead records.
+    FetchLivePage(LivePageRequest),
 }
 
 /// A node's reply to a request.
@@ -243,6 +250,12 @@ pub enum Reply {
     Applied(Applied),
     /// The fence is in place.
     Fenced(Fenced),
+    /// The result of a step in a round of garbage collection.
+    Gc(GcReply),
+    /// The wall clock, in milliseconds since the Unix epoch.
+    Clock(u64),
+    /// A page of a partition without its dead records.
+    LivePage(LivePage),
 }
 
 impl From<ExplainableRequest> for Request {

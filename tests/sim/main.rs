@@ -33,6 +33,7 @@ mod consistency;
 mod dedup;
 mod duplex;
 mod duplicate_names;
+mod gc;
 mod gossip;
 mod hints;
 mod kv;

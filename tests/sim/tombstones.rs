@@ -63,7 +63,7 @@ pub(crate) async fn tombstone_counts(cluster: &Cluster) -> BTreeMap<usize, usize
 }
 
 /// Reads a key, retrying on errors.
-async fn read(client: &Client, key: &str, r: Consistency) -> (Vec<String>, CausalContext) {
+pub(crate) async fn read(client: &Client, key: &str, r: Consistency) -> (Vec<String>, CausalContext) {
     for _ in 0..60 {
         let options = GetOptions { r: Some(r), timeout: Some(Duration::from_secs(10)), ..GetOptions::default() };
         if let Ok(found) = client.get_with(key.to_owned(), options).await {

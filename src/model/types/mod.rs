@@ -339,7 +339,7 @@ pub struct Copies {
 
 impl Copies {
     /// Returns the value for a replication factor that is not changing.
-    pub fn settled(n: u8) -> Self {
+    pub const fn settled(n: u8) -> Self {
         Self { now: n, next: n }
     }
 

@@ -52,12 +52,18 @@ async fn examine(core: &Core) -> Examination {
     let asked = others.into_iter().map(|(node, name)| async move {
         let began = Instant::now();
         let sent_ms = core.env.wall_ms();
-        let said = match ask_member(&core.peers, node, ExamineRequest::Node).await {
+        let mut said = match ask_member(&core.peers, node, ExamineRequest::Node).await {
             Ok(ExamineReply::Node(checkup)) => Ok::<NodeReport, String>(*checkup),
             Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
             Err(why) => Err(why),
         };
         let within_ms = millis(began.elapsed()) / 2;
+        // A node of an older release cannot report its tombstones.
+        if let Ok(checkup) = &mut said
+            && let Ok(ExamineReply::Tombstones(report)) = ask_member(&core.peers, node, ExamineRequest::Tombstones).await
+        {
+            checkup.gc = report;
+        }
         QueryResult { node: name, checkup: said, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
     });
 

@@ -18,6 +18,7 @@ pub(crate) use rounds::Rounds;
 pub use rounds::{Activity, Examination};
 
 use crate::node::core::Core;
+use crate::replication::repair::gc;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::rpc::{Request, ServeError};
 
@@ -25,6 +26,7 @@ use crate::wire::rpc::{Request, ServeError};
 pub(crate) async fn answer(core: &Arc<Core>, request: ExamineRequest) -> Result<ExamineReply, ServeError> {
     match request {
         ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(own::checkup(core).await))),
+        ExamineRequest::Tombstones => Ok(ExamineReply::Tombstones(gc::status(&core.repairer).into())),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.hour.spells())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
         // The door unwraps those of administrators, so that they pass it as what they are.

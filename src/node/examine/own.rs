@@ -12,7 +12,7 @@ use crate::net::ChainLink;
 use crate::node::core::Core;
 use crate::node::status;
 use crate::replication::base::Base;
-use crate::replication::repair::sync;
+use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
 use crate::wire::examine::{CertificateExpiry, NodeReport, OpenFiles, PeerReport, StorageState};
 use crate::wire::gossip::MemberState;
@@ -44,6 +44,7 @@ pub(super) async fn checkup(core: &Core) -> NodeReport {
         certificates: certificates(&core.peers.endpoint().chain(), core.env.wall_ms()),
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
+        gc: gc::status(&core.repairer).into(),
         siblings: core.meters.crowds.read(),
         hints: core.replica.hint_budget().total(),
         tasks: tasks::list(&core.mover).into_iter().chain(sync::repair_task(&core.repairer)).filter(working).collect(),

@@ -28,7 +28,7 @@ pub(crate) use coordinator::{Coordinator, Patience};
 pub(crate) use get::{Fetch, Reader, fetch, get, span as get_span};
 pub(crate) use glance::begin_get;
 pub(crate) use put::{begin_put, put};
-pub(crate) use scan::{page, scan};
+pub(crate) use scan::{live_page, page, scan};
 pub(crate) use table::Table;
 
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};

@@ -54,7 +54,19 @@ pub(crate) async fn page(
     let ring = ring(&view, &namespace)?;
     let needed = answering(&view, &namespace, r)?;
     let prefix = record::namespaced_key(&namespace, b"");
-    let scan = Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit: limits::SCAN_PAGE_MAX, scope };
+    // A backup keeps explicit deletes, so that restoring it applies them. It omits expired records.
+    let wall_ms = coordinator.env.wall_ms();
+    let scan = Scan {
+        coordinator,
+        ring,
+        needed,
+        namespace: &namespace,
+        prefix,
+        limit: limits::SCAN_PAGE_MAX,
+        wall_ms,
+        with_deletes: true,
+        scope,
+    };
 
     let show = |stored: &Bytes, _: &Bytes, state: &Siblings| {
         let told = told(&coordinator.places, stored, state, digest_only);

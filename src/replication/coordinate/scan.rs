@@ -1,7 +1,10 @@
-//! Coordinating a scan: bucket after bucket, each read at R replicas of all its partitions, whose ordered pages are
-//! merged.
+//! Coordinates a scan. Buckets are read in order, each from R replicas of its partitions, and the pages are merged.
+//!
+//! A replica omits its dead records, so that they cost neither network traffic nor a merge. An omitted tombstone may
+//! supersede a value that another replica has returned, so the coordinator fetches the keys on which the pages differ.
+//! A page ends early after a fixed number of dead records, which bounds its cost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,7 +13,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 
 use crate::common::limits;
-use crate::membership::members::peers::PeerError;
+use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Namespace, NodeId, PartitionId};
 use crate::model::version::Siblings;
@@ -19,12 +22,21 @@ use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, needed, policy, quorum_error, ring};
 use crate::replication::quorum::Miss;
+use crate::replication::replica::places::key_ref;
+use crate::replication::replica::storage_error;
 use crate::replication::stats::Call;
+use crate::storage::{ScanPage, StorageKey, StoreError};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{PageRequest, ScanCursor, ScanReply, ScanRequest, ServeError, Verb};
+use crate::wire::gc;
+use crate::wire::rpc::{
+    Fetched, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply, ScanRequest, ServeError,
+    Verb,
+};
 
 /// Most buckets that are read at the same time.
 const AT_ONCE: usize = 16;
+/// The number of omitted records that are fetched from a replica in one request.
+const FETCH_KEYS: usize = 16;
 
 /// Reads one page.
 pub(crate) async fn scan(
@@ -41,9 +53,10 @@ pub(crate) async fn scan(
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
     let ScanRequest { namespace, prefix, cursor, keys_only, .. } = request;
     let prefix = record::namespaced_key(&namespace, &prefix);
-    let scan = Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit, scope };
-
     let wall_ms = coordinator.env.wall_ms();
+    let scan =
+        Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit, wall_ms, with_deletes: false, scope };
+
     let show = |_: &Bytes, key: &Bytes, state: &Siblings| {
         let mut found = get::found(policy.conflict, &coordinator.places.of(&namespace, key), state, wall_ms);
         if keys_only {
@@ -71,11 +84,28 @@ pub(super) struct Scan<'a> {
     pub(super) prefix: Bytes,
     /// Most keys of an answer.
     pub(super) limit: usize,
+    /// The time that decides whether a value has expired.
+    pub(super) wall_ms: u64,
+    /// Whether keys with an explicit delete are wanted.
+    pub(super) with_deletes: bool,
     pub(super) scope: RequestScope<'a>,
 }
 
-/// A replica's page: keys with what it holds of them, and whether there may be more.
-type States = (Vec<(Bytes, Siblings)>, bool);
+/// The page of one replica, or the merged pages of a bucket.
+#[derive(Default)]
+struct Page {
+    /// The records by namespaced key.
+    records: BTreeMap<Bytes, Siblings>,
+    /// The last key examined, if there are more.
+    resume: Option<Bytes>,
+    /// The number of dead records that were omitted.
+    skipped: usize,
+}
+
+/// Returns the key after which the contents of some page are unknown, if any page is incomplete.
+fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
+    pages.filter_map(|page| page.resume.as_ref()).min().cloned()
+}
 
 impl Scan<'_> {
     /// Reads on from a place until there is enough for an answer, and says where the next one begins. `show` says what
@@ -93,6 +123,7 @@ impl Scan<'_> {
 
         let mut items = Vec::new();
         let mut bytes = 0;
+        let mut skipped = 0;
         let mut first = start.0;
         let mut at_once = 1;
 
@@ -100,9 +131,10 @@ impl Scan<'_> {
             let some = (first..buckets).take(at_once).map(|bucket| self.merged(Bucket(bucket), after.take()));
             let mut pages = std::pin::pin!(stream::iter(some).buffered(at_once));
             while let Some(page) = pages.next().await {
-                let (merged, horizon) = page?;
+                let page = page?;
+                skipped += page.skipped;
                 let behind = |key| Some(ScanCursor { bucket: Bucket(first), after: Some(Blob(key)) });
-                for (stored, state) in merged {
+                for (stored, state) in page.records {
                     let Some((_, key)) = record::split_namespaced_key(&stored) else { continue };
                     let Some((shown, size)) = show(&stored, &key, &state) else { continue };
                     bytes += key.len() + size;
@@ -112,132 +144,276 @@ impl Scan<'_> {
                     }
                 }
 
-                if let Some((_, key)) = horizon.as_ref().and_then(record::split_namespaced_key) {
+                if let Some((_, key)) = page.resume.as_ref().and_then(record::split_namespaced_key) {
                     return Ok((items, behind(key)));
                 }
 
                 first += 1;
-                if first < buckets && Instant::now() >= enough {
+                if first < buckets && (skipped >= limits::SCAN_SKIPPED_MAX || Instant::now() >= enough) {
                     // What there is by now, or just how far it came, is better than an answer that comes too late.
                     return Ok((items, Some(ScanCursor { bucket: Bucket(first), after: None })));
                 }
             }
             at_once = ahead(self.limit - items.len(), items.len(), first - start.0);
+            if skipped > 0 {
+                // Do not read far beyond the bucket at which the dead records will end this page.
+                let seen = first - start.0;
+                let affordable = ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, seen);
+                at_once = at_once.min(affordable).min(2 * seen as usize);
+            }
         }
         Ok((items, None))
     }
 
-    /// What the replicas hold together of a page of one bucket, by namespaced key, and the last that was looked at when
-    /// there is more behind it.
-    async fn merged(
-        &self,
-        bucket: Bucket,
-        after: Option<Blob>,
-    ) -> Result<(BTreeMap<Bytes, Siblings>, Option<Bytes>), ServeError> {
+    /// Returns the merged page of one bucket.
+    async fn merged(&self, bucket: Bucket, after: Option<Blob>) -> Result<Page, ServeError> {
         let after = after.map(|key| record::namespaced_key(self.namespace, &key));
         let partitions = self.ring.partitions().within(bucket, self.coordinator.places.buckets());
-        let replies = try_join_all(partitions.map(|partition| self.replies(partition, after.clone()).boxed())).await?;
-        let replies: Vec<States> = replies.into_iter().flatten().collect();
+        let reads = partitions.map(|partition| self.read_quorum(bucket, partition, after.clone()).boxed());
+        let quorums = try_join_all(reads).await?;
 
-        // Beyond the end of the shortest unfinished page some replica's keys are not known yet.
-        let unfinished = replies.iter().filter(|(_, more)| *more);
-        let horizon = unfinished.filter_map(|(items, _)| items.last().map(|(key, _)| key.clone())).min();
-
-        let mut merged: BTreeMap<Bytes, Siblings> = BTreeMap::new();
-        for (key, state) in replies.into_iter().flat_map(|(items, _)| items) {
-            if horizon.as_ref().is_none_or(|horizon| key <= *horizon) {
-                merged.entry(key).or_default().merge(&state);
+        let mut merged = Page { resume: horizon(quorums.iter().flatten()), ..Page::default() };
+        for pages in quorums {
+            merged.skipped += pages.iter().map(|page| page.skipped).max().unwrap_or(0);
+            for (key, state) in pages.into_iter().flat_map(|page| page.records) {
+                if merged.resume.as_ref().is_none_or(|horizon| key <= *horizon) {
+                    merged.records.entry(key).or_default().merge(&state);
+                }
             }
         }
-        Ok((merged, horizon))
+        Ok(merged)
     }
 
-    /// Pages from `needed` replicas. One that cannot read all of its page has not answered: what it leaves out must not
-    /// pass for absent.
-    async fn replies(&self, partition: PartitionId, after: Option<Bytes>) -> Result<Vec<States>, ServeError> {
+    /// Returns the pages of `needed` replicas. A replica that cannot read its whole page does not count, because a
+    /// record that it cannot read must not be mistaken for an absent one.
+    async fn read_quorum(
+        &self,
+        bucket: Bucket,
+        partition: PartitionId,
+        after: Option<Bytes>,
+    ) -> Result<Vec<Page>, ServeError> {
         let coordinator = self.coordinator;
         let (up, down) = coordinator.ranked(self.ring.preference_list(partition));
         let mut order = up.into_iter().map(|(_, node)| node).chain(down);
 
-        let mut replies = Vec::new();
+        let mut pages: Vec<(NodeId, Page)> = Vec::new();
         let mut misses = Vec::new();
-        let mut got = Vec::new();
         let needed = usize::from(self.needed);
-
-        while replies.len() < needed {
-            let next: Vec<NodeId> = order.by_ref().take(needed - replies.len()).collect();
+        while pages.len() < needed {
+            let next: Vec<NodeId> = order.by_ref().take(needed - pages.len()).collect();
             if next.is_empty() {
-                return Err(quorum_error(coordinator, Verb::Read, self.needed, got, &misses, false));
+                let responded: Vec<NodeId> = pages.iter().map(|(node, _)| *node).collect();
+                return Err(quorum_error(coordinator, Verb::Read, self.needed, responded, &misses, false));
             }
 
-            let answers = join_all(next.iter().map(|node| self.ask_for_page(*node, partition, after.clone()))).await;
-            for (node, answer) in next.into_iter().zip(answers) {
-                match answer {
-                    Ok(page) => {
-                        got.push(node);
-                        replies.push(page);
-                    }
+            let responses = join_all(next.iter().map(|node| self.request_page(*node, partition, after.clone()))).await;
+            for (node, response) in next.into_iter().zip(responses) {
+                match response {
+                    Ok(page) => pages.push((node, page)),
                     Err(error) => misses.push(Miss { node, why: error.reason, maybe: false }),
                 }
             }
+
+            if pages.len() == needed
+                && let Err(miss) = self.fetch_omitted(bucket, &mut pages).await
+            {
+                pages.retain(|(node, _)| *node != miss.node);
+                misses.push(miss);
+            }
         }
-        Ok(replies)
+        Ok(pages.into_iter().map(|(_, page)| page).collect())
     }
 
-    async fn ask_for_page(
+    /// Adds to each page the records that its replica may have omitted and that another replica has returned.
+    async fn fetch_omitted(&self, bucket: Bucket, pages: &mut [(NodeId, Page)]) -> Result<(), Miss> {
+        if pages.len() < 2 || pages.iter().all(|(_, page)| page.skipped == 0) {
+            return Ok(());
+        }
+
+        let horizon = horizon(pages.iter().map(|(_, page)| page));
+        let returned = pages.iter().flat_map(|(_, page)| page.records.keys());
+        let returned: BTreeSet<Bytes> =
+            returned.filter(|key| horizon.as_ref().is_none_or(|horizon| *key <= horizon)).cloned().collect();
+
+        for (node, page) in pages.iter_mut().filter(|(_, page)| page.skipped > 0) {
+            let missing = returned.iter().filter(|key| !page.records.contains_key(*key));
+            let missing: Vec<StorageKey> = missing.map(|key| StorageKey { bucket, key: key.clone() }).collect();
+            for keys in missing.chunks(FETCH_KEYS) {
+                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode(records));
+                page.records.extend(fetched.map_err(|error| Miss { node: *node, why: error.reason, maybe: false })?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the records that a replica has for these keys.
+    async fn fetch(&self, node: NodeId, keys: &[StorageKey]) -> Result<Vec<(Bytes, Bytes)>, PeerError> {
+        let records = if node == self.coordinator.id {
+            self.coordinator.replica.fetch_to_give(keys.to_vec()).await?
+        } else {
+            let record = |fetched| match fetched? {
+                Fetched::Record(Blob(record)) => Ok(Some(record)),
+                Fetched::Missing => Ok(None),
+                Fetched::Digest(_) | Fetched::Unconfirmed => Err(ServeError::Invalid("expected a record".to_owned())),
+            };
+            let fetched = self.coordinator.peers.fetch(node, keys.iter().map(key_ref).collect(), false, self.options());
+            fetched.await?.into_iter().map(record).collect::<Result<Vec<_>, ServeError>>()?
+        };
+
+        if records.len() != keys.len() {
+            return Err(PeerError { reason: "responded for other keys".to_owned(), maybe_executed: false });
+        }
+        Ok(keys.iter().zip(records).filter_map(|(key, record)| Some((key.key.clone(), record?))).collect())
+    }
+
+    async fn request_page(
         &self,
         node: NodeId,
         partition: PartitionId,
         after: Option<Bytes>,
-    ) -> Result<States, PeerError> {
+    ) -> Result<Page, PeerError> {
+        let coordinator = self.coordinator;
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
-        let prefix = Blob(self.prefix.clone());
-        let request = PageRequest { partition, prefix, after: after.map(Blob), limit };
+        let page = PageRequest { partition, prefix: Blob(self.prefix.clone()), after: after.map(Blob), limit };
+        let request = LivePageRequest { page, wall_ms: self.wall_ms, with_deletes: self.with_deletes };
 
-        let (records, more) = if node == self.coordinator.id {
-            page(self.coordinator, &request, self.scope.deadline).await.map_err(PeerError::from)?
+        let page = if node == coordinator.id {
+            live_page(coordinator, &request, self.scope.deadline).await?
+        } else if coordinator.peer(node).protocol() >= Some(gc::PROTOCOL) {
+            match coordinator.peers.request(node, Request::FetchLivePage(request), self.options()).await? {
+                Reply::LivePage(page) => page,
+                other => return Err(unexpected(other)),
+            }
         } else {
-            let deadline = self.scope.deadline.min(Instant::now() + self.coordinator.patience.replica);
-            self.coordinator.peers.page(node, request, self.scope.until(deadline)).await?
+            // An older release returns its dead records too.
+            let (records, more) = coordinator.peers.page(node, request.page, self.options()).await?;
+            let resume = records.last().filter(|_| more).map(|(key, _)| key.clone());
+            return Ok(Page { records: self.decode(records)?, resume, skipped: 0 });
         };
 
-        let states = records.into_iter().map(|(key, record)| {
-            let state = record::decode(self.coordinator.places.hash(), &key, &record);
-            let broken = |error| PeerError {
-                reason: format!("holds a record that cannot be read: {error}"),
-                maybe_executed: false,
-            };
-            Ok((key, state.map_err(broken)?))
-        });
-        Ok((states.collect::<Result<_, PeerError>>()?, more))
+        let records = self.decode(page.items.into_iter().map(|(key, record)| (key.0, record.0)))?;
+        Ok(Page { records, resume: page.resume.map(|key| key.0), skipped: page.skipped as usize })
+    }
+
+    fn options(&self) -> CallOptions {
+        self.scope.until(self.scope.deadline.min(Instant::now() + self.coordinator.patience.replica))
+    }
+
+    fn decode(
+        &self,
+        records: impl IntoIterator<Item = (Bytes, Bytes)>,
+    ) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
+        let decode = |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.places.hash(), &key, &record)
+        {
+            Ok(state) => Ok((key, state)),
+            Err(error) => Err(PeerError { reason: format!("holds a record that cannot be read: {error}"), maybe_executed: false }),
+        };
+        records.into_iter().map(decode).collect()
     }
 }
 
-/// A page of this node's own replica; an error when any of its records cannot be read.
+/// Returns a page of this node's replica with its dead records, for a coordinator of an older release. Fails if any
+/// record cannot be read.
 pub(crate) async fn page(
     base: &Base,
     request: &PageRequest,
     deadline: Instant,
 ) -> Result<(Vec<(Bytes, Bytes)>, bool), ServeError> {
     let epoch = base.replica.wait_until_readable(deadline).await?;
-    let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
     let after = request.after.as_ref().map(|after| &after[..]);
-
-    let began = Instant::now();
-    let page = base.replica.scan(request.partition, &request.prefix, after, (limit, limits::SCAN_PAGE_BYTES)).await;
-    base.meters.stored(Call::Scan, began.elapsed(), &page);
-
-    let page = page.map_err(|error| crate::replication::replica::storage_error(&error))?;
-    if page.damaged > 0 {
-        base.replica.note_unreadable(request.partition, &RecordError::Corrupt);
-        return Err(ServeError::Unavailable("the storage's files have a damaged place there".to_owned()));
-    }
+    let read =
+        base.replica.scan(request.partition, &request.prefix, after, (page_limit(request), limits::SCAN_PAGE_BYTES));
+    let page = read_page(base, request.partition, read).await?;
 
     for (key, record) in &page.items {
         base.replica.verify(key, record)?;
     }
     base.replica.still_reads(epoch)?;
     Ok((page.items, page.more))
+}
+
+/// Returns a page of this node's replica without its dead records. Fails if any record cannot be read.
+pub(crate) async fn live_page(
+    base: &Base,
+    request: &LivePageRequest,
+    deadline: Instant,
+) -> Result<LivePage, ServeError> {
+    let LivePageRequest { page: range, wall_ms, with_deletes } = request;
+    let epoch = base.replica.wait_until_readable(deadline).await?;
+    let limit = page_limit(range);
+    let is_dead = |record: &[u8]| {
+        record::lifetime(record).is_some_and(|lifetime| {
+            if *with_deletes { lifetime.is_expired(*wall_ms) } else { !lifetime.is_live(*wall_ms) }
+        })
+    };
+
+    let mut live = LivePage::default();
+    let mut after = range.after.clone();
+    let mut bytes = 0;
+    loop {
+        // Once dead records appear, read more at a time than the page still needs.
+        let wanted = (limit - live.items.len()).max(live.skipped as usize).min(limits::SCAN_PAGE_MAX);
+        let size = (wanted, limits::SCAN_PAGE_BYTES);
+        let read = base.replica.scan_live_values(
+            range.partition,
+            &range.prefix,
+            after.as_ref().map(|key| &key[..]),
+            size,
+            *wall_ms,
+        );
+        let page = read_page(base, range.partition, read).await?;
+
+        let mut records = page.items.into_iter();
+        while live.items.len() < limit
+            && let Some((key, record)) = records.next()
+        {
+            let is_dead = is_dead(&record);
+            // A header without values comes from the engine's index in memory, and has no checksum of its own.
+            if !(is_dead && record::lacks_values(&record)) {
+                base.replica.verify(&key, &record)?;
+            }
+
+            bytes += key.len() + record.len();
+            after = Some(Blob(key.clone()));
+            if is_dead {
+                live.skipped += 1;
+            } else {
+                live.items.push((Blob(key), Blob(record)));
+            }
+        }
+
+        let has_more = page.more || records.next().is_some();
+        let is_full = live.items.len() == limit
+            || bytes >= limits::SCAN_PAGE_BYTES
+            || live.skipped as usize >= limits::SCAN_REPLICA_SKIPPED_MAX;
+        if !has_more || is_full {
+            live.resume = after.filter(|_| has_more);
+            return base.replica.still_reads(epoch).map(|()| live);
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+fn page_limit(request: &PageRequest) -> usize {
+    usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX)
+}
+
+/// Times a read from the store, and fails it if the store has passed over a corrupt region.
+async fn read_page(
+    base: &Base,
+    partition: PartitionId,
+    read: impl Future<Output = Result<ScanPage, StoreError>>,
+) -> Result<ScanPage, ServeError> {
+    let began = Instant::now();
+    let page = read.await;
+    base.meters.stored(Call::Scan, began.elapsed(), &page);
+
+    let page = page.map_err(|error| storage_error(&error))?;
+    if page.damaged > 0 {
+        base.replica.note_unreadable(partition, &RecordError::Corrupt);
+        return Err(ServeError::Unavailable("the store's files are corrupt in this range".to_owned()));
+    }
+    Ok(page)
 }
 
 #[cfg(test)]

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::replication::repair::{Repairer, hints, names, reap, recovery, sync};
+use crate::replication::repair::{Repairer, gc, hints, names, recovery, sync};
 
 /// Starts all repair jobs.
 pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("hints", hints::deliver(repairer.clone()));
     repairer.env.job("trees", sync::check::run(repairer.clone()));
     repairer.env.job("sync", sync::rounds::run(repairer.clone()));
-    repairer.env.job("reap", reap::run(repairer.clone()));
+    repairer.env.job("reap", gc::coordinator::run(repairer.clone()));
+    repairer.env.job("survey", gc::survey::run(repairer.clone()));
+    repairer.env.job("expiry", gc::expiry::run(repairer.clone()));
     repairer.env.job("names", names::run(repairer.base.clone(), repairer.sync.clone()));
     repairer.env.job("recovery", recovery::decide::run(repairer.clone()));
     repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));

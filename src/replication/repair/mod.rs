@@ -2,16 +2,16 @@
 //!
 //! - `hints` delivers the writes that owners missed (hinted handoff).
 //! - `sync` compares replicas and exchanges their differences (anti-entropy).
-//! - `reap` drops tombstones, and `names` drops the request IDs of retried writes, once that is safe.
+//! - `gc` removes tombstones, and `names` drops the request IDs of retried writes, once that is safe.
 //! - `recovery` detects and repairs a store that was rolled back.
 //!
 //! This module neither handles client requests nor decides ownership.
 
+pub(crate) mod gc;
 pub(crate) mod hints;
 mod jobs;
 mod names;
 mod packing;
-pub(crate) mod reap;
 pub(crate) mod recovery;
 pub(crate) mod sync;
 
@@ -20,12 +20,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use jobs::start;
+use parking_lot::Mutex;
 use rand::Rng;
 use tokio::time::Instant;
 
 use crate::common::env::Env;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
+use crate::replication::repair::gc::GcState;
 use crate::replication::repair::recovery::Recovery;
 use crate::replication::repair::sync::SyncState;
 
@@ -48,6 +50,7 @@ pub(crate) struct Repairer {
     pub(crate) sync: Arc<SyncState>,
     /// The state for detecting rolled-back stores.
     pub(crate) recovery: Recovery,
+    gc: Mutex<GcState>,
     /// The timeout for a request to one replica.
     pub(crate) patience: Duration,
     /// A random number that distinguishes this run of the process from all others.
@@ -70,6 +73,7 @@ impl Repairer {
             owner_changes,
             sync: Arc::new(SyncState::new(env.rng("sync"))),
             recovery: Recovery::default(),
+            gc: Mutex::default(),
             patience,
             nonce: env.rng("life").next_u64(),
             started: Instant::now(),

@@ -11,17 +11,17 @@ use bytes::Bytes;
 use crate::common::env::millis;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
-use crate::model::record::{self, RecordError};
+use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::asked::Asked;
-use crate::replication::replica::forgotten::Forgotten;
+use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
 use crate::replication::replica::op::Minting;
 use crate::replication::replica::op::{
-    Apply, Extent, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Reap, RemoveHint, Step,
+    Apply, Cleanup, Extent, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Purge, RemoveHint,
 };
 use crate::replication::replica::replaced::{Replaced, Storing};
 use crate::replication::replica::sent_twice::{self, Name};
@@ -50,8 +50,8 @@ pub(crate) struct Minter<'a> {
     pub(crate) since_start: u64,
     /// When the writes were asked for that it named last.
     pub(crate) asked: &'a mut Asked,
-    /// What it remembers of records that were dropped.
-    pub(crate) forgotten: &'a mut Forgotten,
+    /// The lower bound for the counters of new dots.
+    pub(crate) floor: &'a mut DotFloor,
     /// What it remembers of requests that were replaced.
     pub(crate) replaced: &'a Replaced,
     /// Its promises.
@@ -79,8 +79,10 @@ pub(crate) enum Outcome {
     /// What became of each record.
     Merged(Vec<Result<Merged, ServeError>>),
     Done,
-    /// Whether a step towards dropping a record was taken, or something was forgotten.
-    Reaped(bool),
+    /// Whether a record, or some of its versions, was removed.
+    Removed(bool),
+    /// The number of records that were purged or stripped.
+    Count(usize),
     Prepared(Result<PrepareVote, ServeError>),
     /// The vote on each proposal.
     Voted(Vec<Result<Vote, ServeError>>),
@@ -95,6 +97,8 @@ pub(crate) struct Changed {
     pub(crate) before: Before,
     /// The digest of what will be there.
     pub(crate) after: Option<u64>,
+    /// The lifetime of the new record, unless the batch removes the record.
+    pub(crate) lifetime: Option<Lifetime>,
 }
 
 /// What a batch came to, before it is stored.
@@ -123,7 +127,7 @@ impl Plan {
     /// Returns the keys that the batch writes, without those that it drops. The flag is set if watchers must be notified
     /// in any case: the record replaces another one, or is a new proposal.
     pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
-        let written = self.cells.iter().filter(|(_, cell)| cell.dirty && !cell.drop);
+        let written = self.cells.iter().filter(|(_, cell)| cell.dirty && !cell.drop && !cell.is_only_stripped());
         written.map(|(storage_key, cell)| (storage_key, cell.before != Before::Nothing || cell.is_accepted))
     }
 
@@ -157,6 +161,25 @@ impl Cell {
     /// Whether anything will be there after the batch, as far as it is decided.
     fn is_there(&self) -> bool {
         self.record.is_some() && !self.drop
+    }
+
+    /// Returns the digest of the valid record that the cell holds, if that record is already encoded.
+    fn digest(&self) -> Option<u64> {
+        self.state.as_ref().and(self.record.as_deref()).and_then(record::digest)
+    }
+
+    /// Checks whether the batch changes nothing but the presence of expired values, which no reader can notice.
+    fn is_only_stripped(&self) -> bool {
+        let is_same = self.digest().is_some_and(|digest| self.before == Before::Digest(digest));
+        is_same && self.record.as_deref().is_some_and(record::is_stripped)
+    }
+
+    /// Returns the versions that the batch stores, or `None` if it leaves the record as it is.
+    fn written_versions(&self) -> Option<&[Version]> {
+        match &self.state {
+            Some(state) => self.dirty.then(|| state.versions()),
+            None => self.drop.then_some(&[]),
+        }
     }
 
     fn ballot(&self) -> Ballot {
@@ -201,7 +224,7 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
     let Batch { mut cells, minter, forgets, replaced, mut sent_twice, crowded, promised } = batch;
-    let lacks_values = unread.needed(|storage_key| cells.get(storage_key).filter(|cell| cell.dirty)?.state.as_ref());
+    let lacks_values = unread.needed(|storage_key| cells.get(storage_key)?.written_versions());
     for (storage_key, cell) in &mut cells {
         if let (None, Some(state)) = (&cell.record, &cell.state) {
             cell.record = Some(record::encode(minter.hash, &storage_key.key, state));
@@ -215,7 +238,7 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
     let mut mutations = Vec::with_capacity(cells.len());
     // Also where it is stored already: a storage that was flushed under the node has lost it.
     if forgets {
-        let value = system::encode_floor(minter.hash, minter.forgotten.floor);
+        let value = system::encode_floor(minter.hash, minter.floor.get());
         mutations.push(Mutation::Put { slot: system::floor_key(minter.node), value });
     }
 
@@ -245,8 +268,9 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
         });
         headers.push(after.zip(cell.state.as_ref()).map_or(0, |(record, state)| record::header_bytes(record, state)));
         if storage_key.bucket != Bucket::SYSTEM {
+            let lifetime = after.and_then(|record| record::lifetime(record));
             let after = after.and_then(|record| record::digest(record));
-            changed.push(Changed { storage_key: storage_key.clone(), before: cell.before, after });
+            changed.push(Changed { storage_key: storage_key.clone(), before: cell.before, after, lifetime });
         }
     }
 
@@ -316,8 +340,10 @@ impl Batch<'_, '_> {
                 self.remove_hint(done);
                 Outcome::Done
             }
-            Op::Reap(reap, _) => Outcome::Reaped(self.reap(reap)),
-            Op::Forget(forget, _) => Outcome::Reaped(self.forget(forget)),
+            Op::Cleanup(cleanup, _) => Outcome::Removed(self.clean_up(cleanup)),
+            Op::Purge(purge, _) => Outcome::Count(self.purge(purge)),
+            Op::Strip(keys, now_ms, _) => Outcome::Count(keys.iter().filter(|key| self.strip(key, *now_ms)).count()),
+            Op::Forget(forget, _) => Outcome::Removed(self.forget(forget)),
             Op::Prepare(storage_key, ballot, _) => Outcome::Prepared(self.prepare(storage_key, *ballot)),
             Op::Accept(proposals, _) => {
                 Outcome::Voted(proposals.iter().map(|proposal| self.accept(proposal)).collect())
@@ -329,18 +355,13 @@ impl Batch<'_, '_> {
         }
     }
 
-    /// The cell of a record that may be changed, with what was dropped of it lately, if it has no state; a damaged one
-    /// counts as absent.
-    fn cell(&mut self, storage_key: &StorageKey) -> Result<(&mut Cell, Option<Siblings>), ServeError> {
+    /// Returns the cell of a record that may be changed. A corrupt record counts as absent.
+    fn cell(&mut self, storage_key: &StorageKey) -> Result<&mut Cell, ServeError> {
         let cell = self.cells.entry(storage_key.clone()).or_default();
         if let Some(newer) = &cell.newer {
             return Err(ServeError::Unavailable(newer.to_string()));
         }
-
-        // What was dropped here lately has been seen: whatever is left of it on its way comes to nothing.
-        let forgotten = || self.minter.forgotten.seen(storage_key).map(Siblings::from_context);
-        let dropped = if cell.state.is_none() { forgotten() } else { None };
-        Ok((cell, dropped))
+        Ok(cell)
     }
 
     fn mint(&mut self, mint: &Mint) -> Result<Named, ServeError> {
@@ -350,13 +371,13 @@ impl Batch<'_, '_> {
         }
 
         let actor = self.own();
-        let floor = self.minter.forgotten.floor.max(self.minter.since_start);
+        let floor = self.minter.floor.get().max(self.minter.since_start);
         let stamp = self.minter.clock.tick(self.minter.wall_ms);
         let is_named = self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, mint.request);
-        let (cell, dropped) = self.cell(&mint.storage_key)?;
+        let cell = self.cell(&mint.storage_key)?;
         let is_corrupt = cell.is_corrupt();
         let was_replaced = mint.was_replaced || is_named && cell.before != Before::Unreadable;
-        let mut state = cell.state.clone().or(dropped).unwrap_or_default();
+        let mut state = cell.state.clone().unwrap_or_default();
 
         if was_replaced && !state.has_applied(mint.request) {
             let latest = state.last().map(|latest| Named::Done { dot: latest.dot, may_replace: false });
@@ -459,7 +480,7 @@ impl Batch<'_, '_> {
 
     /// Notes that a record goes with this count of own versions: none is named below again.
     fn raise_floor(&mut self, count: u64) {
-        self.minter.forgotten.raise(count);
+        self.minter.floor.raise(count);
         self.forgets = true;
     }
 
@@ -467,7 +488,7 @@ impl Batch<'_, '_> {
         let incoming = record::decode(self.minter.hash, &apply.storage_key.key, &apply.record)
             .map_err(|error| ServeError::Invalid(format!("the record sent by a peer is not valid: {error}")))?;
         let acceptor = self.minter.acceptor;
-        let (cell, _) = self.cell(&apply.storage_key)?;
+        let cell = self.cell(&apply.storage_key)?;
         let (accepted, is_corrupt, ballot) = (cell.ballot(), cell.is_corrupt(), incoming.ballot());
 
         let merged = self.merge_decoded(apply, incoming)?;
@@ -485,7 +506,7 @@ impl Batch<'_, '_> {
         if !self.minter.is_whole {
             return Err(ServeError::Unavailable("this node does not vote until it has caught up".to_owned()));
         }
-        Ok(self.cell(storage_key)?.0)
+        self.cell(storage_key)
     }
 
     fn prepare(&mut self, storage_key: &StorageKey, ballot: Ballot) -> Result<PrepareVote, ServeError> {
@@ -533,7 +554,7 @@ impl Batch<'_, '_> {
             Ok(()) => {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
-                self.cell(key)?.0.is_accepted = true;
+                self.cell(key)?.is_accepted = true;
                 // Not needed for this vote, but it lets this node propose later without writing first, even if its disk
                 // is full by then.
                 self.promised = self.promised.max(ballot);
@@ -552,13 +573,19 @@ impl Batch<'_, '_> {
             self.minter.clock.observe(stamp, self.minter.wall_ms);
         }
 
-        let (cell, dropped) = self.cell(&apply.storage_key)?;
-        if cell.state.as_ref() == Some(&incoming) && !cell.drop {
+        let cell = self.cell(&apply.storage_key)?;
+        // Digests decide where they exist. A stripped record then equals its original, and two replicas that stripped
+        // the same state under different digests still converge.
+        let is_same = match cell.digest() {
+            Some(digest) => record::digest(&apply.record) == Some(digest),
+            None => cell.state.as_ref() == Some(&incoming),
+        };
+        if is_same && !cell.drop {
             return Ok(Merged::default());
         }
 
         // Mostly it has seen all that is here, and is what there will be.
-        let (mut state, sent) = match cell.state.as_ref().or(dropped.as_ref()) {
+        let (mut state, sent) = match &cell.state {
             Some(here) if !incoming.includes(here) => {
                 let mut state = here.clone();
                 state.merge(&incoming);
@@ -578,7 +605,9 @@ impl Batch<'_, '_> {
 
         // Its bytes can be stored as they are then.
         let is_as_sent = sent.as_ref().map_or(!corrected, |sent| state == *sent);
-        let record = is_as_sent.then(|| apply.record.clone());
+        // Encoding an unchanged record again would give a stripped one a digest that the other replicas do not have.
+        let unchanged = || cell.record.clone().filter(|_| cell.state.as_ref() == Some(&state));
+        let record = if is_as_sent { Some(apply.record.clone()) } else { unchanged() };
         let unseen = sent.filter(|_| !is_as_sent).and_then(|sent| state.unseen_by(&sent));
 
         let gone = Gone::since(cell.state.as_ref(), &state);
@@ -630,59 +659,63 @@ impl Batch<'_, '_> {
 }
 
 impl Batch<'_, '_> {
-    /// Takes a step towards dropping a record; false where it is not as it must be.
-    fn reap(&mut self, reap: &Reap) -> bool {
-        // Marks need not be looked at: of what a stand-in keeps under one, it holds the record, and an owner that may
-        // lack it is asked itself.
-        let hinted = |owner: &NodeId| {
-            self.cells.get(&hint_record::storage_key(*owner, &reap.storage_key)).is_some_and(Cell::is_there)
+    /// Removes a record that was handed over, unless it has changed or has a hint. Returns whether it was removed.
+    fn clean_up(&mut self, cleanup: &Cleanup) -> bool {
+        // Bucket hints need no check, because every owner has already received the record.
+        let has_hint = |target: &NodeId| {
+            self.cells.get(&hint_record::storage_key(*target, &cleanup.storage_key)).is_some_and(Cell::is_there)
         };
-        if reap.owners.iter().any(hinted) {
-            return false;
-        }
+        !cleanup.hint_targets.iter().any(has_hint) && self.remove(&cleanup.storage_key, cleanup.digest).is_some()
+    }
 
-        let own = self.own();
-        let Some(cell) = self.cells.get_mut(&reap.storage_key) else { return false };
-        let (digest, dead_ms) = match reap.step {
-            Step::RememberDropped => {
-                let nothing = cell.before == Before::Nothing && !cell.dirty;
-                return nothing && self.minter.forgotten.remember_dropped(&reap.storage_key, &reap.seen);
+    /// Removes the dead records that have not changed, and returns their number.
+    fn purge(&mut self, purge: &Purge) -> usize {
+        let wall_ms = self.minter.wall_ms;
+        let mut removed = 0;
+        for (storage_key, digest) in &purge.records {
+            // The caller has seen only an unverified header.
+            let state = self.cells.get(storage_key).and_then(|cell| cell.state.as_ref());
+            if !state.is_some_and(|state| state.is_dead(wall_ms)) {
+                continue;
             }
-            Step::Cleanup { digest } => {
-                let Some(state) = cell.state.as_ref().filter(|_| !cell.dirty && !cell.drop) else { return false };
-                let count = state.context().count(own);
-                let goes = cell.before == Before::Digest(digest) && count <= limits::REAP_COUNT_MAX;
-                if goes {
-                    (cell.drop, cell.state, cell.record) = (true, None, None);
-                    self.raise_floor(count);
-                }
-                return goes;
-            }
-            Step::Confirm { digest, dead_ms } | Step::Drop { digest, dead_ms } => (digest, dead_ms),
-        };
+            let Some(state) = self.remove(storage_key, *digest) else { continue };
 
-        let Some(state) = cell.state.as_ref().filter(|_| !cell.dirty && !cell.drop) else { return false };
-        let count = state.context().count(own);
-        let as_told = cell.before == Before::Digest(digest) && *state.context() == reap.seen;
-        let dead = self.minter.wall_ms.checked_sub(dead_ms).is_some_and(|since| state.is_dead(since));
-        // A record that came back lately may have more behind it.
-        let fresh = self.minter.forgotten.seen(&reap.storage_key).is_some();
-        if !as_told || !dead || fresh || count > limits::REAP_COUNT_MAX {
-            return false;
-        }
-
-        if let Step::Drop { .. } = reap.step {
-            if !self.minter.forgotten.remember_dropped(&reap.storage_key, &reap.seen) {
-                return false;
-            }
-            let (latest, ballot) = (state.latest_stamp().unwrap_or_default(), state.ballot());
-            (cell.drop, cell.state, cell.record) = (true, None, None);
             // Another owner may still hold the tombstone, which would win over a proposal with a lower ballot.
-            self.minter.acceptor.fence(ballot);
-            self.promised = self.promised.max(ballot);
-            self.raise_floor(count);
-            self.advance_frontier(reap.frontier(self.minter.node), latest);
+            self.minter.acceptor.fence(state.ballot());
+            self.promised = self.promised.max(state.ballot());
+            self.advance_frontier(purge.frontier.clone(), state.latest_stamp().unwrap_or_default());
+            removed += 1;
         }
+        removed
+    }
+
+    /// Removes a record that has the given digest and that this batch has not changed, and returns its state.
+    fn remove(&mut self, storage_key: &StorageKey, digest: u64) -> Option<Siblings> {
+        let own = self.own();
+        let cell = self.cells.get_mut(storage_key)?;
+        let count = cell.state.as_ref()?.context().count(own);
+        // A client can put any count into a context, and the floor of all keys must not follow an absurd one.
+        if cell.dirty || cell.drop || cell.before != Before::Digest(digest) || count > limits::REAP_COUNT_MAX {
+            return None;
+        }
+
+        let state = cell.state.take();
+        (cell.drop, cell.record) = (true, None);
+        self.raise_floor(count);
+        state
+    }
+
+    /// Strips the values from a record that has expired by `now_ms`. Returns whether it did.
+    fn strip(&mut self, storage_key: &StorageKey, now_ms: u64) -> bool {
+        let hash = self.minter.hash;
+        let Some(cell) = self.cells.get_mut(storage_key).filter(|cell| !cell.drop) else { return false };
+        let expired = cell.record.as_deref().filter(|_| cell.state.as_ref().is_some_and(|state| state.is_dead(now_ms)));
+        let Some(stripped) = expired.and_then(|record| record::strip(hash, &storage_key.key, record)) else {
+            return false;
+        };
+        let Ok(state) = record::decode_checked(&stripped) else { return false };
+
+        (cell.record, cell.state, cell.dirty) = (Some(stripped), Some(state), true);
         true
     }
 

@@ -1,8 +1,8 @@
 //! What was dropped in a tree, said to an owner whose storage went back and may hold it still.
 //!
 //! The proof: the *frontier* of a namespace in a partition is the latest stamp of anything that this node dropped in
-//! it. It was dropped only while the trees of all owners were found equal, after all of that had died (see
-//! `repair::reap`); so then this node had every version with a stamp up to the frontier that any owner had. Such a
+//! it. Before a purge, this node has synchronized the tree with all owners, at a time later than that stamp (see
+//! `repair::gc`). It therefore had every version with a stamp up to the frontier that any owner had. Such a
 //! version that it has neither now, nor in the context of what it has, was dropped by all. Of a version with a later
 //! stamp nothing is said: it may be an acknowledged write that others have lost. The frontier lies in the storage of
 //! which it speaks, so a storage that went back itself, or lost everything, says less, and nothing wrong.

@@ -9,7 +9,8 @@ mod asked;
 pub(crate) mod batch;
 mod dropped;
 mod errors;
-pub(crate) mod forgotten;
+pub(crate) mod floor;
+pub(crate) mod garbage;
 mod gated;
 mod gauge;
 pub(crate) mod hint_record;
@@ -52,20 +53,21 @@ use crate::common::env::{Env, millis};
 use crate::common::limits;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
-use crate::model::version::{Clock, Dot, RequestId, Siblings};
+use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::asked::Asked;
 pub(crate) use crate::replication::replica::errors::stopped_midway;
 use crate::replication::replica::errors::stopping;
-use crate::replication::replica::forgotten::Forgotten;
+use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::gauge::SizeGauge;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::{Journal, Since};
 use crate::replication::replica::last_seen_writes::LastSeenWrites;
 pub(crate) use crate::replication::replica::op::{
-    Apply, Extent, Forget, Merged, Mint, Minted, Minting, Proposal, Reap, RemoveHint, Room, Step,
+    Apply, Cleanup, Extent, Forget, Merged, Mint, Minted, Minting, PURGED_KEYS_MAX, Proposal, RemoveHint, Room,
+    STRIPPED_KEYS_MAX,
 };
-use crate::replication::replica::op::{Op, ReplyTo};
+use crate::replication::replica::op::{Op, Purge, ReplyTo};
 use crate::replication::replica::places::Places;
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{Read, serve_reads};
@@ -130,7 +132,7 @@ impl Replica {
             journal: journal.clone(),
             hint_budget: hint_budget.clone(),
             asked: Asked::default(),
-            forgotten: Forgotten::default(),
+            floor: DotFloor::default(),
             replaced: replaced.clone(),
             acceptor: acceptor.clone(),
             floor_known: false,
@@ -287,9 +289,32 @@ impl Replica {
         self.submit(|reply| Op::RemoveHint(done, reply)).await
     }
 
-    /// Takes a step towards dropping a dead record; false where it is not as it must be.
-    pub(crate) async fn reap(&self, reap: Reap) -> Result<bool, ServeError> {
-        self.submit(|reply| Op::Reap(reap, reply)).await
+    /// Removes a record that was handed over to its owners. Returns `false` if it has changed or has a hint.
+    pub(crate) async fn clean_up(&self, cleanup: Cleanup) -> Result<bool, ServeError> {
+        self.submit(|reply| Op::Cleanup(cleanup, reply)).await
+    }
+
+    /// Removes up to [`PURGED_KEYS_MAX`] dead records of one namespace, each only if it still has the given digest.
+    /// Returns the number removed.
+    pub(crate) async fn purge(
+        &self,
+        partition: PartitionId,
+        namespace: String,
+        records: Vec<(StorageKey, u64)>,
+    ) -> Result<usize, ServeError> {
+        let frontier = system::frontier_key(self.node, partition, &namespace);
+        self.submit(|reply| Op::Purge(Purge { frontier, records }, reply)).await
+    }
+
+    /// Strips the values from those of up to [`STRIPPED_KEYS_MAX`] records that have expired by `now_ms`. Returns the
+    /// number stripped.
+    pub(crate) async fn strip(&self, keys: Vec<StorageKey>, now_ms: u64) -> Result<usize, ServeError> {
+        self.submit(|reply| Op::Strip(keys, now_ms, reply)).await
+    }
+
+    /// Waits until every write that is already queued has been stored or has failed.
+    pub(crate) async fn barrier(&self) -> Result<(), ServeError> {
+        self.submit(|reply| Op::CoverBallot(Ballot::NONE, reply)).await
     }
 
     /// Removes versions that the other owners have dropped. Returns whether any were here.
@@ -351,7 +376,19 @@ impl Replica {
         after: Option<&[u8]>,
         most: (usize, usize),
     ) -> Result<ScanPage, StoreError> {
-        walk::page(&self.engine, &self.places, partition, prefix, after, most).await
+        walk::page(&self.engine, &self.places, partition, prefix, after, most, None).await
+    }
+
+    /// Like [`Self::scan`], but a record that has expired by `wall_ms` may be returned as its header alone.
+    pub(crate) async fn scan_live_values(
+        &self,
+        partition: PartitionId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        size: (usize, usize),
+        wall_ms: u64,
+    ) -> Result<ScanPage, StoreError> {
+        walk::page(&self.engine, &self.places, partition, prefix, after, size, Some(wall_ms)).await
     }
 
     /// Checks a record that was read. An unreadable one is counted and reported as if the replica could not answer.

@@ -4,18 +4,20 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::common::limits;
-use crate::model::record;
-use crate::model::types::{NodeId, PartitionId};
+use crate::model::types::NodeId;
 use crate::model::version::{Ballot, Context, Dot, RequestId, Siblings};
 #[cfg(doc)]
 use crate::replication::replica::hint_record;
-use crate::replication::replica::system;
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
 /// Places that one operation touches at most.
 pub(crate) const KEYS_MAX: usize = 128;
+/// The maximum number of records in a purge, which also writes a frontier.
+pub(crate) const PURGED_KEYS_MAX: usize = KEYS_MAX - 1;
+/// The maximum number of records that one operation strips.
+pub(crate) const STRIPPED_KEYS_MAX: usize = KEYS_MAX;
 /// Bytes that records which came together hold at most to be one operation.
 const TOGETHER_BYTES: usize = 1024 * 1024;
 const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with hints for all must fit");
@@ -35,8 +37,12 @@ pub(crate) enum Op {
     Hint(StorageKey, Vec<StorageKey>, ReplyTo<()>),
     /// A hint was delivered.
     RemoveHint(RemoveHint, ReplyTo<()>),
-    /// A step towards dropping a dead record.
-    Reap(Reap, ReplyTo<bool>),
+    /// Remove a record that was handed over to its owners.
+    Cleanup(Cleanup, ReplyTo<bool>),
+    /// Remove dead records for good, and return their number.
+    Purge(Purge, ReplyTo<usize>),
+    /// Strip the values from those of these records that have expired by the given time, and return their number.
+    Strip(Vec<StorageKey>, u64, ReplyTo<usize>),
     /// Remove versions that the other owners have dropped.
     Forget(Forget, ReplyTo<bool>),
     /// Vote on a prepare.
@@ -77,46 +83,23 @@ pub(crate) struct Forget {
     pub(crate) dots: Vec<Dot>,
 }
 
-/// A dead record that is to be dropped everywhere.
+/// A record that this node no longer owns.
 #[derive(Debug)]
-pub(crate) struct Reap {
+pub(crate) struct Cleanup {
     pub(crate) storage_key: StorageKey,
-    /// Its owners, for any of which there may be a hint.
-    pub(crate) owners: Vec<NodeId>,
-    /// The partition that it is in, whose frontier moves when it is dropped.
-    pub(crate) partition: PartitionId,
-    /// What this node is to do.
-    pub(crate) step: Step,
-    /// What the record has seen. Unless it is cleaned up, one that has seen anything else stays.
-    pub(crate) seen: Context,
+    /// The digest of the record that was handed over. Any other record stays.
+    pub(crate) digest: u64,
+    /// The nodes for which this node may have a hint. A record with a hint stays.
+    pub(crate) hint_targets: Vec<NodeId>,
 }
 
-impl Reap {
-    /// Where this node keeps the frontier that it belongs to.
-    pub(crate) fn frontier(&self, node: NodeId) -> StorageKey {
-        system::frontier_key(node, self.partition, record::namespace_of(&self.storage_key.key).unwrap_or_default())
-    }
-}
-
-/// A part in dropping a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// Agree to have nothing of it, and from now on to take nothing that it has seen.
-    RememberDropped,
-    /// Agree to have just this record.
-    Confirm {
-        digest: u64,
-        /// Milliseconds for which all of it must have been dead.
-        dead_ms: u64,
-    },
-    /// Drop it, whatever it says, if it still is this one: those who own it have it.
-    Cleanup { digest: u64 },
-    /// Drop it, if it still is this one.
-    Drop {
-        digest: u64,
-        /// Milliseconds for which all of it must have been dead.
-        dead_ms: u64,
-    },
+/// Dead records of one namespace and partition, which all members have agreed to remove.
+#[derive(Debug)]
+pub(crate) struct Purge {
+    /// The key of the frontier that covers the records.
+    pub(crate) frontier: StorageKey,
+    /// At most [`PURGED_KEYS_MAX`] keys, each with the digest of its dead record. Any other record stays.
+    pub(crate) records: Vec<(StorageKey, u64)>,
 }
 
 /// A new version to be named and stored.
@@ -272,7 +255,9 @@ impl Op {
             Self::Apply(..) => "apply_all",
             Self::Hint(..) => "hint",
             Self::RemoveHint(..) => "remove_hint",
-            Self::Reap(..) => "reap",
+            Self::Cleanup(..) => "cleanup",
+            Self::Purge(..) => "purge",
+            Self::Strip(..) => "strip",
             Self::Forget(..) => "forget",
             Self::Prepare(..) => "prepare",
             Self::Accept(..) => "accept",
@@ -298,6 +283,8 @@ impl Op {
             Self::Mint(mints, _) => mints.len(),
             Self::Apply(applies, _) => applies.len(),
             Self::Accept(proposals, _) => proposals.len(),
+            Self::Purge(purge, _) => purge.records.len(),
+            Self::Strip(keys, ..) => keys.len(),
             _ => 1,
         }
     }
@@ -312,7 +299,7 @@ impl Op {
     pub(crate) fn may_be_unsynced(&self) -> bool {
         match self {
             Self::Apply(applies, _) => applies.iter().all(|apply| apply.unsynced),
-            Self::Reap(reap, _) => matches!(reap.step, Step::Cleanup { .. }),
+            Self::Cleanup(..) => true,
             _ => false,
         }
     }
@@ -323,8 +310,9 @@ impl Op {
             Self::Mint(mints, _) => mints.iter().map(|mint| mint.hints.len()).sum(),
             Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
             Self::Hint(_, hints, _) => hints.len(),
-            Self::Reap(reap, _) => 1 + reap.owners.len(),
-            Self::Forget(..) | Self::Prepare(..) | Self::Accept(..) | Self::CoverBallot(..) => 0,
+            Self::Cleanup(cleanup, _) => cleanup.hint_targets.len(),
+            Self::Purge(..) => 1,
+            Self::Strip(..) | Self::Forget(..) | Self::Prepare(..) | Self::Accept(..) | Self::CoverBallot(..) => 0,
             Self::RemoveHint(done, _) => 2 + done.drop_with.as_ref().map_or(0, |owners| 2 * owners.len()),
         };
         self.count() + beside
@@ -339,7 +327,9 @@ impl Op {
             Self::CoverBallot(..) => 0,
             Self::Hint(storage_key, ..) | Self::Prepare(storage_key, ..) => storage_key.key.len(),
             Self::RemoveHint(done, _) => done.storage_key.key.len(),
-            Self::Reap(reap, _) => reap.storage_key.key.len() + reap.seen.len() * size_of::<(Dot, u64)>(),
+            Self::Cleanup(cleanup, _) => cleanup.storage_key.key.len(),
+            Self::Purge(purge, _) => purge.records.iter().map(|(key, _)| key.key.len()).sum(),
+            Self::Strip(keys, ..) => keys.iter().map(|key| key.key.len()).sum(),
             Self::Forget(forget, _) => forget.storage_key.key.len() + forget.dots.len() * size_of::<Dot>(),
         }
     }

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
-use crate::model::types::{Namespace, NodeId, PartitionId, Partitions};
+use crate::model::types::{Bucket, Namespace, NodeId, PartitionId, Partitions};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
-use crate::storage::StorageKey;
+use crate::storage::{StorageKey, StoreError};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ServeError, StorageKeyRef};
 use crate::wire::sync::TreeId;
@@ -97,10 +97,10 @@ impl Places {
         Ok(StorageKey { bucket: reference.bucket, key: reference.key.0 })
     }
 
-    /// Whether a stored record is in the bucket that its key belongs to.
-    pub(crate) fn is_in_place(&self, storage_key: &StorageKey) -> bool {
-        record::position(&self.hash, &storage_key.key)
-            .is_some_and(|position| self.buckets.bucket_of(position) == storage_key.bucket)
+    /// Returns the bucket that holds the records of a partition.
+    pub(crate) fn bucket_around(&self, partition: PartitionId) -> Result<Bucket, StoreError> {
+        let around = self.buckets.around(partition).map(|around| Bucket(around.number()));
+        around.ok_or_else(|| StoreError::Misuse(format!("partition {partition} spans several buckets")))
     }
 
     /// Where a record of this partition lies. `None` when its key belongs to another.

@@ -4,10 +4,10 @@ use bytes::Bytes;
 
 use crate::model::hash::ClusterHash;
 use crate::model::record::{self, RecordError};
-use crate::model::types::{Bucket, NodeId};
-use crate::model::version::{Dot, Siblings};
+use crate::model::types::Bucket;
+use crate::model::version::{Dot, Siblings, Version};
 use crate::replication::replica::hint_record;
-use crate::replication::replica::op::Op;
+use crate::replication::replica::op::{Cleanup, Op};
 use crate::storage::{Held, StorageKey};
 
 /// What was stored at a place before a batch.
@@ -39,7 +39,7 @@ impl Unread {
     /// Whether a batch may be decided by headers. It must be possible to decide it once more, so nothing may be
     /// remembered of the first time.
     pub(crate) fn is_allowed(ops: &[Op]) -> bool {
-        ops.iter().all(|op| matches!(op, Op::Mint(..) | Op::Apply(..) | Op::Accept(..)))
+        ops.iter().all(|op| matches!(op, Op::Mint(..) | Op::Apply(..) | Op::Accept(..) | Op::Purge(..) | Op::Strip(..)))
     }
 
     pub(crate) fn among(storage_keys: &[StorageKey], stored: &[Stored]) -> Self {
@@ -50,17 +50,19 @@ impl Unread {
         Self(headers.map(|(storage_key, stored)| (storage_key.clone(), dots(stored))).collect())
     }
 
-    /// Those whose values are needed after all, given what the batch writes.
-    pub(crate) fn needed<'a>(self, written: impl Fn(&StorageKey) -> Option<&'a Siblings>) -> Vec<StorageKey> {
+    /// Returns the keys whose values are needed after all. `versions` returns the versions that the batch stores for a
+    /// key, or `None` if the batch leaves the record as it is.
+    pub(crate) fn needed<'a>(self, versions: impl Fn(&StorageKey) -> Option<&'a [Version]>) -> Vec<StorageKey> {
         let stays = |(storage_key, dots): &(StorageKey, Vec<Dot>)| {
-            written(storage_key).is_none_or(|state| state.versions().iter().any(|version| dots.contains(&version.dot)))
+            let keeps_value = |version: &Version| version.value.is_some() && dots.contains(&version.dot);
+            versions(storage_key).is_none_or(|versions| versions.iter().any(keeps_value))
         };
         self.0.into_iter().filter(stays).map(|(storage_key, _)| storage_key).collect()
     }
 }
 
 /// The places a batch of this node has to read.
-pub(crate) fn storage_keys(ops: &[Op], node: NodeId) -> Vec<StorageKey> {
+pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
     let mut storage_keys = Vec::with_capacity(ops.iter().map(Op::storage_keys).sum());
     for op in ops {
         let storage_key = match op {
@@ -74,11 +76,17 @@ pub(crate) fn storage_keys(ops: &[Op], node: NodeId) -> Vec<StorageKey> {
             Op::CoverBallot(..) => continue,
             Op::Prepare(storage_key, ..) => storage_key,
             Op::Forget(forget, _) => &forget.storage_key,
-            Op::Reap(reap, _) => {
-                storage_keys.push(reap.frontier(node));
-                storage_keys
-                    .extend(reap.owners.iter().map(|owner| hint_record::storage_key(*owner, &reap.storage_key)));
-                &reap.storage_key
+            Op::Cleanup(Cleanup { storage_key, hint_targets, .. }, _) => {
+                storage_keys.extend(hint_targets.iter().map(|target| hint_record::storage_key(*target, storage_key)));
+                storage_key
+            }
+            Op::Purge(purge, _) => {
+                storage_keys.extend(purge.records.iter().map(|(storage_key, _)| storage_key.clone()));
+                &purge.frontier
+            }
+            Op::Strip(keys, ..) => {
+                storage_keys.extend_from_slice(keys);
+                continue;
             }
             Op::RemoveHint(done, _) => {
                 let owners = done.drop_with.iter().flatten().chain([&done.target]);

@@ -70,7 +70,7 @@ pub(crate) fn frontier_key(own: NodeId, partition: PartitionId, namespace: &str)
     storage_key(own, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
 }
 
-/// Where the least count of this node's dots is kept: see [`forgotten`](crate::replication::replica::forgotten).
+/// Where the least count of this node's dots is kept: see [`floor`](crate::replication::replica::floor).
 pub(crate) fn floor_key(own: NodeId) -> StorageKey {
     storage_key(own, b"floor", b"")
 }

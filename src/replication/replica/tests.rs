@@ -14,10 +14,9 @@ use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
 use crate::replication::replica::asked::Asked;
 use crate::replication::replica::batch::{Changed, Minter, Named, Outcome, Plan, plan};
-use crate::replication::replica::forgotten::Forgotten;
-use crate::replication::replica::op::{
-    Apply, Extent, KEYS_MAX, Merged, Mint, Minted, Op, Reap, RemoveHint, Step, fitting,
-};
+use crate::replication::replica::floor::DotFloor;
+use crate::replication::replica::garbage::{Garbage, NEVER};
+use crate::replication::replica::op::{Apply, Extent, KEYS_MAX, Merged, Mint, Minted, Op, RemoveHint, fitting};
 use crate::replication::replica::replaced::Replaced;
 use crate::replication::replica::stored::{Before, Unread, damaged as count_damaged, decode, storage_keys};
 use crate::replication::replica::writes::gather;
@@ -38,11 +37,13 @@ pub(crate) struct Bench {
     pub(crate) read_whole: usize,
     pub(crate) sequence: u64,
     pub(crate) asked: Asked,
-    pub(crate) forgotten: Forgotten,
+    pub(crate) floor: DotFloor,
+    /// Tracks the writes of all keys as those of `gc::TREE`.
+    pub(crate) garbage: Garbage,
     pub(crate) replaced: Replaced,
     /// Whether it remembers what was replaced.
     pub(crate) remembers: bool,
-    /// The answer to the last step towards dropping a record.
+    /// Whether the last operation that could remove or strip something did so.
     pub(crate) agreed: bool,
     /// What came of the last record that was merged.
     pub(crate) merged: Merged,
@@ -72,7 +73,6 @@ impl Bench {
         let clock = Clock::new(1_000);
         let sequence = node * 1_000;
         let stored = BTreeMap::new();
-        let forgotten = Forgotten::default();
         Self {
             hash,
             node: NodeId(node),
@@ -83,7 +83,8 @@ impl Bench {
             read_whole: 0,
             sequence,
             asked: Asked::default(),
-            forgotten,
+            floor: DotFloor::default(),
+            garbage: Garbage::default(),
             replaced: Replaced::new(Epoch(1)),
             remembers: true,
             agreed: false,
@@ -104,7 +105,7 @@ impl Bench {
 
     /// Decides a batch as the write loop does: with these records read whole.
     fn plan(&mut self, ops: &[Op], whole: &[StorageKey]) -> Plan {
-        let storage_keys = storage_keys(ops, self.node);
+        let storage_keys = storage_keys(ops);
         let held = |storage_key| {
             let value = self.stored.get(storage_key).cloned();
             let header = self.headers.as_ref().and_then(|headers| headers.get(storage_key));
@@ -123,7 +124,7 @@ impl Bench {
             wall_ms: self.wall_ms,
             since_start: self.since_start,
             asked: &mut self.asked,
-            forgotten: &mut self.forgotten,
+            floor: &mut self.floor,
             replaced: &self.replaced,
             acceptor: &crate::replication::replica::acceptor::Acceptor::new(0),
         };
@@ -138,6 +139,9 @@ impl Bench {
     pub(crate) fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
         let mut plan = self.plan(ops, &[]);
         let before = self.digests();
+        for changed in plan.changed.iter().filter(|changed| changed.after.map(Before::Digest) != Some(changed.before)) {
+            self.garbage.announce(gc::TREE, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
+        }
         for (mutation, &header) in std::mem::take(&mut plan.mutations).into_iter().zip(&plan.headers) {
             if let Some(headers) = self.headers.as_mut().filter(|_| header > 0) {
                 headers.insert(mutation.storage_key().clone(), header);
@@ -167,7 +171,11 @@ impl Bench {
                         self.together = together;
                         None
                     }
-                    (Op::Reap(..) | Op::Forget(..), Outcome::Reaped(agreed)) => {
+                    (_, Outcome::Count(count)) => {
+                        self.agreed = count > 0;
+                        None
+                    }
+                    (_, Outcome::Removed(agreed)) => {
                         self.agreed = agreed;
                         None
                     }
@@ -251,7 +259,7 @@ impl Bench {
 
 /// What the trees make of a batch.
 fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<Changed>) -> BTreeMap<StorageKey, u64> {
-    for Changed { storage_key, before, after } in changed {
+    for Changed { storage_key, before, after, .. } in changed {
         let old = match before {
             Before::Nothing => None,
             Before::Digest(digest) => Some(digest),
@@ -266,8 +274,8 @@ fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<Changed>) -> BTre
 mod bucket_hints;
 mod cleanup;
 mod gaps;
+pub(crate) mod gc;
 mod headers;
-pub(crate) mod reap;
 mod twins;
 mod unsynced;
 mod walk;

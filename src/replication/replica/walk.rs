@@ -70,7 +70,9 @@ impl<'a> Walk<'a> {
         self.began = Some(Instant::now());
         let after = self.after.as_deref();
         let page = match &self.over {
-            Over::Partition(places, partition) => page(self.engine, places, *partition, &[], after, self.page).await?,
+            Over::Partition(places, partition) => {
+                page(self.engine, places, *partition, &[], after, self.page, None).await?
+            }
             Over::Bucket(bucket, prefix) => {
                 let (most, bytes) = self.page;
                 self.engine.scan(*bucket, prefix, after, most, bytes).await?
@@ -113,13 +115,11 @@ pub(super) async fn page(
     prefix: &[u8],
     after: Option<&[u8]>,
     (most, bytes): (usize, usize),
+    live_at: Option<u64>,
 ) -> Result<ScanPage, StoreError> {
-    let Some(around) = places.buckets().around(partition) else {
-        return Err(StoreError::Misuse(format!("partition {partition} is more than one bucket")));
-    };
-    let bucket = Bucket(around.number());
-    if around == partition {
-        return engine.scan(bucket, prefix, after, most, bytes).await;
+    let bucket = places.bucket_around(partition)?;
+    if places.buckets().around(partition) == Some(partition) {
+        return engine.scan_live_values(bucket, prefix, after, (most, bytes), live_at).await;
     }
 
     // Whoever wants only a few would have the storage asked again and again.
@@ -128,7 +128,7 @@ pub(super) async fn page(
     let mut after = after.map(<[u8]>::to_vec);
     let mut damaged = 0;
     loop {
-        let mut page = engine.scan(bucket, prefix, after.as_deref(), limit, bytes).await?;
+        let mut page = engine.scan_live_values(bucket, prefix, after.as_deref(), (limit, bytes), live_at).await?;
         damaged += page.damaged;
         page.damaged = damaged;
         let Some(last) = page.items.last().map(|(key, _): &(Bytes, Bytes)| key.to_vec()) else { return Ok(page) };

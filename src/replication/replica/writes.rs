@@ -17,7 +17,7 @@ use crate::replication::replica::acceptor::{Acceptor, BatchResult, CEILING_MARGI
 use crate::replication::replica::asked::Asked;
 use crate::replication::replica::batch::{self, Minter, Named, Outcome, Plan};
 use crate::replication::replica::errors::{storage_error, write_error};
-use crate::replication::replica::forgotten::Forgotten;
+use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
 use crate::replication::replica::op::{self, Mint, Minting, Op};
@@ -59,7 +59,7 @@ pub(super) struct Writer {
     pub(super) journal: Arc<Journal>,
     pub(super) hint_budget: Arc<HintBudget>,
     pub(super) asked: Asked,
-    pub(super) forgotten: Forgotten,
+    pub(super) floor: DotFloor,
     pub(super) replaced: Shared,
     pub(super) acceptor: Arc<Acceptor>,
     /// Whether the floor and the ceiling were read.
@@ -156,12 +156,12 @@ impl Writer {
         let ceiling = read.pop().flatten();
         if let Some(stored) = read.pop().flatten() {
             match system::decode_floor(&self.hash, &stored) {
-                Some(floor) => self.forgotten.raise(floor),
+                Some(floor) => self.floor.raise(floor),
                 None => {
                     if self.renew(epoch, "the least count of new versions is damaged").await?.is_none() {
                         return Ok(false);
                     }
-                    self.forgotten.raise(1);
+                    self.floor.raise(1);
                 }
             }
         }
@@ -217,7 +217,7 @@ impl Writer {
         // An earlier try of this batch was not stored.
         self.acceptor.end_batch(BatchResult::NotStored);
 
-        let storage_keys = stored::storage_keys(ops, self.node);
+        let storage_keys = stored::storage_keys(ops);
         let mut epoch = self.engine.epoch();
         let by_headers = Unread::is_allowed(ops);
         let mut read = self.read_old(&storage_keys, |of| by_headers && !whole.contains(of)).await?;
@@ -254,7 +254,7 @@ impl Writer {
                 wall_ms: batch.wall_ms,
                 since_start: start_floor,
                 asked: &mut self.asked,
-                forgotten: &mut self.forgotten,
+                floor: &mut self.floor,
                 replaced: &replaced,
                 acceptor: &self.acceptor,
             };
@@ -268,7 +268,7 @@ impl Writer {
         let synced = !ops.iter().all(Op::may_be_unsynced);
         if !plan.mutations.is_empty() {
             self.unsynced |= !synced;
-            let landing = self.trees.begin(epoch, std::mem::take(&mut plan.changed));
+            let landing = self.trees.begin(epoch, std::mem::take(&mut plan.changed), batch.wall_ms);
             let written = store(&self.engine, &self.meters, epoch, &mut plan, synced).await;
             landing.end(&written);
             batch.end(&written, plan.written());
@@ -401,7 +401,8 @@ fn answer(ops: Vec<Op>, mut plan: Plan) {
             (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::CoverBallot(_, reply), Outcome::Done) => {
                 drop(reply.send(Ok(())))
             }
-            (Op::Reap(_, reply) | Op::Forget(_, reply), Outcome::Reaped(done)) => drop(reply.send(Ok(done))),
+            (Op::Cleanup(_, reply) | Op::Forget(_, reply), Outcome::Removed(done)) => drop(reply.send(Ok(done))),
+            (Op::Purge(_, reply) | Op::Strip(_, _, reply), Outcome::Count(count)) => drop(reply.send(Ok(count))),
             (op, _) => refuse(op, &ServeError::Internal("an operation has no outcome".to_owned())),
         }
     }
@@ -416,7 +417,8 @@ fn minting(plan: &Plan, mint: Mint, named: Named) -> Result<Minting, ServeError>
 fn refuse(op: Op, error: &ServeError) {
     match op {
         Op::Mint(_, reply) => drop(reply.send(Err(error.clone()))),
-        Op::Reap(_, reply) | Op::Forget(_, reply) => drop(reply.send(Err(error.clone()))),
+        Op::Purge(_, reply) | Op::Strip(_, _, reply) => drop(reply.send(Err(error.clone()))),
+        Op::Cleanup(_, reply) | Op::Forget(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Apply(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Prepare(_, _, reply) => drop(reply.send(Err(error.clone()))),
         Op::Accept(_, reply) => drop(reply.send(Err(error.clone()))),

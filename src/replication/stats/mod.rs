@@ -116,7 +116,9 @@ pub(crate) struct Meters {
     pub(crate) trees_corrected: Counter,
     /// Dead records that this node has dropped.
     pub(crate) reaped: Counter,
-    /// Dead records that this node proposed to drop, and some node could not agree.
+    /// Expired records whose values this node has stripped.
+    pub(crate) values_stripped: Counter,
+    /// Hash trees that a round of garbage collection skipped.
     pub(crate) reap_disagreed: Counter,
     /// Rounds that broke off because a member was away, restarted, or busy for too long.
     pub(crate) reap_broken_off: Counter,
@@ -193,7 +195,7 @@ impl Meters {
     }
 
     /// The plain counters, each with the name it has in the status report and what it means.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 39] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 40] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -232,8 +234,13 @@ impl Meters {
             ("trees_corrected", "Partitions read again whose hash trees were wrong.", &self.trees_corrected),
             ("reaped", "Deleted and expired records that this node dropped.", &self.reaped),
             (
+                "values_stripped",
+                "Expired records whose values this node freed before removing them.",
+                &self.values_stripped,
+            ),
+            (
                 "reap_disagreed",
-                "Records not dropped because another node holds them otherwise or has a hint.",
+                "Partitions that a garbage collection round skipped because their replicas were not in sync.",
                 &self.reap_disagreed,
             ),
             (

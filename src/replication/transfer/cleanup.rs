@@ -15,12 +15,11 @@ use crate::common::env::{self, run_concurrently};
 use crate::common::limits;
 use crate::model::record;
 use crate::model::types::NodeId;
-use crate::model::version::Context;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::sync;
+use crate::replication::replica::Cleanup;
 use crate::replication::replica::places::Owners;
-use crate::replication::replica::{Reap, Step};
 use crate::replication::transfer::{Mover, idle_pause, news, orphans, tasks};
 use crate::wire::sync::TreeId;
 
@@ -170,13 +169,11 @@ async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> R
             let digest = record::digest(&stored)?;
             let size = key.len() + stored.len();
             let storage_key = mover.places.storage_key_in(tree.partition, key)?;
-            let owners = members.clone();
-            let step = Step::Cleanup { digest };
-            Some((size, Reap { storage_key, partition: tree.partition, owners, step, seen: Context::new() }))
+            Some((size, Cleanup { storage_key, digest, hint_targets: members.clone() }))
         });
-        let (sizes, drops): (Vec<usize>, Vec<Reap>) = drops.unzip();
+        let (sizes, drops): (Vec<usize>, Vec<Cleanup>) = drops.unzip();
 
-        let outcomes = join_all(drops.into_iter().map(|reap| mover.replica.reap(reap))).await;
+        let outcomes = join_all(drops.into_iter().map(|cleanup| mover.replica.clean_up(cleanup))).await;
         let gone = outcomes.iter().zip(sizes).filter(|(outcome, _)| matches!(outcome, Ok(true)));
         let (records, bytes) = gone.fold((0, 0), |(records, bytes), (_, size)| (records + 1, bytes + size));
 

@@ -148,7 +148,7 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
     let bucket = u32::try_from(cursor).ok().filter(|bucket| *bucket < scope.server.local.buckets());
     let Some(bucket) = bucket else { return Ok(page_reply(0, Vec::new())) };
 
-    let mut pages = Pages::with_prefix(&scope, key_prefix, Some(bucket));
+    let mut pages = Pages::with_prefix(&scope, key_prefix, Some(bucket)).single_step();
     let (keys, next) = pages.read_to_bucket_boundary(options.count.unwrap_or(10)).await?;
     let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| options.matches(key)).collect();
 

@@ -21,6 +21,8 @@ pub(super) struct Pages<'a> {
     /// The cursor of the next page, or `None` at the end.
     next: Option<ScanCursor>,
     started: Instant,
+    /// Whether to stop once a page ends early, as it does after many dead keys.
+    is_single_step: bool,
 }
 
 impl<'a> Pages<'a> {
@@ -31,12 +33,17 @@ impl<'a> Pages<'a> {
         // A prefix that is longer than any valid key matches nothing.
         let next =
             (prefix.len() <= limits::KEY_MAX).then(|| ScanCursor { bucket: Bucket(from.unwrap_or(0)), after: None });
-        Self { scope, namespace, prefix: Blob::copy(prefix), next, started: Instant::now() }
+        Self { scope, namespace, prefix: Blob::copy(prefix), next, started: Instant::now(), is_single_step: false }
     }
 
     /// Starts a scan of all keys in a namespace.
     pub(super) fn all(scope: &'a CommandScope, namespace: &Namespace) -> Self {
         Self { namespace: namespace.clone(), ..Self::with_prefix(scope, &[], None) }
+    }
+
+    /// Limits [`Self::read_to_bucket_boundary`] to about the work of one page, even if that finds too few keys.
+    pub(super) fn single_step(self) -> Self {
+        Self { is_single_step: true, ..self }
     }
 
     /// Returns the next page, which may be empty, or `None` at the end.
@@ -71,21 +78,30 @@ impl<'a> Pages<'a> {
         // The bucket at whose end to stop, once there are enough keys or time is running out.
         let mut last = None;
 
-        // Grow the page size with the number of keys read, so that a large bucket needs few requests.
-        while let Some(page) = self.next(min_keys.max(PAGE_MIN).max(keys.len())).await? {
+        // The last bucket from which keys were taken, or else the first that is read.
+        let mut current = self.next.as_ref().map_or(Bucket(0), |cursor| cursor.bucket);
+
+        // A large bucket is read in growing pages.
+        loop {
+            let limit = min_keys.max(PAGE_MIN).max(keys.len()).min(limits::SCAN_PAGE_MAX);
+            let Some(page) = self.next(limit).await? else { break };
+            let is_short = page.len() < limit;
             for key in page {
                 let bucket = local.bucket(&self.namespace, &key);
                 if last.is_some_and(|last| last != bucket) {
                     return Ok((keys, Some(bucket.0)));
                 }
                 keys.push(key);
+                current = bucket;
                 if keys.len() >= min_keys || self.started.elapsed() > timeout / 2 {
                     last = Some(bucket);
                 }
             }
 
-            if let Some(ScanCursor { bucket, after: None }) = &self.next
-                && (last.is_some() || self.started.elapsed() > timeout / 2)
+            // No key of a later bucket has been taken, so the next call can start that bucket from its beginning.
+            if let Some(ScanCursor { bucket, .. }) = &self.next
+                && *bucket > current
+                && (last.is_some() || (self.is_single_step && is_short) || self.started.elapsed() > timeout / 2)
             {
                 return Ok((keys, Some(bucket.0)));
             }

@@ -111,7 +111,12 @@ impl EngineCore {
 
         let (keys, more) = self.shared.read().page(range);
         let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, damaged: 0 };
-        for (key, _) in keys {
+        for (key, header) in keys {
+            if let Some(header) = header {
+                page.items.push((key, header));
+                continue;
+            }
+
             // Look the key up again, because the cleaner may have moved the record.
             let found = self.shared.read().find_stored(range.bucket, &key);
             let value = self.fetch(range.bucket, &key, found, false).map_err(|error| unavailable(&error))?;
@@ -181,7 +186,7 @@ impl EngineCore {
 
         let prefix = Bytes::new();
         let limit = limits::STORE_DELETE_STEP;
-        let range = ScanRange { bucket, prefix, after: None, limit, bytes: usize::MAX };
+        let range = ScanRange { bucket, prefix, after: None, limit, bytes: usize::MAX, live_at: None };
         let (keys, _) = self.shared.read().page(&range);
         let to_delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
         let deletions: Vec<_> = keys.into_iter().map(to_delete).collect();

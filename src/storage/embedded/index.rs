@@ -268,12 +268,12 @@ impl Index {
         self.live = 0;
     }
 
-    pub(super) fn location(&self, bucket: Bucket, key: &[u8]) -> Option<Location> {
+    pub(crate) fn location(&self, bucket: Bucket, key: &[u8]) -> Option<Location> {
         self.row(bucket, key).map(|row| Location::decode(row.location))
     }
 
-    /// Returns the keys and locations of one page, and whether more records follow.
-    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Location)>, bool) {
+    /// Returns the keys of a page and whether more follow. A key comes with its header if that satisfies the scan.
+    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool) {
         let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
         let lower = match &range.after {
             Some(after) => Bound::Excluded(&after[..]),
@@ -283,13 +283,14 @@ impl Index {
         let mut found = Vec::new();
         let mut bytes = 0;
         let rows = self.buckets[bucket].rows_from(lower).take_while(|row| row.key.starts_with(&range.prefix));
-        for Row { key, location, .. } in rows {
+        for Row { key, location, header } in rows {
             let location = Location::decode(location);
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
                 return (found, true);
             }
-            bytes += key.len() + location.bytes();
-            found.push((Bytes::copy_from_slice(key), location));
+            let header = range.accepts_header(header, location.bytes()).then(|| Bytes::copy_from_slice(header));
+            bytes += key.len() + header.as_ref().map_or(location.bytes(), Bytes::len);
+            found.push((Bytes::copy_from_slice(key), header));
         }
         (found, false)
     }

@@ -260,7 +260,8 @@ impl Disk {
         let index = recovered.shared.read();
         let prefix = Bytes::new();
         let limit = usize::MAX;
-        let full_range = |bucket| ScanRange { bucket, prefix: prefix.clone(), after: None, limit, bytes: usize::MAX };
+        let full_range =
+            |bucket| ScanRange { live_at: None, bucket, prefix: prefix.clone(), after: None, limit, bytes: usize::MAX };
 
         let locate = |bucket, (key, location): (Bytes, Location)| RecordLocation {
             storage_key: StorageKey { bucket, key },
@@ -272,7 +273,7 @@ impl Disk {
 
         let all = buckets.buckets().chain([Bucket::SYSTEM]);
         all.flat_map(|bucket| index.page(&full_range(bucket)).0.into_iter().map(move |found| (bucket, found)))
-            .map(|(bucket, found)| locate(bucket, found))
+            .filter_map(|(bucket, (key, _))| Some(locate(bucket, (key.clone(), index.location(bucket, &key)?))))
             .collect()
     }
 

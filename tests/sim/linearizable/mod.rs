@@ -43,8 +43,8 @@ const BURSTS: u32 = 24;
 const HEALTHY_BURSTS: u32 = 2;
 /// The most bursts that a run adds while it waits for an ownership change to finish.
 const EXTRA_BURSTS_MAX: u32 = 16;
-/// Nodes look for removable tombstones at this interval.
-const GC_INTERVAL: Duration = Duration::from_secs(limits::REAP_AFTER_MIN.as_secs() / 4);
+/// The time at which the first round of garbage collection purges: an initial pause, then the grace period.
+const FIRST_PURGE: Duration = Duration::from_secs(limits::GC_GRACE.as_secs() * 3 / 2);
 /// The lowest percentage of writes with a definite outcome under faults, in one run and over all runs.
 const DEFINITE_PERCENT_OF_RUN: usize = 10;
 const DEFINITE_PERCENT_OVERALL: usize = 70;
@@ -265,7 +265,7 @@ impl Run<'_> {
         let simulation = &self.cluster.simulation;
         // Some runs race with the removal, and others use the keys after it.
         let offset = Duration::from_millis(simulation.rng("removal").random_range(0..300));
-        sleep((GC_INTERVAL + offset - Duration::from_millis(30)).saturating_sub(simulation.elapsed())).await;
+        sleep((FIRST_PURGE + offset - Duration::from_millis(30)).saturating_sub(simulation.elapsed())).await;
     }
 }
 

@@ -27,15 +27,19 @@ pub(crate) use report::{knows_all, repair, repair_state, repair_task, status};
 pub(crate) use state::SyncState;
 
 use crate::common::limits;
-use crate::model::types::NodeId;
+use crate::model::types::{NodeId, PartitionId};
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
+use crate::replication::repair::sync::busy::Hold;
 use crate::replication::repair::sync::exchange::{Exchange, Moved, Purpose, SyncError};
 use crate::replication::replica::places::Owners;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// Random jitter for the interval between comparisons, which spreads them over time.
 const SPREAD: Range<Duration> = Duration::ZERO..Duration::from_secs(8);
+/// The number of attempts to reserve a busy partition, and the delay between them.
+const RESERVE_ATTEMPTS: u32 = 50;
+const RESERVE_DELAY: Duration = Duration::from_millis(20);
 
 /// The result of searching a tree for differences.
 pub(crate) enum Descended {
@@ -66,10 +70,26 @@ pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) 
     (Exchange { repairer, peer, purpose: Purpose::Copy }).once(tree).await
 }
 
+/// Synchronizes a tree in both directions. On success, each side has merged every record that the other had before.
+pub(crate) async fn exchange(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
+    (Exchange { repairer, peer, purpose: Purpose::Repair }).once(tree).await
+}
+
+/// Keeps exchanges away from a partition until the guard is dropped. Returns `None` if the partition stays busy.
+pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Option<Hold<'_>> {
+    for _ in 0..RESERVE_ATTEMPTS {
+        if let Some(hold) = repairer.sync.busy.hold(partition) {
+            return Some(hold);
+        }
+        tokio::time::sleep(RESERVE_DELAY).await;
+    }
+    None
+}
+
 /// Synchronizes a tree with a peer after this node has lost data. Returns `true` once the exchange has covered the
 /// whole tree. Records that fail to merge are left to later comparisons.
 pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
-    match (Exchange { repairer, peer, purpose: Purpose::Repair }).once(tree).await {
+    match exchange(repairer, peer, tree).await {
         Ok(_) | Err(SyncError::Records(..)) => true,
         Err(error) => {
             tracing::debug!(%peer, partition = %tree.partition, %error, "a lost copy is not filled yet");

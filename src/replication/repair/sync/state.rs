@@ -105,12 +105,6 @@ impl SyncState {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Returns whether the tree has been verified with all of its other owners since `since`.
-    pub(crate) fn agreed_since(&self, tree: TreeId, since: Instant) -> bool {
-        let trees = self.schedule().by_tree(Some(tree.partition), since);
-        trees.get(&tree).is_some_and(|progress| progress.done == progress.pairs)
-    }
-
     /// See [`Schedule::has_taken_all_since`].
     pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
         self.schedule().has_taken_all_since(since)

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::replication::replica::op::Cleanup;
 
 /// For whom there may be hints.
 const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
@@ -24,15 +25,8 @@ impl Bench {
 }
 
 fn clean_up(storage_key: &StorageKey, digest: u64) -> Op {
-    let step = Step::Cleanup { digest };
-    let reap = Reap {
-        storage_key: storage_key.clone(),
-        partition: super::reap::PARTITION,
-        owners: OTHERS.to_vec(),
-        step,
-        seen: Context::new(),
-    };
-    Op::Reap(reap, oneshot::channel().0)
+    let cleanup = Cleanup { storage_key: storage_key.clone(), digest, hint_targets: OTHERS.to_vec() };
+    Op::Cleanup(cleanup, oneshot::channel().0)
 }
 
 #[test]

@@ -1,13 +1,14 @@
-//! Dropping dead records: what is refused, and that nobody can tell afterwards, whatever is still on its way.
+//! Tests of purging dead records and of stripping expired values.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::types::PartitionId;
+use crate::model::types::{Copies, PartitionId};
+use crate::replication::replica::op::Purge;
+use crate::wire::sync::TreeId;
 
-/// The tree that all keys are in.
-pub(crate) const PARTITION: PartitionId = PartitionId(17);
-const OWNERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
+/// The tree that contains all keys.
+pub(crate) const TREE: TreeId = TreeId { partition: PartitionId(17), copies: Copies::settled(3) };
 
 impl Bench {
     fn delete(&mut self, storage_key: &StorageKey, seen: Option<Context>) -> Bytes {
@@ -16,29 +17,41 @@ impl Bench {
         self.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record
     }
 
-    fn reap(&mut self, storage_key: &StorageKey, step: Step, seen: Context) -> bool {
-        let reap = Reap { storage_key: storage_key.clone(), owners: OWNERS.to_vec(), partition: PARTITION, step, seen };
-        self.run(&[Op::Reap(reap, oneshot::channel().0)]).pop().unwrap().unwrap();
+    /// Writes a value that expires at the given time, and returns the record.
+    fn put_expiring(&mut self, storage_key: &StorageKey, expires_at: u64) -> Bytes {
+        let mint = Mint { expires_at: Some(expires_at), ..self.version(storage_key, None, &[]) };
+        self.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record
+    }
+
+    fn purge_op(&self, storage_key: &StorageKey, digest: u64) -> Op {
+        let namespace = record::namespace_of(&storage_key.key).unwrap_or_default();
+        let frontier = system::frontier_key(self.node, TREE.partition, namespace);
+        Op::Purge(Purge { frontier, records: vec![(storage_key.clone(), digest)] }, oneshot::channel().0)
+    }
+
+    /// Purges the key's current record. Returns whether it was removed.
+    pub(crate) fn purge(&mut self, storage_key: &StorageKey) -> bool {
+        let Some(digest) = self.stored.get(storage_key).and_then(|record| record::digest(record)) else { return false };
+        self.run(&[self.purge_op(storage_key, digest)]);
         self.agreed
     }
 
-    fn drop_dead(&mut self, storage_key: &StorageKey) -> bool {
-        let Some(record) = self.stored.get(storage_key) else { return false };
-        let digest = record::digest(record).unwrap();
-        let seen = self.state(storage_key).context().clone();
-        self.reap(storage_key, Step::Drop { digest, dead_ms: 0 }, seen)
+    fn strip(&mut self, storage_key: &StorageKey, now_ms: u64) -> bool {
+        self.run(&[Op::Strip(vec![storage_key.clone()], now_ms, oneshot::channel().0)]);
+        self.agreed
     }
 
-    /// As after a restart.
+    /// Discards everything that a process keeps only in memory.
     pub(crate) fn restart(&mut self) {
-        self.forgotten = Forgotten::default();
+        self.floor = DotFloor::default();
+        self.garbage = Garbage::default();
         self.replaced = Replaced::new(self.epoch);
         let names = system::sent_twice_prefix(self.node);
         for (storage_key, name) in self.stored.iter().filter(|(storage_key, _)| storage_key.key.starts_with(&names)) {
             self.replaced.sent_twice.load(&self.hash, &storage_key.key, name);
         }
         if let Some(floor) = self.stored.get(&system::floor_key(self.node)) {
-            self.forgotten.raise(system::decode_floor(&self.hash, floor).unwrap());
+            self.floor.raise(system::decode_floor(&self.hash, floor).unwrap());
         }
     }
 
@@ -52,48 +65,98 @@ impl Bench {
 }
 
 #[test]
-fn only_a_record_that_is_dead_for_long_just_as_told_and_without_hints_is_dropped() {
+fn purge_removes_only_the_given_dead_record() {
     let mut bench = Bench::new(1);
     let storage_key = key("a");
     bench.mint(&storage_key, &[]);
-    assert!(!bench.drop_dead(&storage_key), "it is live");
-    let record = bench.delete(&storage_key, None);
-    let digest = record::digest(&record).unwrap();
-    let seen = bench.state(&storage_key).context().clone();
-    assert!(!bench.reap(&storage_key, Step::Drop { digest, dead_ms: 1 }, seen.clone()), "it died just now");
-    assert!(!bench.reap(&storage_key, Step::Drop { digest: digest + 1, dead_ms: 0 }, seen.clone()), "it is another");
-    assert!(!bench.reap(&storage_key, Step::Drop { digest, dead_ms: 0 }, Context::new()), "it has seen something else");
-    assert!(!bench.reap(&storage_key, Step::RememberDropped, seen.clone()), "it is here");
-    bench.run(&[Op::Hint(storage_key.clone(), bench.places(&storage_key, &OWNERS[1..]), oneshot::channel().0)]);
-    assert!(!bench.drop_dead(&storage_key), "an owner is to be given it");
-    bench.stored.remove(&hint_record::storage_key(OWNERS[1], &storage_key));
-    assert!(bench.reap(&storage_key, Step::Confirm { digest, dead_ms: 0 }, seen));
-    assert!(bench.stored.contains_key(&storage_key), "to agree is not to drop");
-    assert!(bench.drop_dead(&storage_key) && !bench.stored.contains_key(&storage_key));
+    assert!(!bench.purge(&storage_key), "the record is live");
+    let digest = record::digest(&bench.delete(&storage_key, None)).unwrap();
+    bench.run(&[bench.purge_op(&storage_key, digest + 1)]);
+    assert!(!bench.agreed && bench.stored.contains_key(&storage_key), "the digest belongs to another record");
+    assert!(bench.purge(&storage_key) && !bench.stored.contains_key(&storage_key));
 }
 
 #[test]
-fn a_put_or_a_hint_in_the_same_batch_keeps_a_dead_record() {
+fn put_in_the_same_batch_survives_a_purge() {
+    for is_put_first in [true, false] {
+        let mut bench = Bench::new(1);
+        let storage_key = key("a");
+        let digest = record::digest(&bench.delete(&storage_key, None)).unwrap();
+        let (put, purge) =
+            (bench.mint_op(&storage_key, Some(Context::new()), &[]), bench.purge_op(&storage_key, digest));
+        bench.run(&if is_put_first { [put, purge] } else { [purge, put] });
+        assert_eq!((bench.agreed, bench.values(&storage_key).len()), (!is_put_first, 1));
+    }
+}
+
+#[test]
+fn strip_and_purge_need_only_headers() {
+    let mut bench = Bench { headers: Some(BTreeMap::new()), ..Bench::new(1) };
+    let (stripped, purged) = (key("a"), key("b"));
+    let original = bench.put_expiring(&stripped, 50);
+    bench.put_expiring(&purged, 50);
+    bench.wall_ms = 50;
+
+    assert!(bench.strip(&stripped, 50) && bench.purge(&purged));
+    assert_eq!(bench.read_whole, 0);
+    assert_eq!(Some(&bench.stored[&stripped]), record::strip(&bench.hash, &stripped.key, &original).as_ref());
+}
+
+#[test]
+fn strip_keeps_live_values() {
     let mut bench = Bench::new(1);
     let storage_key = key("a");
-    let digest = record::digest(&bench.delete(&storage_key, None)).unwrap();
-    let seen = bench.state(&storage_key).context().clone();
-    let put = bench.mint_op(&storage_key, Some(Context::new()), &[]);
-    let step = Step::Drop { digest, dead_ms: 0 };
-    let reap = Reap { storage_key: storage_key.clone(), owners: OWNERS.to_vec(), partition: PARTITION, step, seen };
-    bench.run(&[put, Op::Reap(reap, oneshot::channel().0)]);
-    assert!(!bench.agreed && bench.values(&storage_key).len() == 1);
+    bench.put_expiring(&storage_key, 50);
+    assert!(!bench.strip(&storage_key, 49));
+
+    let sibling = bench.mint_op(&storage_key, Some(Context::new()), &[]);
+    bench.run(&[sibling]);
+    assert!(!bench.strip(&storage_key, 50), "a sibling is still live");
+    assert_eq!(bench.values(&storage_key).len(), 2);
 }
 
-/// Both the counter and what others remember of it are gone, and still no name is given twice.
 #[test]
-fn a_dropped_record_leaves_no_name_to_be_given_again_not_even_after_a_restart() {
+fn stripped_record_ignores_its_original_and_older_states() {
+    let mut bench = Bench::new(1);
+    let storage_key = key("a");
+    let older = bench.mint(&storage_key, &[]).record;
+    let original = bench.put_expiring(&storage_key, 50);
+    assert!(bench.strip(&storage_key, 50));
+    let stripped = bench.stored[&storage_key].clone();
+
+    for record in [older, original] {
+        bench.apply(&storage_key, &record, &[]).unwrap();
+        assert_eq!(bench.stored[&storage_key], stripped);
+    }
+}
+
+/// One replica merges a sibling into a stripped record. The other merges first and strips afterwards.
+#[test]
+fn replicas_converge_after_stripping_at_different_times() {
+    let (mut early, mut late, mut writer) = (Bench::new(1), Bench::new(2), Bench::new(3));
+    let storage_key = key("a");
+    late.apply(&storage_key, &early.put_expiring(&storage_key, 50), &[]).unwrap();
+    let sibling = writer.put_expiring(&storage_key, 60);
+
+    assert!(early.strip(&storage_key, 50));
+    for replica in [&mut early, &mut late] {
+        replica.apply(&storage_key, &sibling, &[]).unwrap();
+        assert!(replica.strip(&storage_key, 60));
+    }
+    assert_ne!(early.stored[&storage_key], late.stored[&storage_key]);
+
+    early.apply(&storage_key, &late.stored[&storage_key], &[]).unwrap();
+    assert_eq!(early.stored[&storage_key], late.stored[&storage_key]);
+}
+
+#[test]
+fn dots_are_not_reused_after_a_purge_and_a_restart() {
     let (mut one, mut two) = (Bench::new(1), Bench::new(2));
     let storage_key = key("a");
     let mut named: Vec<Dot> = (0..4).map(|_| one.mint(&storage_key, &[]).dot).collect();
     let stale = Context::from_entries(vec![(named[0].actor, 2)]).unwrap();
     one.delete(&storage_key, None);
-    assert!(one.drop_dead(&storage_key));
+    assert!(one.purge(&storage_key));
     one.restart();
     // A client that read before the delete writes at the other owner, which brings a smaller count back.
     let op = two.mint_op(&storage_key, Some(stale), &[]);
@@ -104,33 +167,15 @@ fn a_dropped_record_leaves_no_name_to_be_given_again_not_even_after_a_restart() 
     assert!(named[4..].iter().all(|dot| dot.counter > 5), "{named:?}");
 }
 
-#[test]
-fn what_is_on_its_way_when_a_record_is_dropped_comes_back_dead() {
-    let (mut owner, mut stranger) = (Bench::new(1), Bench::new(9));
-    let storage_key = key("a");
-    let old = owner.mint(&storage_key, &[]).record;
-    owner.delete(&storage_key, None);
-    let seen = owner.state(&storage_key).context().clone();
-    assert!(stranger.reap(&storage_key, Step::RememberDropped, seen));
-    assert!(owner.drop_dead(&storage_key));
-    stranger.apply(&storage_key, &old, &[OWNERS[0]]).unwrap();
-    let handed_over = stranger.stored[&storage_key].clone();
-    owner.restart();
-    owner.apply(&storage_key, &handed_over, &[]).unwrap();
-    assert!(owner.values(&storage_key).is_empty() && stranger.values(&storage_key).is_empty());
-    owner.apply(&storage_key, &old, &[]).unwrap();
-    assert!(owner.values(&storage_key).is_empty(), "what came back dead holds off the rest");
-}
-
 /// A client may name any count in a context; the floor of all keys must not follow it.
 #[test]
-fn a_record_with_an_absurd_count_is_kept() {
+fn record_with_an_absurd_count_is_kept() {
     let mut bench = Bench::new(1);
     let storage_key = key("a");
     let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
     let absurd = Context::from_entries(vec![(actor, limits::REAP_COUNT_MAX + 1)]).unwrap();
     bench.delete(&storage_key, Some(absurd));
-    assert!(!bench.drop_dead(&storage_key));
+    assert!(!bench.purge(&storage_key));
     assert_eq!(bench.mint(&key("b"), &[]).dot.counter, 1);
 }
 
@@ -150,13 +195,13 @@ enum Act {
     Send {
         to: usize,
     },
-    /// Any record there ever was arrives late.
+    /// A record arrives late. A round rules this out for the records that were sent before a purge.
     Late {
         to: usize,
         which: prop::sample::Index,
     },
-    /// The owners drop the record, if they agree.
-    Reap {
+    /// One or both owners purge the record, if they have the same dead record.
+    Purge {
         both: bool,
     },
 }
@@ -170,7 +215,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
         1 => (at.clone(), any::<bool>()).prop_map(|(at, delete)| Act::Blind { at, delete }),
         3 => at.clone().prop_map(|to| Act::Send { to }),
         1 => (at, index()).prop_map(|(to, which)| Act::Late { to, which }),
-        3 => any::<bool>().prop_map(|both| Act::Reap { both }),
+        3 => any::<bool>().prop_map(|both| Act::Purge { both }),
     ];
     prop::collection::vec(act, 1..40)
 }
@@ -179,13 +224,14 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
 struct World {
     owners: [Bench; 2],
     sent: Vec<Bytes>,
-    reaps: bool,
-    reaped: usize,
+    purges: bool,
+    /// The number of records in `sent` that can no longer arrive.
+    expired: usize,
 }
 
 impl World {
-    fn new(reaps: bool) -> Self {
-        Self { owners: [Bench::new(1), Bench::new(2)], sent: Vec::new(), reaps, reaped: 0 }
+    fn new(purges: bool) -> Self {
+        Self { owners: [Bench::new(1), Bench::new(2)], sent: Vec::new(), purges, expired: 0 }
     }
 
     fn context(&self, record: &Bytes) -> Context {
@@ -203,19 +249,19 @@ impl World {
             }
             Act::Blind { at, delete } => self.write(*at, *delete, Context::new()),
             Act::Send { to } => self.send(*to),
-            Act::Late { to, which } if !self.sent.is_empty() => {
-                let late = which.get(&self.sent).clone();
+            Act::Late { to, which } if self.sent.len() > self.expired => {
+                let late = which.get(&self.sent[self.expired..]).clone();
                 self.owners[*to].apply(&storage_key, &late, &[]).unwrap();
             }
             Act::Late { .. } => {}
-            Act::Reap { both } if self.reaps => {
+            Act::Purge { both } if self.purges => {
                 let [one, two] = &mut self.owners;
-                if one.stored.get(&storage_key) == two.stored.get(&storage_key) && one.drop_dead(&storage_key) {
-                    self.reaped += 1;
-                    assert!(!both || two.drop_dead(&storage_key), "they were equal");
+                if one.stored.get(&storage_key) == two.stored.get(&storage_key) && one.purge(&storage_key) {
+                    self.expired = self.sent.len();
+                    assert!(!both || two.purge(&storage_key), "they were equal");
                 }
             }
-            Act::Reap { .. } => {}
+            Act::Purge { .. } => {}
         }
     }
 
@@ -247,11 +293,12 @@ proptest! {
     /// A world that drops dead records shows the same values as one that keeps them, after any history, although old
     /// records keep arriving and writers come with old contexts.
     #[test]
-    fn nobody_can_tell_that_dead_records_were_dropped(acts in acts()) {
+    fn purging_is_invisible_to_clients(acts in acts()) {
         let (mut keeps, mut drops) = (World::new(false), World::new(true));
         for act in &acts {
             keeps.act(act);
             drops.act(act);
+            keeps.expired = drops.expired;
             for owner in 0..2 {
                 let kept = keeps.owners[owner].values(&key("a"));
                 let dropped = drops.owners[owner].values(&key("a"));

@@ -1,0 +1,325 @@
+//! A soak test: writes new keys with a short TTL at a fixed rate, and checks that memory and disk use level off and
+//! that latency stays stable.
+//!
+//! `cargo bench --bench soak -- [--seconds 3600] [--rate 3000] [--engine embedded|redis|memory] [--down-for 600]`
+//!
+//! The benchmark starts a three-node `dynamomini dev` cluster with default settings in a temporary directory. `--help`
+//! lists all arguments. The exit status is 1 if the verdict is negative. Memory is read from `/proc`, so it needs Linux.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout, missing_docs)]
+
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Parser;
+use dynamomini::client::{Client, SetOptions};
+use dynamomini::net::{TlsFiles, TlsMaterial};
+use dynamomini::types::NodeName;
+use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::Deserialize;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until, timeout};
+
+/// The number of writes in flight beyond which new ones wait. The wait counts as latency.
+const IN_FLIGHT_MAX: usize = 4_096;
+/// The first and the last sixth of the run are compared, which is ten minutes of an hour.
+const WINDOWS: usize = 6;
+/// The factor by which the peak use in the last window may exceed the peak of the two windows before it.
+const GROWTH_MAX: f64 = 1.15;
+/// The factor by which p99 in the last window may exceed p99 in the first.
+const SLOWDOWN_MAX: f64 = 2.0;
+/// Tombstones accumulate for about 15 minutes, so the last half of a shorter run cannot show a level.
+const LEVEL_AFTER_SECONDS: u64 = 40 * 60;
+
+#[derive(Parser)]
+struct Args {
+    /// Length of the run in seconds.
+    #[arg(long, default_value_t = 3_600)]
+    seconds: u64,
+    /// Seconds between two lines of output.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
+    interval: u64,
+    /// New keys per second.
+    #[arg(long, default_value_t = 3_000, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
+    /// TTL of each key in seconds.
+    #[arg(long, default_value_t = 10)]
+    ttl: u64,
+    /// Size of each value in bytes.
+    #[arg(long, default_value_t = 200)]
+    value_size: usize,
+    /// Storage engine of the nodes.
+    #[arg(long, default_value = "embedded", value_parser = ["embedded", "redis", "memory"])]
+    engine: String,
+    /// Seconds for which the last node is down, starting after the first quarter of the run.
+    #[arg(long, default_value_t = 0)]
+    down_for: u64,
+    /// The `dynamomini` executable.
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_dynamomini"))]
+    program: PathBuf,
+    /// Passed by `cargo bench`.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+/// A node as `cluster.json` describes it.
+#[derive(Deserialize)]
+struct Node {
+    id: NodeName,
+    pid: Option<u32>,
+    redis_pid: Option<u32>,
+    quic: String,
+    dir: PathBuf,
+    config: PathBuf,
+}
+
+#[derive(Deserialize)]
+struct ClusterFile {
+    nodes: Vec<Node>,
+}
+
+/// The running cluster. Dropping it stops all of its processes.
+struct Cluster {
+    /// The `dev` process, followed by the nodes that the benchmark has restarted.
+    children: Vec<Child>,
+    nodes: Vec<Node>,
+    dir: tempfile::TempDir,
+}
+
+fn signal(pid: u32, signal: Signal) -> rustix::io::Result<()> {
+    kill_process(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), signal)
+}
+
+impl Cluster {
+    fn start(args: &Args) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new(&args.program);
+        command.args(["dev", "--nodes", "3", "--storage", &args.engine, "--dir"]).arg(dir.path());
+        let mut dev = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines().map_while(Result::ok);
+        let mut cluster = Self { children: vec![dev], nodes: Vec::new(), dir };
+
+        assert!(lines.any(|line| line.starts_with("ready")), "the cluster failed to start");
+        // The pipe must stay open and drained for as long as the cluster runs.
+        std::thread::spawn(move || lines.count());
+        let description = std::fs::read(cluster.dir.path().join("cluster.json")).unwrap();
+        cluster.nodes = serde_json::from_slice::<ClusterFile>(&description).unwrap().nodes;
+        cluster
+    }
+
+    async fn client(&self) -> Client {
+        let dir = self.dir.path();
+        let config: toml::Table = std::fs::read_to_string(dir.join("client.toml")).unwrap().parse().unwrap();
+        let file = |name: &str| dir.join(config["tls"][name].as_str().unwrap());
+        let tls = TlsMaterial::load(&TlsFiles { ca: file("ca"), cert: file("cert"), key: file("key") }).unwrap();
+        self.nodes.iter().fold(Client::builder(tls), |builder, node| builder.node(&node.quic)).connect().await.unwrap()
+    }
+
+    /// Kills or restarts the last node, unless it is already in that state.
+    fn set_last_node_down(&mut self, is_down: bool, program: &Path) {
+        let node = self.nodes.last_mut().unwrap();
+        match node.pid {
+            Some(pid) if is_down => {
+                signal(pid, Signal::KILL).unwrap();
+                node.pid = None;
+                println!("killed {}", node.id);
+            }
+            None if !is_down => {
+                let mut command = Command::new(program);
+                command.args(["node", "--config"]).arg(&node.config).stdout(Stdio::null()).stderr(Stdio::null());
+                let child = command.spawn().unwrap();
+                node.pid = Some(child.id());
+                self.children.push(child);
+                println!("restarted {}", node.id);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for child in self.children.iter_mut().rev() {
+            if signal(child.id(), Signal::TERM).is_ok() {
+                child.wait().unwrap();
+            }
+        }
+    }
+}
+
+/// Returns the resident memory of a process in bytes, or `None` if it has exited.
+fn resident_bytes(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+}
+
+/// Returns the disk space that a file or directory uses. Files that disappear meanwhile count as empty.
+fn disk_bytes(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| disk_bytes(&entry.path())).sum(),
+        Err(_) => path.symlink_metadata().map_or(0, |metadata| metadata.blocks() * 512),
+    }
+}
+
+/// The writes that completed in one interval.
+#[derive(Default)]
+struct Writes {
+    /// The time from when each successful write was due until its response.
+    latencies: Vec<Duration>,
+    errors: usize,
+}
+
+/// The measurements of one interval. Memory, disk and tombstones are those of the node that has the most.
+struct Sample {
+    writes: Writes,
+    memory: u64,
+    disk: u64,
+    tombstones: u64,
+    /// The number of nodes that should be running and are not.
+    exited: usize,
+}
+
+impl Sample {
+    async fn take(cluster: &Cluster, client: &Client, writes: Writes) -> Self {
+        let memory = |node: &Node| node.pid.into_iter().chain(node.redis_pid).filter_map(resident_bytes).sum::<u64>();
+        let tombstones = async |node: &Node| match timeout(
+            Duration::from_secs(1),
+            client.examine(&node.id, ExamineRequest::Tombstones),
+        )
+        .await
+        {
+            Ok(Ok(ExamineReply::Tombstones(report))) => Some(report.tombstones),
+            _ => None,
+        };
+
+        let running = || cluster.nodes.iter().filter(|node| node.pid.is_some());
+        Self {
+            writes,
+            memory: running().map(memory).max().unwrap_or(0),
+            disk: running().map(|node| disk_bytes(&node.dir)).max().unwrap_or(0),
+            tombstones: join_all(running().map(tombstones)).await.into_iter().flatten().max().unwrap_or(0),
+            exited: running().filter(|node| node.pid.and_then(resident_bytes).is_none()).count(),
+        }
+    }
+}
+
+/// Returns the 99th percentile of the latencies in milliseconds, or infinity if no write succeeded.
+fn p99_ms(samples: &[Sample]) -> f64 {
+    let mut latencies: Vec<Duration> = samples.iter().flat_map(|sample| &sample.writes.latencies).copied().collect();
+    if latencies.is_empty() {
+        return f64::INFINITY;
+    }
+    let rank = latencies.len() * 99 / 100;
+    latencies.select_nth_unstable(rank).1.as_secs_f64() * 1_000.0
+}
+
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
+/// Writes new keys on a fixed schedule, however long the earlier writes take.
+async fn load(client: Client, rate: u32, ttl: Duration, value: Bytes, writes: Arc<Mutex<Writes>>) {
+    let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+    let began = Instant::now();
+    for number in 0..u32::MAX {
+        let due = began + Duration::from_secs(number.into()) / rate;
+        sleep_until(due).await;
+        let permit = permits.clone().acquire_owned().await.unwrap();
+
+        let (client, value, writes) = (client.clone(), value.clone(), writes.clone());
+        tokio::spawn(async move {
+            let options = SetOptions::default().ttl(ttl);
+            match client.set_with(format!("session:{number:012}"), value, options).await {
+                Ok(_) => writes.lock().latencies.push(due.elapsed()),
+                Err(_) => writes.lock().errors += 1,
+            }
+            drop(permit);
+        });
+    }
+}
+
+/// Prints one line for each criterion, and returns whether all are met.
+fn judge(samples: &[Sample], args: &Args) -> bool {
+    let mut passed = true;
+    let mut check = |is_met: bool, text: String| {
+        println!("{} {text}", if is_met { "ok    " } else { "FAILED" });
+        passed &= is_met;
+    };
+
+    let window = (samples.len() / WINDOWS).max(1);
+    let (earlier, last) = samples.split_at(samples.len() - window);
+    let (first_p99, last_p99) = (p99_ms(&samples[..window]), p99_ms(last));
+    let text = format!("p99 was {first_p99:.1} ms in the first window and {last_p99:.1} ms in the last");
+    check(last_p99.is_finite() && last_p99 <= SLOWDOWN_MAX * first_p99, text);
+
+    let written: usize = samples.iter().map(|sample| sample.writes.latencies.len()).sum();
+    let errors: usize = samples.iter().map(|sample| sample.writes.errors).sum();
+    let due = u64::from(args.rate) * args.interval * samples.len() as u64;
+    check(written as f64 >= 0.99 * due as f64, format!("{written} of {due} writes succeeded and {errors} failed"));
+    let exited = samples.iter().map(|sample| sample.exited).max().unwrap_or(0);
+    check(exited == 0, format!("{exited} nodes exited unexpectedly"));
+
+    if args.seconds < LEVEL_AFTER_SECONDS {
+        println!("       memory and disk are not judged in a run of less than {LEVEL_AFTER_SECONDS} seconds");
+        return passed;
+    }
+    let earlier = &earlier[earlier.len().saturating_sub(2 * window)..];
+    let mut check_level = |name: &str, bytes: fn(&Sample) -> u64| {
+        let [before, after] = [earlier, last].map(|samples| mib(samples.iter().map(bytes).max().unwrap_or(0)));
+        let text =
+            format!("{name} peaked at {after:.0} MiB in the last window and {before:.0} MiB in the two before it");
+        check(after <= GROWTH_MAX * before, text);
+    };
+    check_level("memory", |sample| sample.memory);
+    check_level("disk", |sample| sample.disk);
+    passed
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 1)]
+async fn main() -> ExitCode {
+    let args = Args::parse();
+    let mut cluster = Cluster::start(&args);
+    let client = cluster.client().await;
+    let writes = Arc::new(Mutex::new(Writes::default()));
+    let value = Bytes::from(vec![b'v'; args.value_size]);
+    let load = tokio::spawn(load(client.clone(), args.rate, Duration::from_secs(args.ttl), value, writes.clone()));
+
+    println!("seconds  writes/s  errors  p99 ms  memory MiB  disk MiB  tombstones");
+    let outage = args.seconds / 4..args.seconds / 4 + args.down_for;
+    let began = Instant::now();
+    let mut samples = Vec::new();
+    for second in 1..=args.seconds.next_multiple_of(args.interval).max(args.interval) {
+        sleep_until(began + Duration::from_secs(second)).await;
+        cluster.set_last_node_down(outage.contains(&second), &args.program);
+        if second % args.interval != 0 {
+            continue;
+        }
+
+        let completed = std::mem::take(&mut *writes.lock());
+        let sample = Sample::take(&cluster, &client, completed).await;
+        println!(
+            "{second:7}  {:8}  {:6}  {:6.1}  {:10.0}  {:8.0}  {:10}",
+            sample.writes.latencies.len() as u64 / args.interval,
+            sample.writes.errors,
+            p99_ms(std::slice::from_ref(&sample)),
+            mib(sample.memory),
+            mib(sample.disk),
+            sample.tombstones,
+        );
+        samples.push(sample);
+    }
+
+    load.abort();
+    let passed = judge(&samples, &args);
+    println!("verdict: {}", if passed { "passed" } else { "failed" });
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

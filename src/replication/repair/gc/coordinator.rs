@@ -1,0 +1,113 @@
+//! Runs the rounds of garbage collection on the member with the lowest ID.
+//!
+//! A round needs every member, so a fixed coordinator costs no availability and needs no election. If two members
+//! coordinate at once because their views differ, the rounds of both are rejected.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::common::env::pause;
+use crate::common::limits;
+use crate::membership::members::peers::{PeerError, unexpected};
+use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::gc::round::{self, Members};
+use crate::replication::repair::gc::{grace_period, member};
+use crate::replication::replica::places::Owners;
+use crate::wire::gc::{GcReply, GcRequest};
+use crate::wire::rpc::{Reply, Request};
+use crate::wire::sync::TreeId;
+
+/// The number of times that a request is sent before the round is abandoned. Retries let a round survive a reconnect.
+const ATTEMPTS: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs the coordinator loop, or returns immediately if garbage collection is disabled.
+pub(crate) async fn run(repairer: Arc<Repairer>) {
+    let Some(grace) = repairer.reap_after.map(grace_period) else { return };
+    loop {
+        pause(grace / 2).await;
+        // A round that purges includes the grace period, so the next one can follow at once.
+        while run_round(&repairer, grace).await {}
+    }
+}
+
+/// Runs one round if this node is the coordinator. Returns whether any tree was purged.
+async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
+    let view = repairer.view();
+    if view.members().keys().min() != Some(&repairer.id) {
+        repairer.gc.lock().last_error = None;
+        return false;
+    }
+
+    let result = round::run(&Cluster { repairer, view, grace }).await;
+    repairer.gc.lock().last_error = result.as_ref().err().cloned();
+    match result {
+        Ok(completed) => {
+            repairer.meters.reap_disagreed.count(completed.due - completed.purged);
+            tracing::debug!(due = completed.due, purged = completed.purged, "garbage collection round completed");
+            completed.purged > 0
+        }
+        Err(reason) => {
+            repairer.meters.reap_broken_off.increment();
+            tracing::debug!(reason, "failed to complete a garbage collection round; will retry");
+            false
+        }
+    }
+}
+
+/// The members of the view in which a round began.
+struct Cluster<'a> {
+    repairer: &'a Arc<Repairer>,
+    view: Arc<ClusterView>,
+    grace: Duration,
+}
+
+impl Cluster<'_> {
+    async fn send(&self, node: NodeId, request: GcRequest) -> Result<GcReply, PeerError> {
+        if node == self.repairer.id {
+            return member::serve(self.repairer, request).await.map_err(PeerError::from);
+        }
+
+        let deadline = Instant::now() + limits::DEADLINE_MAX;
+        match self.repairer.peers.request_in_bulk(node, Request::Gc(request), deadline).await? {
+            (Reply::Gc(reply), _) => Ok(reply),
+            (other, _) => Err(unexpected(other)),
+        }
+    }
+}
+
+impl Members for Cluster<'_> {
+    fn all(&self) -> Vec<NodeId> {
+        self.view.members().keys().copied().collect()
+    }
+
+    fn owners(&self, tree: TreeId) -> Vec<NodeId> {
+        Owners::of(&self.view, tree).read.to_vec()
+    }
+
+    fn view(&self) -> u64 {
+        self.view.digest()
+    }
+
+    async fn call(&self, node: NodeId, request: GcRequest) -> Result<GcReply, String> {
+        let mut attempt = 1;
+        let reason = loop {
+            match self.send(node, request.clone()).await {
+                Ok(GcReply::Rejected(reason)) => break reason,
+                Ok(reply) => return Ok(reply),
+                Err(error) if attempt == ATTEMPTS => break error.reason,
+                Err(_) => attempt += 1,
+            }
+            pause(RETRY_DELAY.min(self.grace / ATTEMPTS)).await;
+        };
+        Err(format!("{}: {reason}", self.view.name_of(node)))
+    }
+
+    async fn wait(&self) {
+        pause(self.grace / 2).await;
+    }
+}

@@ -1,0 +1,118 @@
+//! Strips the values from expired records, which frees their space long before the tombstone can be removed.
+//!
+//! Each replica strips on its own. A stripped record keeps the digest of the original (see `model::record`), so
+//! anti-entropy and reads see no difference between the replicas that have stripped it and those that have not.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::common::env::{millis, pause, wait_idle};
+use crate::model::types::NodeId;
+use crate::replication::repair::Repairer;
+use crate::replication::replica::STRIPPED_KEYS_MAX;
+use crate::replication::replica::pace::Haste;
+use crate::wire::gc;
+use crate::wire::rpc::{Reply, Request};
+
+/// The interval at which expired values are stripped. Values that expire within one interval share storage batches.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The number of other members whose clocks must agree that a value has expired.
+const CLOCK_WITNESSES: usize = 2;
+/// The age at which a reading of their clocks is refreshed.
+const CLOCK_REFRESH: Duration = Duration::from_secs(60);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs the stripping loop.
+pub(crate) async fn run(repairer: Arc<Repairer>) {
+    let trees = repairer.replica.trees();
+    let mut upgraded = BTreeSet::new();
+    let mut clock = None;
+    loop {
+        let Some(next_expiry) = trees.garbage(|garbage| garbage.next_expiry()) else {
+            wait_idle(trees.expiry_queued()).await;
+            continue;
+        };
+
+        if all_upgraded(&repairer, &mut upgraded)
+            && next_expiry <= repairer.env.wall_ms()
+            && let Some(now_ms) = agreed_time(&repairer, &mut clock).await
+        {
+            strip(&repairer, now_ms).await;
+        }
+        pause(INTERVAL).await;
+    }
+}
+
+/// Strips the queued records that have expired by `now_ms`.
+async fn strip(repairer: &Repairer, now_ms: u64) {
+    loop {
+        let keys = repairer.replica.trees().garbage(|garbage| garbage.take_expired(now_ms, STRIPPED_KEYS_MAX));
+        if keys.is_empty() {
+            return;
+        }
+
+        let began = Instant::now();
+        match repairer.replica.strip(keys, now_ms).await {
+            Ok(stripped) => repairer.meters.values_stripped.count(stripped),
+            // The next survey queues these records again.
+            Err(error) => return tracing::debug!(%error, "failed to strip expired values; will retry"),
+        }
+        repairer.pace.throttle_with(Haste::Urgent, &repairer.meters, began.elapsed()).await;
+    }
+}
+
+/// Checks whether every member can read stripped records. `upgraded` remembers the members that are known to, so that
+/// stripping continues while one of them is down.
+fn all_upgraded(repairer: &Repairer, upgraded: &mut BTreeSet<NodeId>) -> bool {
+    let view = repairer.view();
+    let is_upgraded = |member: &NodeId| match repairer.peer(*member).protocol() {
+        Some(protocol) => protocol >= gc::PROTOCOL,
+        None => upgraded.contains(member),
+    };
+    *upgraded = view.others().filter(is_upgraded).collect();
+    upgraded.len() == view.others().count()
+}
+
+/// The earliest of the wall clocks of some other members.
+#[derive(Clone, Copy)]
+struct ClockReading {
+    wall_ms: u64,
+    received: Instant,
+}
+
+/// Returns the earliest of this node's wall clock and those of some other members, so that one clock that runs ahead
+/// cannot destroy live values. Returns `None` if there are other members and none has ever responded.
+async fn agreed_time(repairer: &Repairer, reading: &mut Option<ClockReading>) -> Option<u64> {
+    let view = repairer.view();
+    if view.others().next().is_none() {
+        return Some(repairer.env.wall_ms());
+    }
+
+    if reading.is_none_or(|reading| reading.received.elapsed() >= CLOCK_REFRESH) {
+        let mut requests = Vec::new();
+        for member in view.others().filter(|member| repairer.peer(*member).is_connected()).take(CLOCK_WITNESSES) {
+            requests.push(read_clock(repairer, member));
+        }
+        if let Some(wall_ms) = join_all(requests).await.into_iter().flatten().min() {
+            *reading = Some(ClockReading { wall_ms, received: Instant::now() });
+        }
+    }
+
+    let ClockReading { wall_ms, received } = (*reading)?;
+    Some(wall_ms.saturating_add(millis(received.elapsed())).min(repairer.env.wall_ms()))
+}
+
+async fn read_clock(repairer: &Repairer, member: NodeId) -> Option<u64> {
+    match repairer.peers.request_in_bulk(member, Request::Clock, Instant::now() + CLOCK_TIMEOUT).await {
+        Ok((Reply::Clock(wall_ms), _)) => Some(wall_ms),
+        Ok(_) => None,
+        Err(error) => {
+            tracing::debug!(%member, error = error.reason, "failed to read the clock of a member; will retry");
+            None
+        }
+    }
+}

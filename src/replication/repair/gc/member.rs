@@ -1,0 +1,317 @@
+//! A member's part in a round of garbage collection. [`super::round`] explains the steps.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rand::RngExt;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::common::env::millis;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::{Epoch, NodeId};
+use crate::placement::view::ClusterView;
+use crate::replication::repair::gc::{HeaderScan, Mortal, grace_period, owned_trees};
+use crate::replication::repair::{Repairer, recovery, sync};
+use crate::replication::replica::pace::Haste;
+use crate::replication::replica::places::Owners;
+use crate::replication::replica::{PURGED_KEYS_MAX, storage_error};
+use crate::storage::Health;
+use crate::wire::gc::{GcReply, GcRequest, GcStep};
+use crate::wire::rpc::ServeError;
+use crate::wire::sync::TreeId;
+
+/// The time after which a sync step starts no further exchange. The remaining trees wait for the next round.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of times that a sync step compares a tree with another owner.
+const SYNC_ATTEMPTS: u32 = 5;
+/// The number of those attempts that only compare roots. A difference is usually a write that is still in flight.
+const ROOT_ONLY_ATTEMPTS: u32 = 2;
+/// The longest random delay between attempts, which separates owners whose exchanges have collided.
+const SYNC_JITTER: Duration = Duration::from_millis(200);
+
+/// This node's state when it joined a round.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Session {
+    token: u64,
+    view: u64,
+    epoch: Epoch,
+    wall_ms: u64,
+}
+
+/// Handles a request from the coordinator. A request that fails with an error may be sent again.
+pub(crate) async fn serve(repairer: &Arc<Repairer>, request: GcRequest) -> Result<GcReply, ServeError> {
+    let Some(reap_after) = repairer.reap_after else {
+        return Ok(GcReply::Rejected("garbage collection is disabled by storage.reap_after_ms = 0".to_owned()));
+    };
+    let view = repairer.view();
+    let (token, step) = match request {
+        GcRequest::Begin { view: digest } => {
+            return Ok(begin(repairer, &view, digest, reap_after).unwrap_or_else(rejected));
+        }
+        GcRequest::Step { token, step } => (token, step),
+    };
+
+    let session = match current_session(repairer, &view, token) {
+        Ok(session) => session,
+        Err(reason) => return Ok(rejected(reason)),
+    };
+    let member = Member { repairer, view, session, reap_after };
+    let reply = match step {
+        GcStep::Sync(trees) => GcReply::Synced(member.sync(trees).await?),
+        GcStep::Drain => member.drain().await.map(|()| GcReply::Done)?,
+        GcStep::Confirm(trees) => member.confirm(&trees).await?,
+        GcStep::Commit(checkpoints) => {
+            recovery::keep(repairer, &checkpoints).await.map_err(|error| storage_error(&error))?;
+            GcReply::Done
+        }
+        GcStep::Purge { tree, watermark } => member.purge(tree, watermark).await.map(|()| GcReply::Done)?,
+    };
+
+    // The result counts only if the conditions held throughout the step.
+    Ok(current_session(repairer, &repairer.view(), token).map_or_else(rejected, |_| reply))
+}
+
+fn rejected(reason: &str) -> GcReply {
+    GcReply::Rejected(reason.to_owned())
+}
+
+/// Checks that this node can take part in a round that uses the view with the given digest.
+fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(), &'static str> {
+    if view.digest() != digest || view.layout().next.is_some() {
+        return Err("the membership or the ownership is changing");
+    }
+    if !repairer.replica.is_whole() {
+        return Err("the node has not caught up");
+    }
+    // The store need not guarantee that flushed data is durable, and Redis does not. A store that restarts with less
+    // data is detected and catches up.
+    match repairer.replica.health() {
+        Health::Ok | Health::Slow { .. } => Ok(()),
+        _ => Err("the store is unhealthy"),
+    }
+}
+
+fn begin(repairer: &Repairer, view: &ClusterView, digest: u64, reap_after: Duration) -> Result<GcReply, &'static str> {
+    let epoch = repairer.replica.epoch();
+    check_ready(repairer, view, digest)?;
+    let wall_ms = repairer.env.wall_ms();
+
+    let mut state = repairer.gc.lock();
+    state.rounds += 1;
+    let token = repairer.nonce.wrapping_add(state.rounds);
+    if !repairer.replica.trees().open_window(token) {
+        return Err("the outcome of a recent write to the store is unknown");
+    }
+    state.session = Some(Session { token, view: digest, epoch, wall_ms });
+    drop(state);
+
+    let expected_watermark = wall_ms.saturating_sub(millis(reap_after - grace_period(reap_after)));
+    let owned = owned_trees(view, repairer.id).into_iter();
+    let due = repairer.replica.trees().garbage(|garbage| {
+        owned.filter(|tree| garbage.is_due(*tree, expected_watermark)).take(limits::GC_TREES_MAX).collect()
+    });
+    Ok(GcReply::Begun { token, due })
+}
+
+/// Returns the session with this token, unless an event since the round began has invalidated it.
+fn current_session(repairer: &Repairer, view: &ClusterView, token: u64) -> Result<Session, &'static str> {
+    let session = repairer.gc.lock().session.filter(|session| session.token == token);
+    let session = session.ok_or("the node has restarted or joined another round")?;
+    check_ready(repairer, view, session.view)?;
+
+    let is_tracking = repairer.replica.trees().garbage(|garbage| garbage.is_window_open(token));
+    if !is_tracking || repairer.replica.epoch() != session.epoch {
+        return Err("the store may have lost or gained records during the round");
+    }
+    Ok(session)
+}
+
+/// The context of one step.
+struct Member<'a> {
+    repairer: &'a Arc<Repairer>,
+    view: Arc<ClusterView>,
+    session: Session,
+    reap_after: Duration,
+}
+
+impl Member<'_> {
+    fn owners(&self, tree: TreeId) -> &[NodeId] {
+        Owners::of(&self.view, tree).read
+    }
+
+    fn check_trees(&self, trees: &[TreeId], limit: usize) -> Result<(), ServeError> {
+        if trees.len() > limit {
+            return Err(ServeError::Limit(format!("the request has {} trees, the limit is {limit}", trees.len())));
+        }
+        let is_known = |tree: &TreeId| {
+            self.view.partitions().place(tree.partition).is_some() && self.view.ring(tree.copies).is_some()
+        };
+        if !trees.iter().all(is_known) {
+            return Err(ServeError::Invalid("the request names a tree that this cluster does not have".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Returns the trees that this node has synchronized with all other owners, or of which it holds nothing.
+    async fn sync(&self, trees: Vec<TreeId>) -> Result<Vec<TreeId>, ServeError> {
+        self.check_trees(&trees, limits::SYNC_ROOTS_MAX)?;
+        // A batch that was announced before the window opened is missing from the window, so the sync must include it.
+        self.repairer.replica.barrier().await?;
+
+        let (mut synced, foreign): (Vec<TreeId>, Vec<TreeId>) =
+            trees.into_iter().partition(|tree| self.owners(*tree).contains(&self.repairer.id));
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        for peer in self.view.others() {
+            let shared = synced.iter().copied().filter(|tree| self.owners(*tree).contains(&peer)).collect();
+            let failed = self.sync_with(peer, shared, deadline).await;
+            synced.retain(|tree| !failed.contains(tree));
+        }
+
+        for tree in foreign {
+            if self.holds_nothing(tree).await? {
+                synced.push(tree);
+            }
+        }
+        Ok(synced)
+    }
+
+    /// Synchronizes trees with another owner, and returns those for which that failed.
+    async fn sync_with(&self, peer: NodeId, mut pending: BTreeSet<TreeId>, deadline: Instant) -> BTreeSet<TreeId> {
+        for attempt in 0..SYNC_ATTEMPTS {
+            if pending.is_empty() || Instant::now() >= deadline {
+                break;
+            }
+            if attempt > 0 {
+                sleep(self.repairer.env.rng("gc").random_range(Duration::ZERO..SYNC_JITTER)).await;
+            }
+
+            let trees: Vec<TreeId> = pending.iter().copied().collect();
+            for tree in sync::equal(self.repairer, peer, &trees).await {
+                pending.remove(&tree);
+            }
+            if attempt < ROOT_ONLY_ATTEMPTS {
+                continue;
+            }
+
+            for tree in pending.clone() {
+                if Instant::now() >= deadline {
+                    break;
+                }
+                match sync::exchange(self.repairer, peer, tree).await {
+                    Ok(_) => drop(pending.remove(&tree)),
+                    Err(error) => {
+                        tracing::debug!(%peer, partition = %tree.partition, %error, "failed to synchronize a tree for garbage collection");
+                    }
+                }
+            }
+        }
+        pending
+    }
+
+    /// Checks that this node has no record of a tree that it does not own.
+    async fn holds_nothing(&self, tree: TreeId) -> Result<bool, ServeError> {
+        if let Some(root) = self.repairer.replica.current_root(tree) {
+            return Ok(root == 0);
+        }
+
+        // Until the first ownership change, a node builds trees only for the partitions that it owns.
+        for (namespace, copies) in self.repairer.replica.trees().copies() {
+            if copies == tree.copies {
+                let prefix = record::namespaced_key(&namespace, b"");
+                let page = self.repairer.replica.scan(tree.partition, &prefix, None, (1, 1)).await;
+                if !page.map_err(|error| storage_error(&error))?.items.is_empty() {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Waits for the work in flight, and for the writes that it has left in the queue.
+    async fn drain(&self) -> Result<(), ServeError> {
+        let drained = timeout(limits::GC_DRAIN_TIMEOUT, self.repairer.in_flight.drained()).await;
+        drained.map_err(|_| ServeError::Unavailable("timed out waiting for the work in flight".to_owned()))?;
+        self.repairer.replica.barrier().await
+    }
+
+    async fn confirm(&self, trees: &[TreeId]) -> Result<GcReply, ServeError> {
+        self.check_trees(trees, limits::GC_TREES_MAX)?;
+        self.drain().await?;
+
+        // Once records may be removed, the last seen writes no longer prove that a store was rolled back. The
+        // checkpoints take over that role.
+        let replica = &self.repairer.replica;
+        replica.last_seen_writes().clear();
+        // A crash must not remove a tombstone on which the other owners rely.
+        replica.flush().await.map_err(|error| storage_error(&error))?;
+        let checkpoint = recovery::advance(self.repairer).await.map_err(|error| storage_error(&error))?;
+
+        // The second bound keeps the watermark before the sync step even if the round has stalled. The frontier that a
+        // purge leaves behind claims that all owners had exchanged every version up to that time.
+        let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
+        let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
+        let watermarks = trees.iter().map(|tree| self.watermark(*tree).min(by_clock)).collect();
+        Ok(GcReply::Confirmed { watermarks, checkpoint })
+    }
+
+    /// Returns the highest watermark that this node's writes during the round allow.
+    fn watermark(&self, tree: TreeId) -> u64 {
+        let is_owner = self.owners(tree).contains(&self.repairer.id);
+        self.repairer.replica.trees().garbage(|garbage| garbage.watermark(self.session.token, tree, is_owner))
+    }
+
+    /// Removes the records of a tree that died before the watermark.
+    async fn purge(&self, tree: TreeId, watermark: u64) -> Result<(), ServeError> {
+        self.check_trees(&[tree], 1)?;
+        let repairer = self.repairer;
+        if !self.owners(tree).contains(&repairer.id) {
+            return Err(ServeError::Invalid(format!("this node does not own partition {}", tree.partition)));
+        }
+
+        // An exchange during the purge would copy tombstones back. That only wastes work, so the purge continues even
+        // if the partition stays busy.
+        let _reservation = sync::reserve(repairer, tree.partition).await;
+        let mut scan = HeaderScan::new(repairer, tree);
+        let mut removed = 0;
+        while let Some(mut dead) = scan.next(watermark).await.map_err(|error| storage_error(&error))? {
+            // A write is announced to the window before a scan can see it. This check, made after the read, therefore
+            // excludes every record that was written during the round.
+            let allowed = self.watermark(tree);
+            dead.retain(|record| record.lifetime.dead_at < allowed);
+
+            for batch in dead.chunks(2 * PURGED_KEYS_MAX) {
+                if current_session(repairer, &repairer.view(), self.session.token).is_err() {
+                    return Ok(());
+                }
+                let began = Instant::now();
+                removed += self.remove(tree, batch).await?;
+                // Removal must keep up with the writes, so it does not yield to them as other background work does.
+                repairer.pace.throttle_with(Haste::Urgent, &repairer.meters, began.elapsed()).await;
+            }
+            tokio::task::yield_now().await;
+        }
+
+        repairer.replica.trees().garbage(|garbage| garbage.purged(tree, watermark, removed));
+        Ok(())
+    }
+
+    /// Removes records that are still unchanged, and returns their number.
+    async fn remove(&self, tree: TreeId, records: &[Mortal]) -> Result<u64, ServeError> {
+        let namespace = |record: &Mortal| record::namespace_of(&record.key.key).unwrap_or_default().to_owned();
+        let is_same_namespace =
+            |one: &Mortal, other: &Mortal| record::namespace_of(&one.key.key) == record::namespace_of(&other.key.key);
+
+        let mut purges = Vec::new();
+        for chunk in records.chunk_by(is_same_namespace).flat_map(|records| records.chunks(PURGED_KEYS_MAX)) {
+            let digests = chunk.iter().map(|record| (record.key.clone(), record.digest)).collect();
+            purges.push(self.repairer.replica.purge(tree.partition, namespace(&chunk[0]), digests));
+        }
+
+        let removed = join_all(purges).await.into_iter().sum::<Result<usize, ServeError>>()?;
+        self.repairer.meters.reaped.count(removed);
+        Ok(removed as u64)
+    }
+}

@@ -1,0 +1,105 @@
+//! Garbage collection of deleted and expired records (see `docs/design/tombstones.md`).
+//!
+//! - `expiry` strips the values from expired records within seconds.
+//! - `survey` counts the tombstones and finds the values that expire soon.
+//! - `round` is the protocol by which all members agree on a watermark for each hash tree. The owners then remove the
+//!   records that died before the watermark. `coordinator` runs the rounds, and `member` answers its requests.
+//! - `status` reports the tombstones that must wait, and why.
+
+pub(super) mod coordinator;
+pub(super) mod expiry;
+mod member;
+mod round;
+mod status;
+pub(super) mod survey;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::common::limits;
+use crate::model::record::{self, Lifetime};
+use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::replica::garbage::NEVER;
+use crate::replication::replica::trees::copies_of;
+use crate::storage::{StorageKey, StoreError};
+use crate::wire::sync::TreeId;
+
+pub(crate) use member::serve;
+pub(crate) use status::{Blocker, status};
+
+/// The garbage collection state of one node.
+#[derive(Debug, Default)]
+pub(super) struct GcState {
+    /// The latest round that this node has joined.
+    session: Option<member::Session>,
+    /// The number of rounds that this process has joined.
+    rounds: u64,
+    /// The error that ended the latest round, if this node coordinated it.
+    last_error: Option<String>,
+    /// The time since which every survey has found tombstones that a round should have removed.
+    overdue_since: Option<Instant>,
+}
+
+/// Returns the time for which a round waits for delayed messages. Every valid configuration gets the full period; only
+/// tests use a tombstone age that is short enough to reduce it.
+fn grace_period(reap_after: Duration) -> Duration {
+    limits::GC_GRACE.min(reap_after / 2)
+}
+
+fn owned_trees(view: &ClusterView, node: NodeId) -> BTreeSet<TreeId> {
+    let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
+    rings.flat_map(|(copies, ring)| ring.owned(node).map(move |partition| TreeId { partition, copies })).collect()
+}
+
+/// A record that is dead or will expire.
+struct Mortal {
+    key: StorageKey,
+    digest: u64,
+    lifetime: Lifetime,
+}
+
+/// A scan of one tree that reads no values where the storage engine can avoid it.
+///
+/// The headers are not verified. The write loop reads each record again before it changes the record.
+struct HeaderScan<'a> {
+    base: &'a Base,
+    tree: TreeId,
+    after: Option<Bytes>,
+    is_done: bool,
+}
+
+impl<'a> HeaderScan<'a> {
+    fn new(base: &'a Base, tree: TreeId) -> Self {
+        Self { base, tree, after: None, is_done: false }
+    }
+
+    /// Returns the records of the next page that die before `limit_ms`, or `None` at the end of the tree.
+    async fn next(&mut self, limit_ms: u64) -> Result<Option<Vec<Mortal>>, StoreError> {
+        if self.is_done {
+            return Ok(None);
+        }
+
+        let Self { base, tree, .. } = *self;
+        let size = (limits::SCAN_PAGE_MAX, limits::TREE_PAGE_BYTES);
+        let page = base.replica.scan_live_values(tree.partition, &[], self.after.as_deref(), size, NEVER).await?;
+        self.after = page.items.last().map(|(key, _)| key.clone());
+        self.is_done = !page.more || self.after.is_none();
+
+        let bucket = base.places.bucket_around(tree.partition)?;
+        let copies = base.replica.trees().copies();
+        let mortal = |(key, header): (Bytes, Bytes)| {
+            let lifetime = record::lifetime(&header).filter(|lifetime| lifetime.dead_at < limit_ms)?;
+            let digest = record::digest(&header)?;
+            let is_in_tree = copies_of(&copies, &key) == Some(tree.copies);
+            is_in_tree.then_some(Mortal { key: StorageKey { bucket, key }, digest, lifetime })
+        };
+        Ok(Some(page.items.into_iter().filter_map(mortal).collect()))
+    }
+}

@@ -1,0 +1,161 @@
+//! One round of garbage collection, in which all members agree on a watermark for each hash tree.
+//!
+//! A tombstone may be removed once no older state of its key exists on any disk, in any node's memory or in the
+//! network. A round proves this for all tombstones of a tree at once:
+//!
+//! 1. **Begin.** Every member starts to track its writes.
+//! 2. **Sync.** Every owner synchronizes the tree with every other owner, and every other member checks that it holds
+//!    nothing of the tree. All owners now have each tombstone that was stored before step 1, or a later state.
+//! 3. **Drain.** Every member finishes the work that it had in flight, which may have read an older state.
+//! 4. **Wait** for the messages that their senders have abandoned. An owner that receives one still has the tombstone.
+//! 5. **Confirm.** Every member proposes a watermark. An owner's watermark excludes the records written since step 1.
+//!    Any other member vetoes the tree if it has stored a record of the tree since step 1.
+//! 6. **Commit.** Every member stores the checkpoints of the others, so that a rolled-back store is detected.
+//! 7. **Purge.** The owners remove the records that died before the lowest watermark.
+//!
+//! A member that is down, restarts or changes its view ends the round. If only some owners purge a tree, anti-entropy
+//! copies the tombstones back to them, which is harmless.
+//!
+//! This module reaches the members only through [`Members`], which the tests implement with a model.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::wire::gc::{GcReply, GcRequest, GcStep};
+use crate::wire::sync::TreeId;
+
+/// One tree is purged at a time for each this many members, so that a member rarely purges two trees at once.
+const MEMBERS_PER_PURGE: usize = 3;
+
+/// The members of a cluster.
+pub(super) trait Members {
+    fn all(&self) -> Vec<NodeId>;
+
+    fn owners(&self, tree: TreeId) -> Vec<NodeId>;
+
+    /// Returns the digest of the view that lists these members.
+    fn view(&self) -> u64;
+
+    /// Sends a request to a member. A rejection is returned as an error.
+    async fn call(&self, member: NodeId, request: GcRequest) -> Result<GcReply, String>;
+
+    /// Waits for half of the grace period.
+    async fn wait(&self);
+}
+
+/// The result of a completed round.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Completed {
+    /// The number of trees that had tombstones to collect.
+    pub(super) due: usize,
+    /// The number of those trees that were purged.
+    pub(super) purged: usize,
+}
+
+/// Runs one round.
+pub(super) async fn run(members: &impl Members) -> Result<Completed, String> {
+    let (round, due) = Round::begin(members).await?;
+    let trees = round.sync(&due).await?;
+    if trees.is_empty() {
+        return Ok(Completed { due: due.len(), purged: 0 });
+    }
+
+    // The second drain shows that every member runs in the middle of the grace period. A member that was suspended
+    // until then has the other half to process the messages that were waiting for it.
+    for _ in 0..2 {
+        round.broadcast(GcStep::Drain).await?;
+        members.wait().await;
+    }
+
+    let watermarks = round.agree(trees).await?;
+    let purged = watermarks.len();
+    let concurrency = (round.tokens.len() / MEMBERS_PER_PURGE).max(1);
+    let purges = stream::iter(watermarks).map(|(tree, watermark)| round.purge(tree, watermark));
+    purges.buffer_unordered(concurrency).try_collect::<()>().await?;
+    Ok(Completed { due: due.len(), purged })
+}
+
+struct Round<'a, M> {
+    members: &'a M,
+    /// Every member, with the token that identifies the round there.
+    tokens: Vec<(NodeId, u64)>,
+}
+
+impl<'a, M: Members> Round<'a, M> {
+    /// Begins the round on every member, and returns the trees that have tombstones to collect on any of them.
+    async fn begin(members: &'a M) -> Result<(Self, Vec<TreeId>), String> {
+        let all = members.all();
+        let request = GcRequest::Begin { view: members.view() };
+        let replies = try_join_all(all.iter().map(|member| members.call(*member, request.clone()))).await?;
+
+        let mut tokens = Vec::with_capacity(all.len());
+        let mut trees = BTreeSet::new();
+        for (member, reply) in all.into_iter().zip(replies) {
+            let GcReply::Begun { token, due } = reply else { return Err(unexpected()) };
+            tokens.push((member, token));
+            trees.extend(due);
+        }
+        Ok((Self { members, tokens }, trees.into_iter().take(limits::GC_TREES_MAX).collect()))
+    }
+
+    /// Returns the trees for which the sync step succeeded on every member.
+    async fn sync(&self, due: &[TreeId]) -> Result<Vec<TreeId>, String> {
+        let mut synced = Vec::new();
+        for chunk in due.chunks(limits::SYNC_ROOTS_MAX) {
+            let mut trees = chunk.to_vec();
+            for reply in self.broadcast(GcStep::Sync(chunk.to_vec())).await? {
+                let GcReply::Synced(on_member) = reply else { return Err(unexpected()) };
+                let on_member: BTreeSet<TreeId> = on_member.into_iter().collect();
+                trees.retain(|tree| on_member.contains(tree));
+            }
+            synced.extend(trees);
+        }
+        Ok(synced)
+    }
+
+    /// Performs the confirm and commit steps. Returns the trees that no member has vetoed, with their watermarks.
+    async fn agree(&self, trees: Vec<TreeId>) -> Result<Vec<(TreeId, u64)>, String> {
+        let replies = self.broadcast(GcStep::Confirm(trees.clone())).await?;
+        let mut lowest = vec![u64::MAX; trees.len()];
+        let mut checkpoints = Vec::with_capacity(replies.len());
+        for ((member, _), reply) in self.tokens.iter().zip(replies) {
+            match reply {
+                GcReply::Confirmed { watermarks, checkpoint } if watermarks.len() == trees.len() => {
+                    lowest.iter_mut().zip(watermarks).for_each(|(lowest, proposed)| *lowest = proposed.min(*lowest));
+                    checkpoints.push((*member, checkpoint));
+                }
+                _ => return Err(unexpected()),
+            }
+        }
+
+        self.broadcast(GcStep::Commit(checkpoints)).await?;
+        Ok(trees.into_iter().zip(lowest).filter(|(_, watermark)| *watermark > 0).collect())
+    }
+
+    /// Purges a tree on all of its owners at the same time, so that anti-entropy does not find them different.
+    async fn purge(&self, tree: TreeId, watermark: u64) -> Result<(), String> {
+        let owners = self.members.owners(tree);
+        self.send(GcStep::Purge { tree, watermark }, |member| owners.contains(&member)).await.map(drop)
+    }
+
+    async fn broadcast(&self, step: GcStep) -> Result<Vec<GcReply>, String> {
+        self.send(step, |_| true).await
+    }
+
+    /// Sends a step to the selected members, and returns their responses in order.
+    async fn send(&self, step: GcStep, is_selected: impl Fn(NodeId) -> bool) -> Result<Vec<GcReply>, String> {
+        let mut calls = Vec::new();
+        for &(member, token) in self.tokens.iter().filter(|(member, _)| is_selected(*member)) {
+            calls.push(self.members.call(member, GcRequest::Step { token, step: step.clone() }));
+        }
+        try_join_all(calls).await
+    }
+}
+
+fn unexpected() -> String {
+    "a member sent an unexpected response".to_owned()
+}

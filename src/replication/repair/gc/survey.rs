@@ -1,0 +1,91 @@
+//! Scans the record headers of the trees in which records have died or soon will. A survey counts the tombstones, tells
+//! the rounds which trees are due, and queues the values that expire soon.
+//!
+//! A tree without deletes or expiries is scanned only once after the node starts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::common::env::{millis, pause};
+use crate::common::limits;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::gc::{HeaderScan, owned_trees};
+use crate::replication::replica::garbage::{NEVER, Tally};
+use crate::storage::StoreError;
+use crate::wire::sync::TreeId;
+
+/// The delay before the first survey, which leaves the store to the hash trees while they are built.
+const START_DELAY: Duration = Duration::from_secs(10);
+/// The amount of work after which a survey rests.
+const WORK_SLICE: Duration = Duration::from_millis(2);
+/// The length of a rest, as a multiple of the work before it.
+const REST_FACTOR: u32 = 9;
+/// The longest rest. A page can take arbitrarily long if the process is suspended.
+const REST_MAX: Duration = Duration::from_secs(1);
+
+/// Runs the survey loop.
+pub(crate) async fn run(repairer: Arc<Repairer>) {
+    let trees = repairer.replica.trees();
+    let mut epoch = repairer.replica.epoch();
+    pause(START_DELAY).await;
+    loop {
+        // In a new epoch the store may hold anything.
+        let current = repairer.replica.epoch();
+        if std::mem::replace(&mut epoch, current) != current {
+            trees.garbage(|garbage| garbage.reset());
+        }
+
+        let owned = owned_trees(&repairer.view(), repairer.id);
+        trees.garbage(|garbage| garbage.retain(&owned));
+        let mut worked = Duration::ZERO;
+        for tree in owned {
+            if let Err(error) = survey(&repairer, tree, &mut worked).await {
+                tracing::debug!(partition = %tree.partition, %error, "failed to count tombstones; will retry");
+                break;
+            }
+        }
+
+        note_overdue(&repairer);
+        pause(limits::SURVEY_INTERVAL).await;
+    }
+}
+
+/// Surveys one tree, unless its tally is valid until the next pass. `worked` is the work since the last rest.
+async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Result<(), StoreError> {
+    let trees = repairer.replica.trees();
+    let now_ms = repairer.env.wall_ms();
+    if !trees.garbage(|garbage| garbage.begin_survey(tree, now_ms.saturating_add(millis(limits::EXPIRY_HORIZON)))) {
+        return Ok(());
+    }
+
+    let mut tally = Tally::EMPTY;
+    let mut scan = HeaderScan::new(repairer, tree);
+    loop {
+        let began = Instant::now();
+        let Some(records) = scan.next(NEVER).await? else { break };
+        records.iter().for_each(|record| tally.add(record.lifetime, now_ms));
+        trees.queue_expiries(records.iter().map(|record| (&record.key, record.lifetime)), now_ms);
+
+        *worked += began.elapsed();
+        if *worked >= WORK_SLICE {
+            pause((std::mem::take(worked) * REST_FACTOR).min(REST_MAX)).await;
+        } else {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    trees.garbage(|garbage| garbage.end_survey(tree, tally));
+    Ok(())
+}
+
+/// Tracks for how long this node has held tombstones that are well past their minimum age.
+fn note_overdue(repairer: &Repairer) {
+    let Some(reap_after) = repairer.reap_after else { return };
+    let oldest = repairer.replica.trees().garbage(|garbage| garbage.total().oldest);
+    let is_overdue = repairer.env.wall_ms().saturating_sub(oldest) > millis(reap_after + 2 * limits::GC_GRACE);
+
+    let mut state = repairer.gc.lock();
+    state.overdue_since = is_overdue.then(|| state.overdue_since.unwrap_or_else(Instant::now));
+}

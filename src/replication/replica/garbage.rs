@@ -1,0 +1,308 @@
+//! In-memory bookkeeping for garbage collection. The write loop updates it, and `repair::gc` reads it.
+//!
+//! - The *window* records which trees were written since a round began. The safety of garbage collection depends on it.
+//! - The *summaries* tell which trees have tombstones, so that the other trees are never scanned.
+//! - The *expiry queue* lists the large values that expire soon.
+//!
+//! The summaries and the queue only direct the work. An error in either can delay a removal, but cannot cause one. All
+//! times are milliseconds since the Unix epoch. This module is pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::common::env::millis;
+use crate::common::limits;
+use crate::model::record::Lifetime;
+use crate::storage::StorageKey;
+use crate::wire::sync::TreeId;
+
+/// The time of an event that never happens.
+pub(crate) const NEVER: u64 = u64::MAX;
+/// The memory of a queue entry in addition to its key.
+const ENTRY_BYTES: usize = 96;
+
+/// The bookkeeping of one node.
+#[derive(Debug, Default)]
+pub(crate) struct Garbage {
+    window: Option<Window>,
+    summaries: BTreeMap<TreeId, Summary>,
+    /// Keys by the time at which their values expire. A key that was overwritten since keeps its entry.
+    expiring: BTreeSet<(u64, StorageKey)>,
+    expiring_bytes: usize,
+}
+
+/// The writes since a round began.
+#[derive(Debug)]
+struct Window {
+    token: u64,
+    /// For each tree that has changed, the earliest time of death among the records written.
+    written: BTreeMap<TreeId, u64>,
+}
+
+/// The result of surveying a tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Tally {
+    /// The number of dead records.
+    pub(crate) dead: u64,
+    /// The earliest time of death of any record. It may be in the future.
+    pub(crate) oldest: u64,
+    /// The earliest time of death among the records that are still live or still have values to strip.
+    pub(crate) next: u64,
+}
+
+impl Tally {
+    pub(crate) const EMPTY: Self = Self { dead: 0, oldest: NEVER, next: NEVER };
+
+    /// Counts a record.
+    pub(crate) fn add(&mut self, lifetime: Lifetime, now_ms: u64) {
+        let is_dead = lifetime.dead_at <= now_ms;
+        self.dead += u64::from(is_dead);
+        self.oldest = self.oldest.min(lifetime.dead_at);
+        if !is_dead || is_worth_stripping(lifetime) {
+            self.next = self.next.min(lifetime.dead_at);
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Summary {
+    /// `None` until the tree has been surveyed.
+    tally: Option<Tally>,
+    /// The earliest time of death among the records written since the latest survey began.
+    written: u64,
+    /// The same for the writes that precede a survey which has not finished.
+    surveying: u64,
+}
+
+impl Summary {
+    const UNKNOWN: Self = Self { tally: None, written: NEVER, surveying: NEVER };
+
+    /// Returns the earliest time of death among the records that the tally may lack.
+    fn uncounted(&self) -> u64 {
+        self.written.min(self.surveying)
+    }
+}
+
+/// Checks whether a record expires and has values that are large enough to justify rewriting it without them.
+pub(crate) fn is_worth_stripping(lifetime: Lifetime) -> bool {
+    lifetime.dead_at != NEVER && lifetime.value_bytes >= limits::STRIPPED_VALUE_MIN
+}
+
+impl Garbage {
+    /// Starts tracking writes for a new round, and ends the previous round.
+    pub(crate) fn open_window(&mut self, token: u64) {
+        self.window = Some(Window { token, written: BTreeMap::new() });
+    }
+
+    /// Ends the current round, because the store may change in a way that the window would miss.
+    pub(crate) fn close_window(&mut self) {
+        self.window = None;
+    }
+
+    pub(crate) fn is_window_open(&self, token: u64) -> bool {
+        self.window(token).is_some()
+    }
+
+    fn window(&self, token: u64) -> Option<&Window> {
+        self.window.as_ref().filter(|window| window.token == token)
+    }
+
+    /// Notes a change to a record. It must be called before the change can be read from the store.
+    pub(crate) fn announce(&mut self, tree: TreeId, dead_at: u64) {
+        if let Some(window) = &mut self.window {
+            let earliest = window.written.entry(tree).or_insert(NEVER);
+            *earliest = dead_at.min(*earliest);
+        }
+    }
+
+    /// Returns the highest watermark that the writes in the window allow.
+    ///
+    /// On an owner, every record that died before the watermark is unchanged since the window opened. Any other member
+    /// has no tombstone against which it could check a record, so a single write vetoes the whole tree.
+    pub(crate) fn watermark(&self, token: u64, tree: TreeId, is_owner: bool) -> u64 {
+        match self.window(token).map(|window| window.written.get(&tree)) {
+            Some(None) => NEVER,
+            Some(Some(earliest)) if is_owner => *earliest,
+            Some(Some(_)) | None => 0,
+        }
+    }
+
+    /// Notes a write once it can be read from the store, so that a survey that has missed the record is repeated.
+    pub(crate) fn stored(&mut self, tree: TreeId, dead_at: u64) {
+        if dead_at != NEVER {
+            let summary = self.summary(tree);
+            summary.written = summary.written.min(dead_at);
+        }
+    }
+
+    fn summary(&mut self, tree: TreeId) -> &mut Summary {
+        self.summaries.entry(tree).or_insert(Summary::UNKNOWN)
+    }
+
+    /// Checks whether a tree may have a record that dies before `watermark`.
+    pub(crate) fn is_due(&self, tree: TreeId, watermark: u64) -> bool {
+        let oldest = |summary: &Summary| summary.tally.map_or(NEVER, |tally| tally.oldest).min(summary.uncounted());
+        self.summaries.get(&tree).is_some_and(|summary| oldest(summary) < watermark)
+    }
+
+    /// Starts a survey of the tree if its tally is missing or will be outdated by `until_ms`. Returns whether it did.
+    pub(crate) fn begin_survey(&mut self, tree: TreeId, until_ms: u64) -> bool {
+        let summary = self.summary(tree);
+        let is_needed = summary.tally.is_none_or(|tally| tally.next.min(summary.uncounted()) <= until_ms);
+        if is_needed {
+            summary.surveying = summary.uncounted();
+            summary.written = NEVER;
+        }
+        is_needed
+    }
+
+    pub(crate) fn end_survey(&mut self, tree: TreeId, tally: Tally) {
+        // The summary is missing if everything was reset during the survey.
+        if let Some(summary) = self.summaries.get_mut(&tree) {
+            summary.tally = Some(tally);
+            summary.surveying = NEVER;
+        }
+    }
+
+    /// Notes that `count` records below a watermark were removed, and requests a new survey of the tree.
+    pub(crate) fn purged(&mut self, tree: TreeId, watermark: u64, count: u64) {
+        if let Some(tally) = &mut self.summary(tree).tally {
+            *tally = Tally { dead: tally.dead.saturating_sub(count), oldest: tally.oldest.max(watermark), next: 0 };
+        }
+    }
+
+    /// Returns the sum of the tallies of all trees.
+    pub(crate) fn total(&self) -> Tally {
+        let add = |sum: Tally, tally: Tally| Tally {
+            dead: sum.dead + tally.dead,
+            oldest: sum.oldest.min(tally.oldest),
+            next: sum.next.min(tally.next),
+        };
+        self.summaries.values().filter_map(|summary| summary.tally).fold(Tally::EMPTY, add)
+    }
+
+    /// Discards the window and the summaries, because the contents or the arrangement of the trees have changed.
+    pub(crate) fn reset(&mut self) {
+        self.window = None;
+        self.summaries.clear();
+    }
+
+    /// Discards the summaries of all trees except these.
+    pub(crate) fn retain(&mut self, trees: &BTreeSet<TreeId>) {
+        self.summaries.retain(|tree, _| trees.contains(tree));
+    }
+
+    /// Queues a record for stripping if its values are large and expire soon. A full queue keeps the earliest entries,
+    /// and a later survey finds the rest. Returns whether the queue was empty before and no longer is.
+    pub(crate) fn queue_expiry(&mut self, key: &StorageKey, lifetime: Lifetime, now_ms: u64) -> bool {
+        if !is_worth_stripping(lifetime) || lifetime.dead_at > now_ms.saturating_add(millis(limits::EXPIRY_HORIZON)) {
+            return false;
+        }
+
+        let was_empty = self.expiring.is_empty();
+        if self.expiring.insert((lifetime.dead_at, key.detached())) {
+            self.expiring_bytes += ENTRY_BYTES + key.key.len();
+        }
+        while self.expiring_bytes > limits::EXPIRY_QUEUE_BYTES_MAX
+            && let Some((_, latest)) = self.expiring.pop_last()
+        {
+            self.expiring_bytes -= ENTRY_BYTES + latest.key.len();
+        }
+        was_empty
+    }
+
+    /// Returns the time at which the first queued record expires.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        self.expiring.first().map(|(at, _)| *at)
+    }
+
+    /// Removes and returns up to `limit` queued keys that have expired by `now_ms`.
+    pub(crate) fn take_expired(&mut self, now_ms: u64, limit: usize) -> Vec<StorageKey> {
+        let mut keys = Vec::new();
+        while keys.len() < limit
+            && self.next_expiry().is_some_and(|at| at <= now_ms)
+            && let Some((_, key)) = self.expiring.pop_first()
+        {
+            self.expiring_bytes -= ENTRY_BYTES + key.key.len();
+            keys.push(key);
+        }
+        keys
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::model::types::{Bucket, Copies, PartitionId};
+
+    fn tree(partition: u32) -> TreeId {
+        TreeId { partition: PartitionId(partition), copies: Copies::settled(3) }
+    }
+
+    fn expiring(dead_at: u64, value_bytes: usize) -> Lifetime {
+        Lifetime { live_until: dead_at, dead_at, has_delete: false, value_bytes }
+    }
+
+    fn key(number: u64) -> StorageKey {
+        StorageKey { bucket: Bucket(0), key: Bytes::from(format!("{number:04000}")) }
+    }
+
+    #[test]
+    fn writes_lower_the_watermark() {
+        let mut garbage = Garbage::default();
+        garbage.announce(tree(1), 5);
+        garbage.open_window(7);
+        garbage.announce(tree(2), 40);
+        garbage.announce(tree(2), 90);
+        garbage.announce(tree(3), NEVER);
+
+        assert_eq!([1, 2, 3].map(|number| garbage.watermark(7, tree(number), true)), [NEVER, 40, NEVER]);
+        assert_eq!([1, 2, 3].map(|number| garbage.watermark(7, tree(number), false)), [NEVER, 0, 0]);
+        assert_eq!(garbage.watermark(8, tree(1), true), 0, "the token belongs to another round");
+        garbage.close_window();
+        assert_eq!(garbage.watermark(7, tree(1), true), 0);
+    }
+
+    #[test]
+    fn write_during_a_survey_is_not_lost() {
+        let mut garbage = Garbage::default();
+        garbage.stored(tree(1), 10);
+        assert!(garbage.begin_survey(tree(1), 0));
+        assert!(garbage.is_due(tree(1), 11), "the survey may never finish");
+
+        garbage.stored(tree(1), 50);
+        garbage.end_survey(tree(1), Tally::EMPTY);
+        assert!(!garbage.is_due(tree(1), 50) && garbage.is_due(tree(1), 51));
+        assert!(!garbage.begin_survey(tree(1), 49) && garbage.begin_survey(tree(1), 50));
+    }
+
+    #[test]
+    fn unchanged_tombstones_are_counted_once() {
+        let (mut garbage, mut tally) = (Garbage::default(), Tally::EMPTY);
+        [expiring(10, 0), expiring(20, 0), expiring(NEVER, 1_000)].into_iter().for_each(|record| tally.add(record, 30));
+        assert!(garbage.begin_survey(tree(1), 30));
+        garbage.end_survey(tree(1), tally);
+        assert!(!garbage.begin_survey(tree(1), 1_000_000));
+        assert_eq!(garbage.total().dead, 2);
+
+        garbage.purged(tree(1), 15, 1);
+        assert_eq!(garbage.total().dead, 1);
+        assert!(garbage.begin_survey(tree(1), 30));
+    }
+
+    #[test]
+    fn full_queue_keeps_the_earliest_expiries() {
+        let mut garbage = Garbage::default();
+        assert!(!garbage.queue_expiry(&key(0), expiring(1, limits::STRIPPED_VALUE_MIN - 1), 0));
+        assert!(!garbage.queue_expiry(&key(0), expiring(millis(limits::EXPIRY_HORIZON) + 1, 1_000), 0));
+        for at in (1..=20_000).rev() {
+            assert_eq!(garbage.queue_expiry(&key(at), expiring(at, 1_000), 0), at == 20_000);
+        }
+
+        assert!(garbage.expiring_bytes <= limits::EXPIRY_QUEUE_BYTES_MAX);
+        assert_eq!(garbage.take_expired(2, 10), [key(1), key(2)]);
+        assert!(garbage.take_expired(NEVER, usize::MAX).len() < 10_000);
+        assert_eq!(garbage.expiring_bytes, 0);
+    }
+}

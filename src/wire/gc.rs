@@ -1,0 +1,82 @@
+//! Messages for the garbage collection of tombstones (see `docs/design/tombstones.md`).
+//!
+//! The compatibility rules in [`crate::wire::rpc`] apply.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::types::NodeId;
+use crate::wire::recovery::Checkpoint;
+use crate::wire::sync::TreeId;
+
+/// The first protocol version that has these messages and can read stripped records.
+pub const PROTOCOL: u8 = 3;
+
+/// A request from the coordinator of a round to a member.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum GcRequest {
+    /// Start tracking writes, and report the trees that have tombstones to collect. This ends the previous round.
+    Begin {
+        /// The digest of the coordinator's cluster view, which must match the member's.
+        view: u64,
+    },
+    /// Perform a step of the current round.
+    Step {
+        /// The token that the member returned when the round began.
+        token: u64,
+        step: GcStep,
+    },
+}
+
+/// The steps of a round, in order.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum GcStep {
+    /// Synchronize these trees with their other owners. A member that does not own a tree checks that it holds no
+    /// record of that tree.
+    Sync(Vec<TreeId>),
+    /// Finish all work that is in flight.
+    Drain,
+    /// Finish all work that is in flight, flush the store, and propose a watermark for each of these trees.
+    Confirm(Vec<TreeId>),
+    /// Store the members' checkpoints, so that a store that is later rolled back can be detected.
+    Commit(Vec<(NodeId, Checkpoint)>),
+    /// Remove the records of a tree that died before the watermark.
+    Purge {
+        tree: TreeId,
+        /// The agreed watermark, in milliseconds since the Unix epoch.
+        watermark: u64,
+    },
+}
+
+/// A member's response.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum GcReply {
+    /// The response to [`GcRequest::Begin`].
+    Begun {
+        /// Identifies this round on the member. A restart invalidates the token.
+        token: u64,
+        /// The member's trees that may have tombstones old enough to collect at the end of the round.
+        due: Vec<TreeId>,
+    },
+    /// The trees for which [`GcStep::Sync`] succeeded.
+    Synced(Vec<TreeId>),
+    /// The response to [`GcStep::Confirm`].
+    Confirmed {
+        /// One watermark for each tree, in order. Zero allows no record to be removed.
+        watermarks: Vec<u64>,
+        /// The durable checkpoint of the member's store.
+        checkpoint: Checkpoint,
+    },
+    /// The step succeeded and has no result.
+    Done,
+    /// The member cannot continue this round, for the given reason.
+    Rejected(String),
+}
+
+/// A node's tombstones, for diagnostics.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GcReport {
+    /// The number of deleted and expired records that the node holds as an owner, as last counted.
+    pub tombstones: u64,
+    /// The reason why tombstones that are old enough have not been collected, if there are any.
+    pub blocked: Option<String>,
+}

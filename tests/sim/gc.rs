@@ -1,0 +1,364 @@
+//! Garbage collection in simulated clusters: its pace, its reports, the cost of dead keys, and a chaos test.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dynamomini::client::{CausalContext, Client, PutOptions};
+use dynamomini::common::limits;
+use dynamomini::model::record;
+use dynamomini::placement::layout::Change;
+use dynamomini::storage::{Mutation, StorageKey};
+use dynamomini::types::{Consistency, Namespace};
+use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini::wire::gc::GcReport;
+use dynamomini::wire::sync::RepairRequest;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, Setup};
+use crate::network::Conditions;
+use crate::ownership::node;
+use crate::tombstones::{read, tombstone_counts, wait_until_collected};
+use crate::recovery::caught_up;
+use crate::resp_client::{Connection, Reply};
+use crate::world::{Simulation, for_each_seed, seeds, simulate};
+
+/// The default of `storage.reap_after_ms`.
+const REAP_AFTER: Duration = limits::REAP_AFTER_MIN;
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn start(simulation: Simulation, nodes: usize) -> Cluster {
+    let copies = (nodes == 1).then_some(1);
+    let setup = Setup { nodes, copies, reap_after: Some(REAP_AFTER), survives_crash: true, ..Setup::default() };
+    let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    sleep(Duration::from_secs(10)).await;
+    cluster
+}
+
+/// Writes keys that expire after one second.
+async fn set_expiring(redis: &mut Connection, keys: impl Iterator<Item = String>, value: &str) {
+    let commands: Vec<String> = keys.map(|key| format!("SET {key} {value} PX 1000")).collect();
+    for pipeline in commands.chunks(100) {
+        assert!(redis.pipeline(pipeline).await.iter().all(|reply| *reply == Reply::ok()));
+    }
+}
+
+/// Returns the bytes that each running node stores.
+async fn stored_bytes(cluster: &Cluster) -> Vec<u64> {
+    let mut bytes = Vec::new();
+    for engine in cluster.engines().into_values() {
+        bytes.push(engine.size().await.unwrap().bytes);
+    }
+    bytes
+}
+
+async fn report(client: &Client, number: usize) -> GcReport {
+    match client.examine(&node(number), ExamineRequest::Tombstones).await.unwrap() {
+        ExamineReply::Tombstones(report) => report,
+        other => panic!("unexpected response: {other:?}"),
+    }
+}
+
+/// The keys total 36 MB, so a collector that remembered each removed key in a bounded table would stall.
+#[test]
+fn single_node_collects_many_keys_within_15_minutes() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 1).await;
+        let keys = (0..9_000).map(|number| format!("{number:04000}"));
+        set_expiring(&mut cluster.listeners.connection(1), keys, "v").await;
+
+        sleep(REAP_AFTER).await;
+        assert_eq!(cluster.counter(1, "reaped").await, 0, "tombstones were removed before their minimum age");
+        sleep(5 * MINUTE + Duration::from_secs(10)).await;
+        assert_eq!(cluster.counter(1, "reaped").await, 9_000);
+        assert_eq!(tombstone_counts(&cluster).await[&1], 0);
+    });
+}
+
+#[test]
+fn collection_keeps_up_with_continuous_writes() {
+    const KEYS_PER_MINUTE: usize = 30;
+    simulate(2, 0.0, |simulation| async move {
+        let cluster = start(simulation, 4).await;
+        let mut redis = cluster.listeners.connection(1);
+        for number in 0..25 * KEYS_PER_MINUTE {
+            set_expiring(&mut redis, [format!("key{number}")].into_iter(), "v").await;
+            sleep(Duration::from_secs(2)).await;
+        }
+
+        let replicas: usize = tombstone_counts(&cluster).await.values().sum();
+        assert!(replicas <= 3 * 16 * KEYS_PER_MINUTE, "{replicas} tombstones are more than 16 minutes of writes");
+    });
+}
+
+#[test]
+fn expired_values_are_freed_within_seconds_without_repair_traffic() {
+    simulate(3, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, 3).await;
+        let client = cluster.client(1).await;
+        let mut redis = cluster.listeners.connection(1);
+        set_expiring(&mut redis, (0..20).map(|number| format!("early{number}")), &"v".repeat(10_000)).await;
+        assert!(stored_bytes(&cluster).await.iter().all(|bytes| *bytes > 100_000));
+        sleep(Duration::from_secs(5)).await;
+        assert!(stored_bytes(&cluster).await.iter().all(|bytes| *bytes < 20_000));
+
+        // By its own clock, n3 must keep the next values for another hour. The other nodes have already read its clock.
+        cluster.skew(3, -3_600_000);
+        set_expiring(&mut redis, (0..20).map(|number| format!("late{number}")), &"v".repeat(10_000)).await;
+        sleep(Duration::from_secs(5)).await;
+        for number in 1..=3 {
+            client.repair(&node(number), RepairRequest { partition: None, since_ms: None }).await.unwrap();
+        }
+        sleep(2 * MINUTE).await;
+
+        let bytes = stored_bytes(&cluster).await;
+        assert!(bytes[0] < 20_000 && bytes[1] < 20_000 && bytes[2] > 200_000, "{bytes:?}");
+        for number in 1..=3 {
+            let peers = cluster.status(&client, number).await.sync.peers;
+            assert!(peers.iter().all(|peer| peer.records_in + peer.records_out == 0), "{peers:?}");
+            assert!(peers.iter().all(|peer| peer.verified == peer.trees), "{peers:?}");
+        }
+    });
+}
+
+#[test]
+fn one_fast_clock_does_not_strip_live_values() {
+    simulate(4, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, 3).await;
+        let command = format!("SET key {} EX 240", "v".repeat(1_000));
+        assert_eq!(cluster.listeners.connection(1).call(&command).await, Reply::ok());
+
+        cluster.skew(2, 3_600_000);
+        sleep(3 * MINUTE).await;
+        assert_eq!(cluster.counter(2, "values_stripped").await, 0);
+        sleep(2 * MINUTE).await;
+        assert_eq!(cluster.counter(2, "values_stripped").await, 1);
+    });
+}
+
+#[test]
+fn blocked_tombstones_are_reported_until_the_member_returns() {
+    simulate(5, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, 3).await;
+        let client = cluster.client(1).await;
+        set_expiring(&mut cluster.listeners.connection(1), (0..25).map(|number| format!("key{number}")), "v").await;
+        cluster.crash(3);
+
+        sleep(5 * MINUTE).await;
+        assert_eq!(report(&client, 1).await, GcReport { tombstones: 25, blocked: None });
+        sleep(15 * MINUTE).await;
+        assert_eq!(report(&client, 1).await, GcReport { tombstones: 25, blocked: Some("n3 is down".to_owned()) });
+        assert_eq!(cluster.metric(2, "dynamomini_tombstones").await.to_string(), "25");
+        // The first sample has the reason `member_down`.
+        assert_eq!(cluster.metric(2, "dynamomini_tombstones_blocked").await.to_string(), "25");
+
+        cluster.restart_node(3).await;
+        wait_until_collected(&cluster).await;
+        assert_eq!(report(&client, 1).await, GcReport::default());
+    });
+}
+
+#[test]
+fn scan_does_bounded_work_over_dead_keys() {
+    simulate(6, 0.0, |simulation| async move {
+        let cluster = start(simulation, 1).await;
+        let mut redis = cluster.listeners.connection(1);
+        set_expiring(&mut redis, (0..limits::SCAN_SKIPPED_MAX * 5 / 4).map(|number| format!("key{number}")), "v").await;
+        assert_eq!(redis.call("SET live v").await, Reply::ok());
+        sleep(Duration::from_secs(2)).await;
+
+        let (mut cursor, mut calls, mut found) = ("0".to_owned(), 0, Vec::new());
+        while calls == 0 || cursor != "0" {
+            let Reply::Array(reply) = redis.call(&format!("SCAN {cursor} COUNT 10")).await else {
+                panic!("SCAN failed")
+            };
+            let [Reply::Bulk(next), Reply::Array(keys)] = &reply[..] else { panic!("malformed reply: {reply:?}") };
+            cursor = String::from_utf8(next.clone()).unwrap();
+            found.extend(keys.clone());
+            calls += 1;
+        }
+        assert_eq!((calls, found), (2, vec![Reply::bulk("live")]));
+        assert_eq!(redis.call("DBSIZE").await, Reply::Integer(1));
+        assert_eq!(redis.call("RANDOMKEY").await, Reply::bulk("live"));
+    });
+}
+
+#[test]
+fn scan_hides_a_stale_value_behind_an_omitted_tombstone() {
+    simulate(7, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut redis = cluster.listeners.connection(1);
+        assert_eq!(redis.pipeline(&["SET deleted v", "SET live v"]).await, [Reply::ok(), Reply::ok()]);
+        sleep(Duration::from_secs(1)).await;
+
+        let hash = dynamomini::model::hash::ClusterHash::new(&cluster.info.cluster);
+        let bucket = cluster.info.partitions.bucket_of(hash.position(&Namespace::default(), b"deleted"));
+        let key = StorageKey { bucket, key: record::namespaced_key(&Namespace::default(), b"deleted") };
+        let engine = &cluster.engines()[&1];
+        let value = engine.get_many(std::slice::from_ref(&key)).await.unwrap().remove(0).unwrap();
+        assert_eq!(redis.call("DEL deleted").await, Reply::Integer(1));
+        sleep(Duration::from_secs(1)).await;
+
+        // The stale replica is local to one coordinator and remote to the others.
+        engine.write(engine.epoch(), vec![Mutation::Put { slot: key, value }]).await.unwrap();
+        for number in 1..=3 {
+            let keys = cluster.listeners.connection(number).call("KEYS *").await;
+            assert_eq!(keys, Reply::Array(vec![Reply::bulk("live")]), "through n{number}");
+        }
+    });
+}
+
+/// The keys of a chaos test. A key that is written with `put` is written once and deleted at most once.
+#[derive(Default)]
+struct Keys {
+    /// The keys whose value was acknowledged, with the context that deletes the value.
+    live: BTreeMap<String, CausalContext>,
+    /// The keys whose delete was acknowledged, or that have expired.
+    deleted: Vec<String>,
+    count: usize,
+}
+
+impl Keys {
+    /// Deletes some keys and writes new ones. A key is no longer checked after an operation on it has failed.
+    async fn churn(&mut self, client: &Client, rng: &mut StdRng) {
+        for (key, context) in std::mem::take(&mut self.live) {
+            if rng.random_bool(0.4) {
+                self.live.insert(key, context);
+            } else if client.delete(key.clone(), PutOptions::after(&context)).await.is_ok() {
+                self.deleted.push(key);
+            }
+        }
+
+        for _ in 0..6 {
+            self.count += 1;
+            let key = format!("key{}", self.count);
+            let value = key.repeat(20);
+            let Ok(written) = client.put(key.clone(), value.clone(), PutOptions::default()).await else { continue };
+            if rng.random_bool(0.8) {
+                self.live.insert(key, written.context);
+                continue;
+            }
+
+            // The value that expires replaces one that never would.
+            let expiring = PutOptions { ttl: Some(Duration::from_secs(1)), ..PutOptions::after(&written.context) };
+            if client.put(key.clone(), value, expiring).await.is_ok() {
+                self.deleted.push(key);
+            }
+        }
+    }
+
+    async fn check(&self, client: &Client, when: &str) {
+        for key in &self.deleted {
+            assert_eq!(read(client, key, Consistency::All).await.0, [""; 0], "{key} has returned {when}");
+        }
+        for key in self.live.keys() {
+            assert_eq!(read(client, key, Consistency::All).await.0, [key.repeat(20)], "{key} was lost {when}");
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    /// The other nodes store hints for the victim.
+    Partition,
+    Pause,
+    Restart,
+    Join,
+    Leave,
+    /// The victim's disk is replaced by a copy from the start of the test.
+    OldDisk,
+}
+
+/// Waits until all running nodes agree on a layout without a change in progress that has `members` members.
+async fn await_layout(cluster: &Cluster, members: usize) {
+    let deadline = Instant::now() + 10 * MINUTE;
+    let is_final = |number: &usize| {
+        let layout = cluster.layout_of(*number).layout;
+        layout.next.is_none() && layout.current.roles.len() == members
+    };
+    while !cluster.running().iter().all(is_final) {
+        assert!(Instant::now() < deadline, "the ownership change did not finish");
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Injects faults at random points of the garbage collection rounds. Returns the number of replicas purged.
+///
+/// A run has one ownership change and one old disk. With more, every owner that can prove a removal might be gone.
+async fn chaos(simulation: Simulation) -> u64 {
+    let mut rng = simulation.rng("gc chaos");
+    let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
+    let setup = Setup { nodes: 4, reap_after: Some(REAP_AFTER), survives_crash: true, ..Setup::default() };
+    let mut cluster = Cluster::start_with(simulation, conditions, setup).await;
+    let client = cluster.client(1).await;
+    let mut keys = Keys::default();
+    keys.churn(&client, &mut rng).await;
+
+    // Node 4 may leave, so it is never the one whose disk is copied.
+    let copied = rng.random_range(1..=3);
+    let mut old_disk = Some(cluster.snapshot(copied));
+    keys.churn(&client, &mut rng).await;
+    sleep(REAP_AFTER / 2).await;
+
+    let transient = [Fault::Partition, Fault::Pause, Fault::Restart];
+    let mut faults: Vec<Fault> = (0..3).map(|_| transient[rng.random_range(0..transient.len())]).collect();
+    faults.insert(rng.random_range(0..=3), if rng.random() { Fault::Join } else { Fault::Leave });
+    faults.insert(rng.random_range(2..=4), Fault::OldDisk);
+
+    for fault in faults {
+        sleep(rng.random_range(Duration::ZERO..REAP_AFTER)).await;
+        let running = cluster.running();
+        let victim = running[rng.random_range(0..running.len())];
+        let longest = if rng.random() { Duration::from_secs(3) } else { 6 * MINUTE };
+        let outage = rng.random_range(Duration::ZERO..longest);
+        match fault {
+            Fault::Partition => cluster.isolate(victim, true),
+            Fault::Pause => cluster.pause(victim),
+            Fault::Restart => cluster.crash(victim),
+            Fault::Join => cluster.start_joining(5).await,
+            Fault::Leave => drop(cluster.change_layout(1, Change::Leave { name: node(4) }).await.unwrap()),
+            Fault::OldDisk => cluster.crash(copied),
+        }
+
+        keys.churn(&client, &mut rng).await;
+        sleep(outage).await;
+        match fault {
+            Fault::Partition => cluster.isolate(victim, false),
+            Fault::Pause => cluster.resume(victim),
+            Fault::Restart => cluster.restart_node(victim).await,
+            Fault::Join => await_layout(&cluster, 5).await,
+            Fault::Leave => {
+                await_layout(&cluster, 3).await;
+                sleep(MINUTE).await;
+                cluster.stop(4).await;
+            }
+            Fault::OldDisk => {
+                cluster.start_node_on(copied, old_disk.take()).await;
+                caught_up(&cluster, &client, copied).await;
+            }
+        }
+
+        // Reads would repair the replicas, so most faults leave that to hints and anti-entropy.
+        sleep(MINUTE).await;
+        if rng.random_bool(0.3) {
+            keys.check(&client, &format!("after {fault:?}")).await;
+        }
+    }
+
+    wait_until_collected(&cluster).await;
+    sleep(MINUTE).await;
+    keys.check(&client, "after all tombstones were removed").await;
+
+    let mut purged = 0;
+    for number in cluster.running() {
+        purged += cluster.counter(number, "reaped").await;
+    }
+    purged
+}
+
+#[test]
+fn deleted_keys_never_return_under_chaos() {
+    let purged = for_each_seed(seeds(1, 2), |seed| simulate(seed, 0.1, chaos));
+    assert!(purged.iter().all(|purged| *purged > 0), "a run removed no tombstone: {purged:?}");
+}
