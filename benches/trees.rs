@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use dynamomini::model::hash::ClusterHash;
-use dynamomini::replication::merkle::{Change, Forest, Item};
+use dynamomini::replication::merkle::{Forest, RecordChange, ScannedRecord};
 use dynamomini::types::{ClusterName, Copies, Epoch, Partitions};
 
 const RECORDS: u32 = 1_000_000;
@@ -19,10 +19,17 @@ fn report(label: &str, began: Instant, count: u32) {
     println!("{label}: {:.0} ns", began.elapsed().as_secs_f64() * 1e9 / f64::from(count));
 }
 
-fn change(number: u32, old: Option<u64>) -> Change {
+fn change(number: u32, old: Option<u64>) -> RecordChange {
     let key = Bytes::from(format!("default\0user/{number:06}"));
     let new = Some(u64::from(number) * 3);
-    Change { position: u64::from(number % PARTITIONS) << 54, key, copies: Copies::settled(3), old, new, readable: true }
+    RecordChange {
+        position: u64::from(number % PARTITIONS) << 54,
+        key,
+        copies: Copies::settled(3),
+        old,
+        new,
+        readable: true,
+    }
 }
 
 fn main() {
@@ -31,11 +38,11 @@ fn main() {
     let hash = ClusterHash::new(&ClusterName::new("bench").unwrap());
     let mut forest = Forest::new(hash, Partitions::new(PARTITIONS).unwrap(), Epoch(1));
 
-    let pages: Vec<Vec<Item>> = (0..PARTITIONS)
+    let pages: Vec<Vec<ScannedRecord>> = (0..PARTITIONS)
         .map(|partition| {
             let numbers = (partition..RECORDS).step_by(usize::try_from(PARTITIONS).unwrap());
             numbers
-                .map(|number| Item {
+                .map(|number| ScannedRecord {
                     key: change(number, None).key,
                     copies: Copies::settled(3),
                     digest: Some(u64::from(number)),
@@ -45,14 +52,14 @@ fn main() {
         .collect();
     let began = Instant::now();
     for (partition, items) in Partitions::new(PARTITIONS).unwrap().iter().zip(pages) {
-        forest.begin_check(partition);
+        forest.begin_scan(partition);
         let window = forest.next_page().unwrap();
         forest.take_page(&window, items, false);
     }
     report("scan, per record", began, RECORDS);
 
-    let changes: Vec<Change> = (0..RECORDS).map(|number| change(number, Some(u64::from(number)))).collect();
-    let batches: Vec<Vec<Change>> = changes.chunks(batch).map(<[Change]>::to_vec).collect();
+    let changes: Vec<RecordChange> = (0..RECORDS).map(|number| change(number, Some(u64::from(number)))).collect();
+    let batches: Vec<Vec<RecordChange>> = changes.chunks(batch).map(<[RecordChange]>::to_vec).collect();
     drop(changes);
     let began = Instant::now();
     for batch in batches {

@@ -372,7 +372,7 @@ impl Node {
 
     async fn shutdown_now(self) -> Result<(), StoreError> {
         let budget = Budget::new(self.core.timeouts.shutdown);
-        recovery::last_word(&self.core.repairer, (budget.left() / 8).min(LAST_WORD)).await;
+        recovery::send_final_checkpoint(&self.core.repairer, (budget.left() / 8).min(LAST_WORD)).await;
 
         let gossip = &self.core.gossip;
         if !gossip.yielded.is_cancelled() {

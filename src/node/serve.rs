@@ -224,7 +224,7 @@ impl Serve {
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::Layout(order) => Box::pin(core.mover.serve(order, scope.deadline)).await.map(Reply::Layout),
             Request::Checkpoint(now) => {
-                Box::pin(recovery::answer(&core.repairer, from, now)).await.map(Reply::Checkpoint)
+                Box::pin(recovery::serve_checkpoint(&core.repairer, from, now)).await.map(Reply::Checkpoint)
             }
             Request::Dropped(dropped) => {
                 Box::pin(core.replica.dropped(&core.view(), dropped)).await.map(Reply::Dropped)

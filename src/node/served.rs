@@ -104,7 +104,8 @@ impl Served {
                 | RequestKind::Gossip
                 | RequestKind::Layout
                 | RequestKind::SyncRoots
-                | RequestKind::Checkpoint | RequestKind::Reap
+                | RequestKind::Checkpoint
+                | RequestKind::Reap
         ) {
             core.env.record_activity();
         }

@@ -24,7 +24,9 @@ use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, Memb
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::reap::{ReapAnswer, ReapOrder};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
-pub use crate::wire::replica::{Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
+pub use crate::wire::replica::{
+    Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef,
+};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{
     RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeRoot,

@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
 use crate::ownership::node;
-use crate::tombstones::{read, tombstone_counts, wait_until_collected};
 use crate::recovery::caught_up;
 use crate::resp_client::{Connection, Reply};
+use crate::tombstones::{read, tombstone_counts, wait_until_collected};
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 /// The default of `storage.reap_after_ms`.

@@ -60,7 +60,8 @@ async fn examine(core: &Core) -> Examination {
         let within_ms = millis(began.elapsed()) / 2;
         // A node of an older release cannot report its tombstones.
         if let Ok(checkup) = &mut said
-            && let Ok(ExamineReply::Tombstones(report)) = ask_member(&core.peers, node, ExamineRequest::Tombstones).await
+            && let Ok(ExamineReply::Tombstones(report)) =
+                ask_member(&core.peers, node, ExamineRequest::Tombstones).await
         {
             checkup.gc = report;
         }

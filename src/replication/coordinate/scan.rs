@@ -306,7 +306,9 @@ impl Scan<'_> {
         let decode = |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.places.hash(), &key, &record)
         {
             Ok(state) => Ok((key, state)),
-            Err(error) => Err(PeerError { reason: format!("holds a record that cannot be read: {error}"), maybe_executed: false }),
+            Err(error) => {
+                Err(PeerError { reason: format!("holds a record that cannot be read: {error}"), maybe_executed: false })
+            }
         };
         records.into_iter().map(decode).collect()
     }

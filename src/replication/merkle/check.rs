@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 use crate::common::limits;
 use crate::model::types::{Copies, PartitionId};
-use crate::replication::merkle::forest::{Check, Forest};
+use crate::replication::merkle::forest::{Forest, Rescan};
 use crate::replication::merkle::tree::Tree;
 
 /// A record on a page.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Item {
+pub struct ScannedRecord {
     /// The record's namespaced key.
     pub key: Bytes,
     /// The replica count of the record's namespace.
@@ -27,7 +27,7 @@ pub struct Item {
 
 /// Identifies the next page to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Window {
+pub struct PageCursor {
     pub partition: PartitionId,
     /// The page starts after this key, or at the start of the partition if `None`.
     pub after: Option<Bytes>,
@@ -36,51 +36,53 @@ pub struct Window {
 
 /// The result of processing a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Page {
+pub enum ScanProgress {
     /// More pages follow.
     More,
     /// The scan is complete, and the partition now has trees.
     Built,
     /// The scan is complete, and the existing trees were correct.
-    Right,
+    Verified,
     /// The scan is complete, and the existing trees were incorrect and have been replaced.
-    Wrong,
+    Corrected,
     /// The page was discarded, because the partition was invalidated or too many keys were written during the read.
     Stale,
 }
 
 impl Forest {
     /// Returns the partition that is being scanned.
-    pub fn checking(&self) -> Option<PartitionId> {
+    pub fn scanned_partition(&self) -> Option<PartitionId> {
         self.check.as_ref().map(|check| check.partition)
     }
 
     /// Starts scanning a partition from its first key, and abandons any scan in progress.
-    pub fn begin_check(&mut self, partition: PartitionId) {
+    pub fn begin_scan(&mut self, partition: PartitionId) {
         let trees = BTreeMap::new();
-        self.check = Some(Check { partition, serial: 0, covered: None, trees, written: None });
+        self.check = Some(Rescan { partition, serial: 0, covered: None, trees, written: None });
     }
 
     /// Returns the next page to read, and starts tracking concurrent writes. Pass the page to [`Forest::take_page`].
-    pub fn next_page(&mut self) -> Option<Window> {
+    pub fn next_page(&mut self) -> Option<PageCursor> {
         self.serial += 1;
         let check = self.check.as_mut()?;
         check.serial = self.serial;
         check.written = Some(BTreeMap::new());
-        for change in self.flights.values().flatten() {
+        for change in self.pending.values().flatten() {
             check.announce(change);
         }
-        Some(Window { partition: check.partition, after: check.covered.clone(), serial: self.serial })
+        Some(PageCursor { partition: check.partition, after: check.covered.clone(), serial: self.serial })
     }
 
-    /// Adds a page to the new trees. The page must have been read after [`Forest::next_page`] returned `window`.
+    /// Adds a page to the new trees. The page must have been read after [`Forest::next_page`] returned `cursor`.
     /// `items` must be in key order, and `more` indicates whether further pages follow.
-    pub fn take_page(&mut self, window: &Window, items: Vec<Item>, more: bool) -> Page {
-        let Some(mut check) = self.check.take_if(|check| check.serial == window.serial) else { return Page::Stale };
+    pub fn take_page(&mut self, cursor: &PageCursor, items: Vec<ScannedRecord>, more: bool) -> ScanProgress {
+        let Some(mut check) = self.check.take_if(|check| check.serial == cursor.serial) else {
+            return ScanProgress::Stale;
+        };
         let mut written = check.written.take().unwrap_or_default();
         let last = items.last().map(|item| item.key.clone());
         if written.len() > limits::TREE_WRITTEN_MAX || (more && last.is_none()) {
-            return Page::Stale;
+            return ScanProgress::Stale;
         }
 
         if more && let Some(last) = &last {
@@ -100,23 +102,23 @@ impl Forest {
         if more {
             check.covered = last;
             self.check = Some(check);
-            return Page::More;
+            return ScanProgress::More;
         }
         self.finish(check)
     }
 
-    fn finish(&mut self, check: Check) -> Page {
+    fn finish(&mut self, check: Rescan) -> ScanProgress {
         let mut trees = check.trees;
         trees.retain(|_, tree| tree.root() != 0 || tree.records() != 0);
-        let Some(live) = self.entry(check.partition) else { return Page::Stale };
+        let Some(live) = self.entry(check.partition) else { return ScanProgress::Stale };
         if let Some(live) = live {
             live.retain(|_, tree| tree.root() != 0 || tree.records() != 0);
         }
 
         let page = match live {
-            None => Page::Built,
-            Some(live) if *live == trees => Page::Right,
-            Some(_) => Page::Wrong,
+            None => ScanProgress::Built,
+            Some(live) if *live == trees => ScanProgress::Verified,
+            Some(_) => ScanProgress::Corrected,
         };
         *live = Some(trees);
         page

@@ -43,7 +43,7 @@ impl Leaves {
 
 /// The result of comparing one level.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum DescentStep {
     /// Request the sums of the next level.
     Deeper,
     /// The trees are now equal, for example because an in-flight write has arrived.
@@ -78,7 +78,7 @@ impl Descent {
 
     /// Compares the local and remote sums. Returns `None` if either side does not have exactly one sum per requested
     /// node.
-    pub fn take(&mut self, own: &[u128], theirs: &[u128]) -> Option<Step> {
+    pub fn compare(&mut self, own: &[u128], theirs: &[u128]) -> Option<DescentStep> {
         if own.len() != self.nodes.len() || theirs.len() != self.nodes.len() {
             return None;
         }
@@ -87,22 +87,23 @@ impl Descent {
         let differ: Vec<u32> =
             self.nodes.iter().zip(pairs).filter(|(_, (own, theirs))| own != theirs).map(|(node, _)| *node).collect();
         if differ.is_empty() {
-            return Some(Step::Equal);
+            return Some(DescentStep::Equal);
         }
 
         if self.level == self.shape.depth() {
-            let most = usize::try_from(self.shape.leaves()).unwrap_or(usize::MAX) / 2;
-            let leaves = if differ.len() > most { Leaves::All } else { Leaves::Some(differ.into_iter().collect()) };
-            return Some(Step::Differ(leaves));
+            let max_leaves = usize::try_from(self.shape.leaves()).unwrap_or(usize::MAX) / 2;
+            let leaves =
+                if differ.len() > max_leaves { Leaves::All } else { Leaves::Some(differ.into_iter().collect()) };
+            return Some(DescentStep::Differ(leaves));
         }
 
         let fan = self.shape.level_bits(self.level + 1) - self.shape.level_bits(self.level);
         if differ.len() << fan > limits::SYNC_SUMS_MAX {
-            return Some(Step::Differ(Leaves::All));
+            return Some(DescentStep::Differ(Leaves::All));
         }
         self.level += 1;
         self.nodes = differ.iter().flat_map(|node| (node << fan)..((node + 1) << fan)).collect();
-        Some(Step::Deeper)
+        Some(DescentStep::Deeper)
     }
 }
 

@@ -13,11 +13,11 @@ use crate::model::types::{Copies, Epoch, PartitionId, Partitions};
 use crate::replication::merkle::tree::{Shape, Tree};
 
 /// The trees of one partition, keyed by replica count, because each replica count has different owners.
-pub(crate) type Trees = BTreeMap<Copies, Tree>;
+pub(crate) type PartitionTrees = BTreeMap<Copies, Tree>;
 
 /// The effect of a batch on one record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct RecordChange {
     /// The key's position in the hash space.
     pub position: u64,
     /// The namespaced key.
@@ -34,25 +34,25 @@ pub struct Change {
 
 /// A handle to an announced batch whose outcome is pending.
 #[derive(Debug)]
-#[must_use = "the forest waits for the outcome"]
-pub struct Flight(u64);
+#[must_use = "the outcome of the batch must be reported to the forest"]
+pub struct PendingBatch(u64);
 
 /// The state of a scan that builds new trees for one partition.
 #[derive(Debug)]
-pub(crate) struct Check {
+pub(crate) struct Rescan {
     pub(super) partition: PartitionId,
     pub(super) serial: u64,
     /// The last key that the new trees cover.
     pub(super) covered: Option<Bytes>,
-    pub(super) trees: Trees,
+    pub(super) trees: PartitionTrees,
     /// While a page is being read, the state of each key after `covered` that a concurrent write touches. It overrides
     /// the contents of the page.
     pub(super) written: Option<BTreeMap<Bytes, (Copies, Option<u64>)>>,
 }
 
-impl Check {
+impl Rescan {
     /// Notes an in-flight write. Until the write is stored, the record counts with its old digest.
-    pub(super) fn announce(&mut self, change: &Change) {
+    pub(super) fn announce(&mut self, change: &RecordChange) {
         if self.is_ahead(change)
             && let Some(written) = &mut self.written
         {
@@ -62,7 +62,7 @@ impl Check {
 
     /// Notes a stored write. Returns the new trees if the scan has already passed the key, so that the caller can
     /// update them.
-    pub(super) fn stored(&mut self, change: &Change) -> Option<&mut Trees> {
+    pub(super) fn stored(&mut self, change: &RecordChange) -> Option<&mut PartitionTrees> {
         if self.is_ahead(change) {
             if let Some(written) = &mut self.written {
                 written.insert(change.key.clone(), (change.copies, change.new));
@@ -72,7 +72,7 @@ impl Check {
         self.partition.holds(change.position).then_some(&mut self.trees)
     }
 
-    fn is_ahead(&self, change: &Change) -> bool {
+    fn is_ahead(&self, change: &RecordChange) -> bool {
         self.partition.holds(change.position) && self.covered.as_ref().is_none_or(|covered| change.key > *covered)
     }
 }
@@ -85,10 +85,10 @@ pub struct Forest {
     pub(super) shape: Shape,
     epoch: Epoch,
     /// The trees of each partition, or `None` while the partition's contents are unknown.
-    pub(super) live: Vec<Option<Trees>>,
-    pub(super) flights: BTreeMap<u64, Vec<Change>>,
+    pub(super) live: Vec<Option<PartitionTrees>>,
+    pub(super) pending: BTreeMap<u64, Vec<RecordChange>>,
     pub(super) serial: u64,
-    pub(super) check: Option<Check>,
+    pub(super) check: Option<Rescan>,
     empty: Tree,
 }
 
@@ -97,9 +97,9 @@ impl Forest {
     pub fn new(hash: ClusterHash, partitions: Partitions, epoch: Epoch) -> Self {
         let shape = Shape::of(partitions);
         let live = partitions.iter().map(|_| None).collect();
-        let flights = BTreeMap::new();
+        let pending = BTreeMap::new();
         let empty = Tree::new(shape);
-        Self { hash, partitions, shape, epoch, live, flights, serial: 0, check: None, empty }
+        Self { hash, partitions, shape, epoch, live, pending, serial: 0, check: None, empty }
     }
 
     /// Returns the shape of the trees.
@@ -124,7 +124,7 @@ impl Forest {
     }
 
     /// Moves the trees to a new epoch in which the store's contents are unchanged.
-    pub fn carry(&mut self, from: Epoch, to: Epoch) {
+    pub fn advance_epoch(&mut self, from: Epoch, to: Epoch) {
         if self.epoch == from {
             self.epoch = to;
         }
@@ -135,7 +135,7 @@ impl Forest {
     pub fn clear(&mut self) {
         self.live.fill(None);
         self.check = None;
-        self.flights.values_mut().flatten().for_each(|change| change.readable = false);
+        self.pending.values_mut().flatten().for_each(|change| change.readable = false);
     }
 
     /// Returns the partition count.
@@ -153,7 +153,7 @@ impl Forest {
     }
 
     /// Discards the trees of one partition, and abandons any scan of it.
-    pub fn forget(&mut self, partition: PartitionId) {
+    pub fn invalidate(&mut self, partition: PartitionId) {
         if let Some(entry) = self.entry(partition) {
             *entry = None;
         }
@@ -163,38 +163,40 @@ impl Forest {
     }
 
     /// Announces a batch before it is stored. `epoch` is the store epoch in which the batch was prepared.
-    pub fn begin(&mut self, epoch: Epoch, changes: Vec<Change>) -> Flight {
+    pub fn begin(&mut self, epoch: Epoch, changes: Vec<RecordChange>) -> PendingBatch {
         self.reset(epoch);
         if let Some(check) = &mut self.check {
             changes.iter().for_each(|change| check.announce(change));
         }
         self.serial += 1;
-        self.flights.insert(self.serial, changes);
-        Flight(self.serial)
+        self.pending.insert(self.serial, changes);
+        PendingBatch(self.serial)
     }
 
     /// Reports that a batch was stored, and applies it to the trees.
-    pub fn stored(&mut self, flight: &Flight) {
-        for change in self.flights.remove(&flight.0).into_iter().flatten() {
+    pub fn stored(&mut self, handle: &PendingBatch) {
+        for change in self.pending.remove(&handle.0).into_iter().flatten() {
             if change.readable {
                 self.apply(&change);
             } else {
-                self.forget(self.partitions.of(change.position));
+                self.invalidate(self.partitions.of(change.position));
             }
         }
     }
 
     /// Reports that a batch was definitely not stored.
-    pub fn refused(&mut self, flight: &Flight) {
+    pub fn rejected(&mut self, handle: &PendingBatch) {
         // If the forest was cleared after the announcement, a scan may since have used the announced, stale digests.
-        let changes = self.flights.remove(&flight.0).into_iter().flatten();
-        changes.filter(|change| !change.readable).for_each(|change| self.forget(self.partitions.of(change.position)));
+        let changes = self.pending.remove(&handle.0).into_iter().flatten();
+        changes
+            .filter(|change| !change.readable)
+            .for_each(|change| self.invalidate(self.partitions.of(change.position)));
     }
 
     /// Reports that the outcome of a batch is unknown, which invalidates its partitions.
-    pub fn in_doubt(&mut self, flight: &Flight) {
-        for change in self.flights.remove(&flight.0).into_iter().flatten() {
-            self.forget(self.partitions.of(change.position));
+    pub fn outcome_unknown(&mut self, handle: &PendingBatch) {
+        for change in self.pending.remove(&handle.0).into_iter().flatten() {
+            self.invalidate(self.partitions.of(change.position));
         }
     }
 
@@ -226,19 +228,19 @@ impl Forest {
         (tree_key, self.hash.tree_item(tree_key, digest))
     }
 
-    fn trees(&self, partition: PartitionId) -> Option<&Trees> {
+    fn trees(&self, partition: PartitionId) -> Option<&PartitionTrees> {
         self.live.get(self.partitions.place(partition)?)?.as_ref()
     }
 
-    pub(super) fn entry(&mut self, partition: PartitionId) -> Option<&mut Option<Trees>> {
+    pub(super) fn entry(&mut self, partition: PartitionId) -> Option<&mut Option<PartitionTrees>> {
         self.live.get_mut(self.partitions.place(partition)?)
     }
 
-    fn apply(&mut self, change: &Change) {
+    fn apply(&mut self, change: &RecordChange) {
         let shape = self.shape;
         let hash = self.hash;
         let tree_key = hash.tree_key(&change.key);
-        let replace = |trees: &mut Trees| {
+        let replace = |trees: &mut PartitionTrees| {
             let tree = trees.entry(change.copies).or_insert_with(|| Tree::new(shape));
             if let Some(old) = change.old {
                 tree.remove(tree_key, hash.tree_item(tree_key, old));

@@ -15,7 +15,7 @@ mod tree;
 #[cfg(test)]
 mod tests;
 
-pub use check::{Item, Page, Window};
-pub use compare::{Descent, Leaves, PeerDigests, Step};
-pub use forest::{Change, Flight, Forest};
+pub use check::{PageCursor, ScanProgress, ScannedRecord};
+pub use compare::{Descent, DescentStep, Leaves, PeerDigests};
+pub use forest::{Forest, PendingBatch, RecordChange};
 pub use tree::{Shape, Tree};

@@ -37,22 +37,22 @@ fn tree_of(records: &BTreeMap<Bytes, u64>) -> Tree {
 }
 
 /// A model store with its forest and its in-flight writes.
-struct Bench {
+struct Model {
     forest: Forest,
     stored: BTreeMap<Bytes, u64>,
-    flying: Vec<(Flight, Vec<Change>, bool)>,
+    in_flight: Vec<(PendingBatch, Vec<RecordChange>, bool)>,
     /// The page to read next. `page` holds its contents once it has been read.
-    window: Option<Window>,
-    page: Option<(Vec<Item>, bool)>,
+    cursor: Option<PageCursor>,
+    page: Option<(Vec<ScannedRecord>, bool)>,
 }
 
 #[derive(Debug, Clone)]
-enum Act {
+enum Action {
     /// Announces a batch. If the flag is set, it is stored immediately, and otherwise when its outcome is reported.
     Begin(Vec<(u8, Option<u64>)>, bool),
     Stored,
-    Refused,
-    InDoubt,
+    Rejected,
+    OutcomeUnknown,
     /// Requests the next page window.
     Open,
     /// Reads at most this many records of the page.
@@ -60,39 +60,39 @@ enum Act {
     Take,
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn actions() -> impl Strategy<Value = Vec<Action>> {
     let change = (0..24_u8, prop::option::weighted(0.7, 1..5_u64));
-    let act = prop_oneof![
-        4 => (prop::collection::vec(change, 1..4), any::<bool>()).prop_map(|(batch, early)| Act::Begin(batch, early)),
-        4 => Just(Act::Stored),
-        1 => Just(Act::Refused),
-        1 => Just(Act::InDoubt),
-        5 => Just(Act::Open),
-        5 => (1..8_usize).prop_map(Act::Read),
-        5 => Just(Act::Take),
+    let action = prop_oneof![
+        4 => (prop::collection::vec(change, 1..4), any::<bool>()).prop_map(|(batch, early)| Action::Begin(batch, early)),
+        4 => Just(Action::Stored),
+        1 => Just(Action::Rejected),
+        1 => Just(Action::OutcomeUnknown),
+        5 => Just(Action::Open),
+        5 => (1..8_usize).prop_map(Action::Read),
+        5 => Just(Action::Take),
     ];
-    prop::collection::vec(act, 1..120)
+    prop::collection::vec(action, 1..120)
 }
 
-impl Bench {
+impl Model {
     fn new() -> Self {
         let forest = Forest::new(hash(), partitions(1024), Epoch(1));
-        Self { forest, stored: BTreeMap::new(), flying: Vec::new(), window: None, page: None }
+        Self { forest, stored: BTreeMap::new(), in_flight: Vec::new(), cursor: None, page: None }
     }
 
-    fn run(&mut self, act: Act) {
-        match act {
-            Act::Begin(batch, early) => self.begin(batch, early),
-            Act::Stored => self.end(|forest, flight| forest.stored(flight), true),
-            Act::Refused if self.flying.first().is_some_and(|(_, _, early)| *early) => {}
-            Act::Refused => self.end(|forest, flight| forest.refused(flight), false),
+    fn run(&mut self, action: Action) {
+        match action {
+            Action::Begin(batch, early) => self.begin(batch, early),
+            Action::Stored => self.end(|forest, handle| forest.stored(handle), true),
+            Action::Rejected if self.in_flight.first().is_some_and(|(_, _, early)| *early) => {}
+            Action::Rejected => self.end(|forest, handle| forest.rejected(handle), false),
             // A batch with an unknown outcome may have been stored.
-            Act::InDoubt => self.end(|forest, flight| forest.in_doubt(flight), true),
-            Act::Open => self.open(),
-            Act::Read(count) => self.read(count),
-            Act::Take => {
+            Action::OutcomeUnknown => self.end(|forest, handle| forest.outcome_unknown(handle), true),
+            Action::Open => self.open(),
+            Action::Read(count) => self.read(count),
+            Action::Take => {
                 if let Some((items, more)) = self.page.take() {
-                    self.forest.take_page(&self.window.take().unwrap(), items, more);
+                    self.forest.take_page(&self.cursor.take().unwrap(), items, more);
                 }
             }
         }
@@ -100,24 +100,31 @@ impl Bench {
 
     /// Announces a batch. Like the real writer, it allows only one in-flight batch per key.
     fn begin(&mut self, batch: Vec<(u8, Option<u64>)>, early: bool) {
-        let mut changes: Vec<Change> = Vec::new();
+        let mut changes: Vec<RecordChange> = Vec::new();
         for (number, new) in batch {
             let key = key(number);
-            let busy = self.flying.iter().flat_map(|(_, changes, _)| changes).chain(&changes);
+            let busy = self.in_flight.iter().flat_map(|(_, changes, _)| changes).chain(&changes);
             if busy.into_iter().any(|change| change.key == key) {
                 continue;
             }
             let old = self.stored.get(&key).copied();
-            changes.push(Change { position: POSITION, key, copies: Copies::settled(3), old, new, readable: true });
+            changes.push(RecordChange {
+                position: POSITION,
+                key,
+                copies: Copies::settled(3),
+                old,
+                new,
+                readable: true,
+            });
         }
-        let flight = self.forest.begin(Epoch(1), changes.clone());
+        let handle = self.forest.begin(Epoch(1), changes.clone());
         if early {
             self.store(&changes);
         }
-        self.flying.push((flight, changes, early));
+        self.in_flight.push((handle, changes, early));
     }
 
-    fn store(&mut self, changes: &[Change]) {
+    fn store(&mut self, changes: &[RecordChange]) {
         for change in changes {
             match change.new {
                 Some(digest) => drop(self.stored.insert(change.key.clone(), digest)),
@@ -126,32 +133,32 @@ impl Bench {
         }
     }
 
-    fn end(&mut self, tell: impl FnOnce(&mut Forest, &Flight), stored: bool) {
-        if self.flying.is_empty() {
+    fn end(&mut self, report: impl FnOnce(&mut Forest, &PendingBatch), stored: bool) {
+        if self.in_flight.is_empty() {
             return;
         }
-        let (flight, changes, early) = self.flying.remove(0);
+        let (handle, changes, early) = self.in_flight.remove(0);
         if stored && !early {
             self.store(&changes);
         }
-        tell(&mut self.forest, &flight);
+        report(&mut self.forest, &handle);
     }
 
     fn open(&mut self) {
-        if self.window.is_some() {
+        if self.cursor.is_some() {
             return;
         }
-        if self.forest.checking().is_none() {
-            self.forest.begin_check(PARTITION);
+        if self.forest.scanned_partition().is_none() {
+            self.forest.begin_scan(PARTITION);
         }
-        self.window = self.forest.next_page();
+        self.cursor = self.forest.next_page();
     }
 
     fn read(&mut self, count: usize) {
-        let Some(window) = self.window.as_ref().filter(|_| self.page.is_none()) else { return };
-        let rest = self.stored.iter().filter(|(key, _)| window.after.as_ref().is_none_or(|after| *key > after));
-        let mut items: Vec<Item> = rest
-            .map(|(key, digest)| Item { key: key.clone(), copies: Copies::settled(3), digest: Some(*digest) })
+        let Some(cursor) = self.cursor.as_ref().filter(|_| self.page.is_none()) else { return };
+        let rest = self.stored.iter().filter(|(key, _)| cursor.after.as_ref().is_none_or(|after| *key > after));
+        let mut items: Vec<ScannedRecord> = rest
+            .map(|(key, digest)| ScannedRecord { key: key.clone(), copies: Copies::settled(3), digest: Some(*digest) })
             .collect();
         let more = items.len() > count;
         items.truncate(count);
@@ -161,27 +168,27 @@ impl Bench {
 
 proptest! {
     #[test]
-    fn a_known_tree_is_always_that_of_the_records(acts in acts()) {
-        let mut bench = Bench::new();
-        for act in acts {
-            bench.run(act);
-            if let (true, Some(tree)) = (bench.flying.is_empty(), bench.forest.tree(PARTITION, Copies::settled(3))) {
-                prop_assert_eq!(tree, &tree_of(&bench.stored));
+    fn known_tree_matches_the_records(actions in actions()) {
+        let mut model = Model::new();
+        for action in actions {
+            model.run(action);
+            if let (true, Some(tree)) = (model.in_flight.is_empty(), model.forest.tree(PARTITION, Copies::settled(3))) {
+                prop_assert_eq!(tree, &tree_of(&model.stored));
             }
         }
-        while !bench.flying.is_empty() {
-            bench.run(Act::Stored);
+        while !model.in_flight.is_empty() {
+            model.run(Action::Stored);
         }
         for _ in 0..100 {
-            bench.run(Act::Open);
-            bench.run(Act::Read(5));
-            bench.run(Act::Take);
+            model.run(Action::Open);
+            model.run(Action::Read(5));
+            model.run(Action::Take);
         }
-        prop_assert_eq!(bench.forest.tree(PARTITION, Copies::settled(3)), Some(&tree_of(&bench.stored)));
+        prop_assert_eq!(model.forest.tree(PARTITION, Copies::settled(3)), Some(&tree_of(&model.stored)));
     }
 
     #[test]
-    fn a_descent_finds_the_leaves_that_differ_and_no_others(
+    fn descent_finds_exactly_the_differing_leaves(
         records in prop::collection::btree_map(0..200_u8, 0..9_u64, 0..200),
         others in prop::collection::btree_map(0..200_u8, 0..9_u64, 0..6),
         count in prop::sample::select(vec![16_u32, 256, 1024, 65_536]),
@@ -205,21 +212,21 @@ proptest! {
         let found = loop {
             prop_assert!(descent.nodes().len() <= crate::common::limits::SYNC_SUMS_MAX);
             let sums = |tree: &Tree| tree.sums(descent.level(), descent.nodes()).unwrap();
-            match descent.clone().take(&sums(&own), &sums(&theirs)).unwrap() {
-                Step::Deeper => { descent.take(&sums(&own), &sums(&theirs)); }
+            match descent.clone().compare(&sums(&own), &sums(&theirs)).unwrap() {
+                DescentStep::Deeper => { descent.compare(&sums(&own), &sums(&theirs)); }
                 end => break end,
             }
         };
         match found {
-            Step::Equal => prop_assert!(differ.is_empty()),
-            Step::Differ(Leaves::Some(leaves)) => prop_assert_eq!(leaves, differ),
-            Step::Differ(Leaves::All) => prop_assert!(differ.len() * 2 > usize::try_from(shape.leaves()).unwrap()),
-            Step::Deeper => prop_assert!(false),
+            DescentStep::Equal => prop_assert!(differ.is_empty()),
+            DescentStep::Differ(Leaves::Some(leaves)) => prop_assert_eq!(leaves, differ),
+            DescentStep::Differ(Leaves::All) => prop_assert!(differ.len() * 2 > usize::try_from(shape.leaves()).unwrap()),
+            DescentStep::Deeper => prop_assert!(false),
         }
     }
 
     #[test]
-    fn what_either_side_lacks_is_told_apart(
+    fn digests_reveal_differences_in_both_directions(
         own in prop::collection::btree_map(0..30_u64, 0..3_u64, 0..30),
         theirs in prop::collection::btree_map(0..30_u64, 0..3_u64, 0..30),
     ) {
@@ -235,7 +242,7 @@ proptest! {
 }
 
 #[test]
-fn all_trees_of_a_node_stay_within_bounds_whatever_the_number_of_partitions() {
+fn total_leaves_are_bounded_for_any_partition_count() {
     for bits in 4..=16 {
         let count = 1_u32 << bits;
         let leaves = Shape::of(partitions(count)).leaves() * count;
@@ -244,7 +251,7 @@ fn all_trees_of_a_node_stay_within_bounds_whatever_the_number_of_partitions() {
 }
 
 #[test]
-fn sums_that_do_not_exist_are_refused() {
+fn invalid_nodes_and_leaves_are_rejected() {
     let tree = Tree::new(Shape::of(partitions(1024)));
     assert_eq!(tree.sums(0, &[0]), Some(vec![0]));
     assert_eq!(tree.sums(0, &[1]), None);
@@ -252,27 +259,27 @@ fn sums_that_do_not_exist_are_refused() {
     assert_eq!(tree.sums(2, &[255, u32::MAX]), None);
     assert_eq!(tree.sums(3, &[]), None);
     let shape = Shape::of(partitions(1024));
-    assert!(Tree::from_leaves(shape, vec![1; 256], 255, 2).is_none(), "leaves that do not add up");
+    assert!(Tree::from_leaves(shape, vec![1; 256], 255, 2).is_none(), "the leaves do not sum to the root");
     assert!(Tree::from_leaves(shape, vec![1; 255], 255, 2).is_none());
     assert!(Tree::from_leaves(shape, vec![1; 256], 256, 2).is_some());
 }
 
 /// Leaving a corrupt record out of the tree makes the tree differ from other replicas, which triggers a repair.
 #[test]
-fn a_record_that_cannot_be_read_is_missing_from_the_tree_until_it_is_overwritten() {
+fn corrupt_record_is_omitted_until_overwritten() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));
     let read = |forest: &mut Forest, digest| {
-        if forest.checking().is_none() {
-            forest.begin_check(PARTITION);
+        if forest.scanned_partition().is_none() {
+            forest.begin_scan(PARTITION);
         }
-        let window = forest.next_page().unwrap();
-        forest.take_page(&window, vec![Item { key: key(1), copies: Copies::settled(3), digest }], false)
+        let cursor = forest.next_page().unwrap();
+        forest.take_page(&cursor, vec![ScannedRecord { key: key(1), copies: Copies::settled(3), digest }], false)
     };
-    assert_eq!(read(&mut forest, Some(5)), Page::Built);
-    assert_eq!(read(&mut forest, Some(5)), Page::Right);
-    assert_eq!(read(&mut forest, None), Page::Wrong);
+    assert_eq!(read(&mut forest, Some(5)), ScanProgress::Built);
+    assert_eq!(read(&mut forest, Some(5)), ScanProgress::Verified);
+    assert_eq!(read(&mut forest, None), ScanProgress::Corrected);
     assert_eq!(forest.tree(PARTITION, Copies::settled(3)).unwrap().root(), 0);
-    let change = Change {
+    let change = RecordChange {
         position: POSITION,
         key: key(1),
         copies: Copies::settled(3),
@@ -280,69 +287,81 @@ fn a_record_that_cannot_be_read_is_missing_from_the_tree_until_it_is_overwritten
         new: Some(5),
         readable: false,
     };
-    let flight = forest.begin(Epoch(1), vec![change]);
-    forest.stored(&flight);
-    assert!(!forest.is_known(PARTITION), "what the tree said of the damaged record was taken for known");
-    assert_eq!(read(&mut forest, Some(5)), Page::Built);
+    let handle = forest.begin(Epoch(1), vec![change]);
+    forest.stored(&handle);
+    assert!(!forest.is_known(PARTITION), "the tree is still trusted after a corrupt record was overwritten");
+    assert_eq!(read(&mut forest, Some(5)), ScanProgress::Built);
 }
 
 #[test]
-fn another_epoch_of_the_storage_ends_all_knowledge_and_an_earlier_one_changes_nothing() {
+fn only_a_newer_epoch_discards_the_trees() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(5));
-    forest.begin_check(PARTITION);
-    let window = forest.next_page().unwrap();
-    assert_eq!(forest.take_page(&window, Vec::new(), false), Page::Built);
+    forest.begin_scan(PARTITION);
+    let cursor = forest.next_page().unwrap();
+    assert_eq!(forest.take_page(&cursor, Vec::new(), false), ScanProgress::Built);
     assert!(!forest.reset(Epoch(4)));
     assert!(forest.is_known(PARTITION));
-    forest.begin_check(PARTITION);
-    let window = forest.next_page().unwrap();
-    let flight = forest.begin(Epoch(6), Vec::new());
+    forest.begin_scan(PARTITION);
+    let cursor = forest.next_page().unwrap();
+    let handle = forest.begin(Epoch(6), Vec::new());
     assert!(!forest.is_known(PARTITION));
-    assert_eq!(forest.take_page(&window, Vec::new(), false), Page::Stale);
-    forest.stored(&flight);
+    assert_eq!(forest.take_page(&cursor, Vec::new(), false), ScanProgress::Stale);
+    forest.stored(&handle);
 }
 
 /// Otherwise a page that was read before the batch was stored would be trusted.
 #[test]
-fn a_batch_under_way_when_all_is_forgotten_puts_its_partition_in_doubt() {
+fn batch_in_flight_during_clear_invalidates_its_partition() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));
-    let change =
-        Change { position: POSITION, key: key(1), copies: Copies::settled(3), old: None, new: Some(5), readable: true };
-    let flight = forest.begin(Epoch(1), vec![change]);
+    let change = RecordChange {
+        position: POSITION,
+        key: key(1),
+        copies: Copies::settled(3),
+        old: None,
+        new: Some(5),
+        readable: true,
+    };
+    let handle = forest.begin(Epoch(1), vec![change]);
     forest.clear();
-    forest.begin_check(PARTITION);
-    let window = forest.next_page().unwrap();
-    assert_eq!(forest.take_page(&window, Vec::new(), false), Page::Built);
-    forest.stored(&flight);
+    forest.begin_scan(PARTITION);
+    let cursor = forest.next_page().unwrap();
+    assert_eq!(forest.take_page(&cursor, Vec::new(), false), ScanProgress::Built);
+    forest.stored(&handle);
     assert!(!forest.is_known(PARTITION));
 }
 
 #[test]
-fn when_partitions_are_cut_nothing_is_known_of_the_parts_and_what_is_under_way_puts_its_part_in_doubt() {
+fn batch_in_flight_during_split_invalidates_its_partition() {
     let mut forest = Forest::new(hash(), partitions(512), Epoch(1));
-    let (whole, rest) = (partitions(512).of(POSITION), partitions(1024).of(POSITION ^ 1 << 54));
+    let (parent, rest) = (partitions(512).of(POSITION), partitions(1024).of(POSITION ^ 1 << 54));
     let read = |forest: &mut Forest, partition: PartitionId, keys: &[u8]| {
-        forest.begin_check(partition);
-        let window = forest.next_page().unwrap();
-        let item = |number: &u8| Item { key: key(*number), copies: Copies::settled(3), digest: Some(5) };
-        forest.take_page(&window, keys.iter().map(item).collect(), false)
+        forest.begin_scan(partition);
+        let cursor = forest.next_page().unwrap();
+        let item = |number: &u8| ScannedRecord { key: key(*number), copies: Copies::settled(3), digest: Some(5) };
+        forest.take_page(&cursor, keys.iter().map(item).collect(), false)
     };
-    assert_eq!(read(&mut forest, whole, &[]), Page::Built);
-    let change =
-        Change { position: POSITION, key: key(1), copies: Copies::settled(3), old: None, new: Some(5), readable: true };
-    let flight = forest.begin(Epoch(1), vec![change.clone()]);
+    assert_eq!(read(&mut forest, parent, &[]), ScanProgress::Built);
+    let change = RecordChange {
+        position: POSITION,
+        key: key(1),
+        copies: Copies::settled(3),
+        old: None,
+        new: Some(5),
+        readable: true,
+    };
+    let handle = forest.begin(Epoch(1), vec![change.clone()]);
     forest.repartition(partitions(1024));
-    assert!(!forest.is_known(whole) && !forest.is_known(PARTITION));
+    assert!(!forest.is_known(parent) && !forest.is_known(PARTITION));
     assert_eq!(forest.shape(), Shape::of(partitions(1024)));
-    assert_eq!([read(&mut forest, PARTITION, &[]), read(&mut forest, rest, &[])], [Page::Built, Page::Built]);
-    forest.stored(&flight);
-    assert!(
-        !forest.is_known(PARTITION) && forest.is_known(rest),
-        "a page from before the batch was taken for the truth"
+    assert_eq!(
+        [read(&mut forest, PARTITION, &[]), read(&mut forest, rest, &[])],
+        [ScanProgress::Built, ScanProgress::Built]
     );
-    assert_eq!(read(&mut forest, PARTITION, &[1]), Page::Built);
-    let flight = forest.begin(Epoch(1), vec![Change { key: key(2), ..change }]);
-    forest.stored(&flight);
-    assert_eq!(read(&mut forest, PARTITION, &[1, 2]), Page::Right);
+    forest.stored(&handle);
+    assert!(!forest.is_known(PARTITION) && forest.is_known(rest), "a page that predates the batch was trusted");
+    assert_eq!(read(&mut forest, PARTITION, &[1]), ScanProgress::Built);
+    let handle = forest.begin(Epoch(1), vec![RecordChange { key: key(2), ..change }]);
+    forest.stored(&handle);
+    assert_eq!(read(&mut forest, PARTITION, &[1, 2]), ScanProgress::Verified);
     assert_eq!(forest.tree(rest, Copies::settled(3)).unwrap().records(), 0);
 }

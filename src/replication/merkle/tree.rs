@@ -4,7 +4,7 @@ use crate::common::limits;
 use crate::model::types::Partitions;
 
 /// The base-2 logarithm of the number of children of an inner node.
-const FAN_BITS: u32 = 4;
+const FANOUT_BITS: u32 = 4;
 
 /// The number of leaves in each tree of a cluster. Every node derives it from the partition count, so that trees are
 /// comparable and their total size per node is bounded.
@@ -33,12 +33,12 @@ impl Shape {
 
     /// Returns the number of levels below the root. The last level holds the leaves.
     pub fn depth(self) -> u32 {
-        self.bits.div_ceil(FAN_BITS)
+        self.bits.div_ceil(FANOUT_BITS)
     }
 
     /// Returns the base-2 logarithm of the number of nodes on a level. Level 0 is the root.
     pub(crate) fn level_bits(self, level: u32) -> u32 {
-        level.saturating_mul(FAN_BITS).min(self.bits)
+        level.saturating_mul(FANOUT_BITS).min(self.bits)
     }
 }
 

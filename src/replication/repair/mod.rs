@@ -32,9 +32,9 @@ use crate::replication::repair::recovery::Recovery;
 use crate::replication::repair::sync::SyncState;
 
 /// The interface from repair to ownership changes, which are implemented in a higher layer.
-pub(crate) trait OwnerChanges: Send + Sync {
+pub(crate) trait OwnershipChanges: Send + Sync {
     /// Returns whether an administrator has paused this node's copy task.
-    fn holds_copying(&self, view: &ClusterView) -> bool;
+    fn is_copy_paused(&self, view: &ClusterView) -> bool;
 
     /// Adds fetched records to the progress of the copy task.
     fn copied(&self, records: u64, bytes: u64);
@@ -46,13 +46,13 @@ pub(crate) trait OwnerChanges: Send + Sync {
 /// The state that the repair jobs share.
 pub(crate) struct Repairer {
     base: Base,
-    pub(crate) owner_changes: Arc<dyn OwnerChanges>,
+    pub(crate) ownership: Arc<dyn OwnershipChanges>,
     pub(crate) sync: Arc<SyncState>,
     /// The state for detecting rolled-back stores.
     pub(crate) recovery: Recovery,
     gc: Mutex<GcState>,
     /// The timeout for a request to one replica.
-    pub(crate) patience: Duration,
+    pub(crate) replica_timeout: Duration,
     /// A random number that distinguishes this run of the process from all others.
     pub(crate) nonce: u64,
     pub(crate) started: Instant,
@@ -67,14 +67,19 @@ impl Deref for Repairer {
 }
 
 impl Repairer {
-    pub(crate) fn new(base: Base, owner_changes: Arc<dyn OwnerChanges>, patience: Duration, env: &Env) -> Arc<Self> {
+    pub(crate) fn new(
+        base: Base,
+        ownership: Arc<dyn OwnershipChanges>,
+        replica_timeout: Duration,
+        env: &Env,
+    ) -> Arc<Self> {
         Arc::new(Self {
             base,
-            owner_changes,
+            ownership,
             sync: Arc::new(SyncState::new(env.rng("sync"))),
             recovery: Recovery::default(),
             gc: Mutex::default(),
-            patience,
+            replica_timeout,
             nonce: env.rng("life").next_u64(),
             started: Instant::now(),
         })

@@ -11,7 +11,7 @@
 //! 4. Wait until this node has received all records of the other owners. Merging discards the duplicates, and from then
 //!    on the records themselves show that the duplicates are superseded.
 //!
-//! A single unreachable member blocks this process, just as it blocks the dropping of tombstones.
+//! A single member that is down blocks this process, just as it blocks garbage collection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,12 +28,12 @@ use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 
 /// The timeout for querying a member's status or tasks.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Hints younger than this do not block a pass, because some always exist under load.
 const HINT_AGE: Duration = Duration::from_secs(60);
 /// The timeout for step 4. Without it, one record that an owner rejects would block the pass, and with it the warning,
 /// forever.
-const COMPARING_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Runs the loop that drops request IDs.
 pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
@@ -43,40 +43,40 @@ pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
         pause(limits::DEADLINE_MAX).await;
         let Some(until) = needed else { continue };
 
-        let proof = prove(&base, &sync).await;
+        let result = rule_out_duplicates(&base, &sync).await;
         let names = replaced.lock().sent_twice.len();
-        match proof {
+        match result {
             Ok(()) => replaced.lock().release(until),
             Err(why) if names >= limits::RETRY_MARKERS_WARNING => {
                 tracing::warn!(
                     names,
                     why,
-                    "names of repeated writes pile up: start or remove the members that are away"
+                    "request IDs of retried writes are accumulating; start or remove the members that are down"
                 );
             }
-            Err(why) => tracing::debug!(names, why, "names of repeated writes are not dropped now"),
+            Err(why) => tracing::debug!(names, why, "failed to release the request IDs of retried writes; will retry"),
         }
     }
 }
 
 /// Performs steps 2 to 4 of the module documentation.
-async fn prove(base: &Base, sync: &SyncState) -> Result<(), String> {
+async fn rule_out_duplicates(base: &Base, sync: &SyncState) -> Result<(), String> {
     let view = base.view();
     all_have_delivered(base).await?;
     pause(limits::DEADLINE_MAX + HINT_AGE).await;
     all_have_delivered(base).await?;
 
     let delivered = Instant::now();
-    while delivered.elapsed() < COMPARING_MAX {
+    while delivered.elapsed() < SYNC_TIMEOUT {
         pause(limits::SYNC_INTERVAL).await;
         if view.layout().next.is_some() || base.view().version() != view.version() {
-            return Err("owners are changing".to_owned());
+            return Err("ownership is changing".to_owned());
         }
         if sync.has_taken_all_since(delivered) {
             return Ok(());
         }
-        if let Some(away) = view.others().find(|member| !base.peer(*member).is_connected()) {
-            return Err(format!("{} is away", view.name_of(away)));
+        if let Some(down) = view.others().find(|member| !base.peer(*member).is_connected()) {
+            return Err(format!("{} is down", view.name_of(down)));
         }
     }
     Err("replicas still differ: see `dynamomini repair`".to_owned())
@@ -93,24 +93,24 @@ async fn all_have_delivered(base: &Base) -> Result<(), String> {
 }
 
 async fn has_delivered(peers: &Peers, member: NodeId) -> Result<(), String> {
-    let ask = async |request| {
-        peers.request(member, request, CallOptions::internal(PATIENCE)).await.map_err(|error| error.reason)
+    let send = async |request| {
+        peers.request(member, request, CallOptions::internal(REQUEST_TIMEOUT)).await.map_err(|error| error.reason)
     };
 
-    let status = match ask(Request::Status).await? {
+    let status = match send(Request::Status).await? {
         Reply::Status(status) => status,
         other => return Err(unexpected(other).reason),
     };
     if !status.hints_counted || status.hints_for.iter().any(|hints| hints.oldest_ms >= millis(HINT_AGE)) {
-        return Err("still keeps hints".to_owned());
+        return Err("still has undelivered hints".to_owned());
     }
 
-    let report = match ask(Request::Tasks(TasksRequest { order: TaskOrder::List, everywhere: false })).await? {
+    let report = match send(Request::Tasks(TasksRequest { order: TaskOrder::List, everywhere: false })).await? {
         Reply::Tasks(report) => report,
         other => return Err(unexpected(other).reason),
     };
     if report.tasks.iter().any(|task| task.kind == TaskKind::Shed && !task.state.has_ended()) {
-        return Err("has not cleaned up after a change of owners".to_owned());
+        return Err("has not finished the cleanup after an ownership change".to_owned());
     }
     Ok(())
 }

@@ -2,13 +2,17 @@
 
 use crate::common::limits;
 
-/// Splits records, in order, into messages of at most `most` records. A message also ends with the record that makes it
+/// Splits records, in order, into messages of at most `max_records` records. A message also ends with the record that makes it
 /// reach [`limits::SYNC_BYTES`], so it can exceed that size.
-pub(crate) fn pack<T>(records: impl IntoIterator<Item = T>, most: usize, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+pub(crate) fn pack<T>(
+    records: impl IntoIterator<Item = T>,
+    max_records: usize,
+    size: impl Fn(&T) -> usize,
+) -> Vec<Vec<T>> {
     let mut messages = Vec::new();
     let mut bytes = 0;
     for record in records {
-        let is_full = |message: &Vec<T>| message.len() >= most || bytes >= limits::SYNC_BYTES;
+        let is_full = |message: &Vec<T>| message.len() >= max_records || bytes >= limits::SYNC_BYTES;
         if messages.last().is_none_or(is_full) {
             messages.push(Vec::new());
             bytes = 0;
@@ -27,14 +31,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_bounded_in_count_and_bytes_and_all_go_in_order() {
+    fn messages_are_bounded_and_ordered() {
         let counts = |sizes: &[usize]| -> Vec<usize> {
             let messages = pack(sizes.iter().enumerate(), 5, |(_, size)| **size);
-            assert!(messages.iter().flatten().copied().eq(sizes.iter().enumerate()), "order or content is lost");
+            assert!(messages.iter().flatten().copied().eq(sizes.iter().enumerate()), "records were reordered or lost");
             messages.iter().map(Vec::len).collect()
         };
         assert_eq!(counts(&[]), [0; 0]);
-        assert_eq!(counts(&[limits::SYNC_BYTES; 3]), [1, 1, 1], "large records travel together");
+        assert_eq!(counts(&[limits::SYNC_BYTES; 3]), [1, 1, 1], "large records must not share a message");
         assert_eq!(counts(&[10, limits::SYNC_BYTES, 10, 10]), [2, 2]);
         assert_eq!(counts(&[1; 6]), [5, 1]);
     }

@@ -193,7 +193,7 @@ impl ReadGate {
         self.state().renewing += 1;
         let renewing = Renewing(self);
         let epoch = engine.renew_epoch(from, reason).await?;
-        trees.with(|forest| forest.carry(from, epoch));
+        trees.with(|forest| forest.advance_epoch(from, epoch));
 
         let mut state = self.state();
         if state.epoch == from {

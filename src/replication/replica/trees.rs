@@ -20,7 +20,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
 use crate::placement::view::ClusterView;
-use crate::replication::merkle::{Change, Flight, Forest, Item, Shape};
+use crate::replication::merkle::{Forest, PendingBatch, RecordChange, ScannedRecord, Shape};
 use crate::replication::replica::batch::Changed;
 use crate::replication::replica::errors::leaves_open;
 use crate::replication::replica::garbage::{Garbage, NEVER};
@@ -160,7 +160,7 @@ impl Trees {
         if !resting {
             state.suspected.retain(|_, at| at.elapsed() < SUSPECT_REST);
             state.suspected.insert(partition, Instant::now());
-            state.forest.forget(partition);
+            state.forest.invalidate(partition);
         }
     }
 
@@ -186,14 +186,14 @@ impl Trees {
         copies: &[(Namespace, Copies)],
         key: &Bytes,
         record: &Bytes,
-    ) -> Option<(Item, Option<RecordError>)> {
+    ) -> Option<(ScannedRecord, Option<RecordError>)> {
         let number = copies_of(copies, key)?;
         let (digest, error) = match record::check(&self.hash, key, record) {
             // What a later version of the program wrote is whole.
             Ok(()) | Err(RecordError::UnknownFormat(_)) => (record::digest(record), None),
             Err(error) => (None, Some(error)),
         };
-        Some((Item { key: key.clone(), copies: number, digest }, error))
+        Some((ScannedRecord { key: key.clone(), copies: number, digest }, error))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -203,13 +203,13 @@ impl Trees {
 
 impl State {
     /// Notes that it is unknown whether a batch was stored.
-    fn unknown_outcome(&mut self, flight: &Flight) {
-        self.forest.in_doubt(flight);
+    fn unknown_outcome(&mut self, flight: &PendingBatch) {
+        self.forest.outcome_unknown(flight);
         self.garbage.close_window();
         self.unknown_outcome = Some(Instant::now());
     }
 
-    fn change(&self, hash: &ClusterHash, changed: &Changed) -> Option<Change> {
+    fn change(&self, hash: &ClusterHash, changed: &Changed) -> Option<RecordChange> {
         let Changed { ref storage_key, before, after, .. } = *changed;
         let name = record::namespace_of(&storage_key.key)?;
         let copies = copies_of_namespace(&self.copies, name)?;
@@ -220,7 +220,7 @@ impl State {
             Before::Nothing | Before::Unreadable => None,
         };
         let readable = before != Before::Unreadable;
-        Some(Change { position, key: storage_key.key.clone(), copies, old, new: after, readable })
+        Some(RecordChange { position, key: storage_key.key.clone(), copies, old, new: after, readable })
     }
 }
 
@@ -242,7 +242,7 @@ fn copies_of_namespace(copies: &[(Namespace, Copies)], name: &str) -> Option<Cop
 #[derive(Debug)]
 pub(crate) struct Landing<'a> {
     trees: &'a Trees,
-    flight: Option<Flight>,
+    flight: Option<PendingBatch>,
     /// The records of the batch that are dead or will expire.
     mortal: Vec<(TreeId, StorageKey, Lifetime)>,
     wall_ms: u64,
@@ -256,7 +256,7 @@ impl Landing<'_> {
         match written {
             Ok(()) => state.forest.stored(&flight),
             Err(error) if leaves_open(error) => state.unknown_outcome(&flight),
-            Err(_) => return state.forest.refused(&flight),
+            Err(_) => return state.forest.rejected(&flight),
         }
 
         self.mortal.iter().for_each(|(tree, _, lifetime)| state.garbage.stored(*tree, lifetime.dead_at));

@@ -93,7 +93,7 @@ async fn round(mover: &Arc<Mover>, view: &ClusterView) -> bool {
 
     let is_news = mover.ownership.state().cleaned_up != version;
     if is_news
-        && sync::knows_all(&mover.repairer)
+        && sync::all_trees_built(&mover.repairer)
         && not_owned(mover, view).is_empty()
         && mover.view().version() == version
     {

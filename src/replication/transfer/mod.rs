@@ -45,7 +45,7 @@ use crate::model::types::{Epoch, NodeId, NodeName};
 use crate::placement::layout::{Ballot, Layout, Obstacle, Prepared, Report, Vote, VoteRejection};
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
-use crate::replication::repair::{OwnerChanges, Repairer};
+use crate::replication::repair::{OwnershipChanges, Repairer};
 use crate::replication::transfer::progress::Work;
 use crate::replication::transfer::state_file::{Files, SavedLayout, save};
 use crate::replication::transfer::task_file::Tasks;
@@ -271,8 +271,8 @@ impl Ownership {
     }
 }
 
-impl OwnerChanges for Ownership {
-    fn holds_copying(&self, view: &ClusterView) -> bool {
+impl OwnershipChanges for Ownership {
+    fn is_copy_paused(&self, view: &ClusterView) -> bool {
         self.tasks.holds_copying(view)
     }
 

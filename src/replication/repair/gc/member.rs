@@ -64,7 +64,7 @@ pub(crate) async fn serve(repairer: &Arc<Repairer>, request: GcRequest) -> Resul
         GcStep::Drain => member.drain().await.map(|()| GcReply::Done)?,
         GcStep::Confirm(trees) => member.confirm(&trees).await?,
         GcStep::Commit(checkpoints) => {
-            recovery::keep(repairer, &checkpoints).await.map_err(|error| storage_error(&error))?;
+            recovery::store_checkpoints(repairer, &checkpoints).await.map_err(|error| storage_error(&error))?;
             GcReply::Done
         }
         GcStep::Purge { tree, watermark } => member.purge(tree, watermark).await.map(|()| GcReply::Done)?,
@@ -247,7 +247,7 @@ impl Member<'_> {
         replica.last_seen_writes().clear();
         // A crash must not remove a tombstone on which the other owners rely.
         replica.flush().await.map_err(|error| storage_error(&error))?;
-        let checkpoint = recovery::advance(self.repairer).await.map_err(|error| storage_error(&error))?;
+        let checkpoint = recovery::write_checkpoint(self.repairer).await.map_err(|error| storage_error(&error))?;
 
         // The second bound keeps the watermark before the sync step even if the round has stalled. The frontier that a
         // purge leaves behind claims that all owners had exchanged every version up to that time.

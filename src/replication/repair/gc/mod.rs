@@ -19,6 +19,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(crate) use member::serve;
+pub(crate) use status::{Blocker, status};
 use tokio::time::Instant;
 
 use crate::common::limits;
@@ -30,9 +32,6 @@ use crate::replication::replica::garbage::NEVER;
 use crate::replication::replica::trees::copies_of;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::sync::TreeId;
-
-pub(crate) use member::serve;
-pub(crate) use status::{Blocker, status};
 
 /// The garbage collection state of one node.
 #[derive(Debug, Default)]

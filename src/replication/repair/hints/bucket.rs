@@ -34,14 +34,14 @@ pub(super) async fn deliver(
             let owners = Owners::of(&view, tree);
             match (owners.contains(target), owners.contains(repairer.id)) {
                 (true, true) => drop(sync::hand_over(repairer, target, tree).await.map_err(|error| error.to_string())?),
-                (true, false) => deliver_kept(repairer, &view, target, tree).await?,
+                (true, false) => deliver_unowned(repairer, &view, target, tree).await?,
                 (false, _) => {}
             }
         }
     }
 
     if repairer.view().version() != view.version() {
-        return Err("owners are changing".to_owned());
+        return Err("ownership is changing".to_owned());
     }
 
     let hint_digest = bucket_hint.map_or(0, |bucket_hint| bucket_hint.digest);
@@ -52,14 +52,14 @@ pub(super) async fn deliver(
 
 /// Delivers this node's records of a tree that it does not own. Delivered records are deleted only if cleanup has
 /// finished. Before that, they may be from earlier ownership and must first be synchronized with all owners.
-async fn deliver_kept(
+async fn deliver_unowned(
     repairer: &Arc<Repairer>,
     view: &ClusterView,
     target: NodeId,
     tree: TreeId,
 ) -> Result<(), String> {
     let copies = repairer.replica.trees().copies();
-    let drops = repairer.owner_changes.has_cleaned_up(view.version());
+    let may_delete = repairer.ownership.has_cleaned_up(view.version());
     let page = (limits::HINT_PAGE_MAX, limits::SYNC_BYTES);
     let mut walk = repairer.replica.walk(tree.partition, page).paced(&repairer.pace, &repairer.meters);
 
@@ -68,7 +68,7 @@ async fn deliver_kept(
         // the records.
         let by_layout = repairer.by_layout.begin();
         if repairer.view().version() != view.version() {
-            return Err("owners are changing".to_owned());
+            return Err("ownership is changing".to_owned());
         }
 
         let as_hint = |(key, stored): (Bytes, Bytes)| {
@@ -80,7 +80,7 @@ async fn deliver_kept(
         let items: Vec<(Bytes, Bytes)> = records.into_iter().filter_map(as_hint).collect();
 
         let count = items.len();
-        let done = deliver_page(repairer, target, items, drops).await;
+        let done = deliver_page(repairer, target, items, may_delete).await;
         drop(by_layout);
         if done.delivered < count {
             walk.throttle().await;

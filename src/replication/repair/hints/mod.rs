@@ -21,42 +21,44 @@ use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::hints::page::{Page, deliver_page};
+use crate::replication::repair::hints::page::{DeliveryCounts, deliver_page};
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::hints::HintCounts;
 use crate::storage::StorageKey;
 
 /// The delivery interval while hints are pending.
-const TICK: Duration = Duration::from_millis(500);
+const DELIVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry delay after a target failed to accept its hints.
-const REST: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The interval for recounting a target's hints when none are known or its hint budget appears to be exhausted.
-const RECOUNT: Duration = Duration::from_secs(60);
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the delivery loop.
 pub(crate) async fn deliver(repairer: Arc<Repairer>) {
     let mut counted: BTreeMap<NodeId, Instant> = BTreeMap::new();
-    let mut refused: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut failed_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
         let view = repairer.view();
         counted.retain(|target, _| view.members().contains_key(target));
         for target in view.others() {
             let connected = repairer.peer(target).is_connected();
-            let some = repairer.replica.hint_budget().has_some(target);
-            let resting = refused.get(&target).is_some_and(|at| at.elapsed() < REST);
+            let has_hints = repairer.replica.hint_budget().has_some(target);
+            let is_backing_off = failed_at.get(&target).is_some_and(|at| at.elapsed() < RETRY_DELAY);
 
             // Count every target's hints once, to find those stored before a restart. Recount periodically if the
             // target is reachable, or if its budget appears exhausted, which renewed hints can cause.
             let due = match counted.get(&target) {
                 None => true,
-                Some(at) => at.elapsed() >= RECOUNT && (connected || repairer.replica.hint_budget().is_spent(target)),
+                Some(at) => {
+                    at.elapsed() >= RECOUNT_INTERVAL && (connected || repairer.replica.hint_budget().is_spent(target))
+                }
             };
 
-            if due || (connected && some && repairer.replica.is_whole() && !resting) {
+            if due || (connected && has_hints && repairer.replica.is_whole() && !is_backing_off) {
                 if deliver_to(&repairer, target).await {
-                    refused.remove(&target);
+                    failed_at.remove(&target);
                 } else {
-                    refused.insert(target, Instant::now());
+                    failed_at.insert(target, Instant::now());
                 }
                 counted.insert(target, Instant::now());
             }
@@ -68,25 +70,25 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
 /// Waits for the next tick. If no hints are pending, it first waits for a new hint, a new view or a recount.
 async fn wait_for_hints(base: &Base, view: &ClusterView) {
     if base.replica.hint_budget().is_idle() {
-        let news = async {
+        let change = async {
             tokio::select! {
                 biased;
                 () = base.replica.hint_budget().news() => {}
                 _ = base.views.wait_for_change(view.digest()) => {}
-                () = sleep(RECOUNT) => {}
+                () = sleep(RECOUNT_INTERVAL) => {}
             }
         };
-        wait_idle(news).await;
+        wait_idle(change).await;
     }
-    base.env.tick(TICK).await;
+    base.env.tick(DELIVERY_INTERVAL).await;
 }
 
 /// Scans the hints for one target, delivers them while it is reachable, and counts those that remain. Returns `false`
 /// if a delivery or the scan failed.
 async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
     let mut walk = repairer.replica.walk_hints(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
-    let mut left = HintCounts::default();
-    let mut took = true;
+    let mut remaining = HintCounts::default();
+    let mut succeeded = true;
     repairer.replica.hint_budget().begin_count(target);
     let mut delivering = None;
 
@@ -95,36 +97,36 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
             Ok(Some(page)) => page,
             Ok(None) => break,
             Err(error) => {
-                tracing::debug!(%error, "hints cannot be read now");
+                tracing::debug!(%error, "failed to read hints; will retry");
                 repairer.replica.hint_budget().stored(&[target]);
                 return false;
             }
         };
 
-        if delivering.is_none() && !page.is_empty() && takes_hints(repairer, target) {
+        if delivering.is_none() && !page.is_empty() && can_deliver(repairer, target) {
             delivering = Some(repairer.replica.hint_budget().begin_delivery(target));
         }
 
         let is_bucket_hint = |key: &Bytes| hint_record::record_key(key).is_some_and(|of| hint_record::is_all(&of));
         let (bucket_hints, hints): (Vec<_>, Vec<_>) = page.into_iter().partition(|(key, _)| is_bucket_hint(key));
         for (key, value) in bucket_hints {
-            took &= deliver_bucket_hint(repairer, target, &key, &value, &mut left).await;
+            succeeded &= deliver_bucket_hint(repairer, target, &key, &value, &mut remaining).await;
         }
 
-        if !hints.is_empty() && !deliver_hints(repairer, target, hints, &mut left).await {
+        if !hints.is_empty() && !deliver_hints(repairer, target, hints, &mut remaining).await {
             repairer.replica.hint_budget().stored(&[target]);
             return false;
         }
     }
 
-    repairer.replica.hint_budget().end_count(target, left);
+    repairer.replica.hint_budget().end_count(target, remaining);
     drop(delivering);
-    took
+    succeeded
 }
 
 /// Returns whether hints can be delivered to the target now. A rolled-back store must catch up first, because it may
 /// hold records whose tombstones the other nodes have already dropped.
-fn takes_hints(base: &Base, target: NodeId) -> bool {
+fn can_deliver(base: &Base, target: NodeId) -> bool {
     base.peer(target).is_connected() && base.replica.is_whole()
 }
 
@@ -134,20 +136,20 @@ async fn deliver_bucket_hint(
     target: NodeId,
     key: &Bytes,
     value: &Bytes,
-    left: &mut HintCounts,
+    remaining: &mut HintCounts,
 ) -> bool {
     let Some(StorageKey { bucket, .. }) = hint_record::record_key(key) else { return true };
     let bucket_hint = HintRecord::decode(value);
     let made_ms = bucket_hint.map_or(0, |bucket_hint| bucket_hint.made_ms);
-    if !takes_hints(repairer, target) {
-        left.add_bucket_hint(bucket, made_ms);
+    if !can_deliver(repairer, target) {
+        remaining.add_bucket_hint(bucket, made_ms);
         return true;
     }
 
     let delivered = bucket::deliver(repairer, target, bucket, bucket_hint).await;
     if let Err(why) = &delivered {
-        tracing::debug!(%target, %bucket, why, "what is marked for an owner was not delivered whole");
-        left.add_bucket_hint(bucket, made_ms);
+        tracing::debug!(%target, %bucket, why, "failed to deliver a bucket hint completely; will retry");
+        remaining.add_bucket_hint(bucket, made_ms);
     }
     delivered.is_ok()
 }
@@ -158,20 +160,23 @@ async fn deliver_hints(
     repairer: &Arc<Repairer>,
     target: NodeId,
     items: Vec<(Bytes, Bytes)>,
-    left: &mut HintCounts,
+    remaining: &mut HintCounts,
 ) -> bool {
     let count = items.len();
     let made = |value: &Bytes| HintRecord::decode(value).map_or(0, |hint| hint.made_ms);
     let hints: Vec<(usize, u64)> = items.iter().map(|(key, value)| (key.len() + value.len(), made(value))).collect();
 
     let began = Instant::now();
-    let done =
-        if takes_hints(repairer, target) { deliver_page(repairer, target, items, true).await } else { Page::default() };
+    let done = if can_deliver(repairer, target) {
+        deliver_page(repairer, target, items, true).await
+    } else {
+        DeliveryCounts::default()
+    };
     repairer.pace.throttle(&repairer.meters, began.elapsed()).await;
 
     // A partly delivered page counts in full, because the outcomes of individual hints are not tracked.
     if done.delivered < count {
-        hints.into_iter().for_each(|(bytes, made_ms)| left.add(bytes, made_ms));
+        hints.into_iter().for_each(|(bytes, made_ms)| remaining.add(bytes, made_ms));
     }
-    done.refused == 0 || done.delivered > 0
+    done.failed == 0 || done.delivered > 0
 }

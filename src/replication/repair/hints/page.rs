@@ -24,14 +24,14 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError};
 
 /// The timeout for one message of hinted records.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outcome of delivering a page of hints.
 #[derive(Default)]
-pub(super) struct Page {
+pub(super) struct DeliveryCounts {
     pub(super) delivered: usize,
     /// The number of hints that failed because the target or the local store was unavailable.
-    pub(super) refused: usize,
+    pub(super) failed: usize,
 }
 
 /// A hint and the record that it refers to.
@@ -43,21 +43,21 @@ struct Delivery {
     drop_with: Option<Vec<NodeId>>,
 }
 
-/// Delivers one page in one or more messages. If `drops` is set, a fallback node deletes each delivered record that has
+/// Delivers one page in one or more messages. If `may_delete` is set, a fallback node deletes each delivered record that has
 /// no other hint.
 pub(super) async fn deliver_page(
     repairer: &Arc<Repairer>,
     target: NodeId,
     items: Vec<(Bytes, Bytes)>,
-    drops: bool,
-) -> Page {
-    let mut page = Page::default();
+    may_delete: bool,
+) -> DeliveryCounts {
+    let mut page = DeliveryCounts::default();
     let work = repairer.in_flight.begin();
-    let hints = match hints(repairer, target, items, drops).await {
+    let hints = match load_deliveries(repairer, target, items, may_delete).await {
         Ok(hints) => hints,
         Err(error) => {
-            tracing::debug!(%target, %error, "hints cannot be read now");
-            return Page { refused: 1, ..page };
+            tracing::debug!(%target, %error, "failed to read hinted records; will retry");
+            return DeliveryCounts { failed: 1, ..page };
         }
     };
 
@@ -67,15 +67,15 @@ pub(super) async fn deliver_page(
             match outcome {
                 Ok(()) => page.delivered += 1,
                 Err(ServeError::Unavailable(why)) => {
-                    page.refused += 1;
-                    tracing::debug!(%target, why, "a hint was not delivered");
+                    page.failed += 1;
+                    tracing::debug!(%target, why, "failed to deliver a hint; will retry");
                 }
                 // The error concerns only this record, so the remaining records can still be delivered.
-                Err(error) => tracing::warn!(%target, %error, "a hint cannot be delivered"),
+                Err(error) => tracing::warn!(%target, %error, "the target rejected a hinted record; will retry"),
             }
         }
 
-        if page.refused > 0 && page.delivered == 0 {
+        if page.failed > 0 && page.delivered == 0 {
             break;
         }
     }
@@ -90,38 +90,38 @@ pub(super) async fn deliver_page(
 
 /// Loads the records for a page of hints, in order. A corrupt hint is rewritten. A corrupt record is left to
 /// anti-entropy on an owner, and dropped on a fallback node.
-async fn hints(
+async fn load_deliveries(
     base: &Base,
     target: NodeId,
     items: Vec<(Bytes, Bytes)>,
-    drops: bool,
+    may_delete: bool,
 ) -> Result<Vec<Delivery>, ServeError> {
-    let places: Vec<(StorageKey, Option<HintRecord>)> = items
+    let entries: Vec<(StorageKey, Option<HintRecord>)> = items
         .into_iter()
         .filter_map(|(key, value)| Some((hint_record::record_key(&key)?, HintRecord::decode(&value))))
         .collect();
     let records =
-        base.replica.fetch_to_give(places.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
+        base.replica.fetch_to_give(entries.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
 
-    let mut hints = Vec::with_capacity(places.len());
-    for ((storage_key, hint), record) in places.into_iter().zip(records) {
+    let mut hints = Vec::with_capacity(entries.len());
+    for ((storage_key, hint), record) in entries.into_iter().zip(records) {
         let hint_digest = hint.map_or(0, |hint| hint.digest);
         let owners = drop_with(base, &storage_key);
-        let stands_in = owners.is_some();
-        let drop_with = owners.filter(|_| drops);
+        let is_fallback = owners.is_some();
+        let drop_with = owners.filter(|_| may_delete);
 
         if record.as_ref().is_some_and(|record| base.replica.verify(&storage_key.key, record).is_err()) {
-            if stands_in {
+            if is_fallback {
                 // Anti-entropy does not cover fallback nodes, so the corrupt record would otherwise stay forever.
-                tracing::warn!(%target, bucket = %storage_key.bucket, "what was kept for an owner cannot be read and is dropped");
+                tracing::warn!(%target, bucket = %storage_key.bucket, "discarding a corrupt record that was held for another node");
                 hints.push(Delivery { storage_key, hint_digest, record: None, drop_with });
             }
         } else if hint.is_none() && record.is_some() {
             // The hint's key has all the information needed to rewrite it. A corrupt hint without a record takes the
             // next branch and is removed.
-            tracing::warn!(%target, bucket = %storage_key.bucket, "a damaged hint is made anew");
-            let place = hint_record::storage_key(target, &storage_key);
-            base.replica.hint(storage_key, vec![place]).await?;
+            tracing::warn!(%target, bucket = %storage_key.bucket, "rewriting a corrupt hint");
+            let hint_key = hint_record::storage_key(target, &storage_key);
+            base.replica.hint(storage_key, vec![hint_key]).await?;
         } else {
             hints.push(Delivery { storage_key, hint_digest, record, drop_with });
         }
@@ -135,13 +135,13 @@ async fn deliver_message(
     target: NodeId,
     hints: Vec<Delivery>,
 ) -> Vec<Result<(), ServeError>> {
-    let held = if large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
+    let held = if is_large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
     let digest = |hint: &Delivery| hint.record.as_deref().and_then(record::digest);
     let to_send =
         |hint: &&Delivery| hint.record.is_some() && held.get(&hint.storage_key).copied().flatten() != digest(hint);
     let sent: Vec<&Delivery> = hints.iter().filter(to_send).collect();
 
-    let mut refused: BTreeMap<StorageKey, ServeError> = BTreeMap::new();
+    let mut errors: BTreeMap<StorageKey, ServeError> = BTreeMap::new();
     if !sent.is_empty() {
         let write = |hint: &&Delivery| {
             let record = Blob(hint.record.clone().unwrap_or_default());
@@ -149,41 +149,42 @@ async fn deliver_message(
         };
         let writes = Request::Apply(sent.iter().map(write).collect());
 
-        let outcomes = match repairer.peers.request_in_bulk(target, writes, Instant::now() + PATIENCE).await {
+        let outcomes = match repairer.peers.request_in_bulk(target, writes, Instant::now() + DELIVERY_TIMEOUT).await {
             Ok((Reply::Apply(outcomes), _)) if outcomes.len() == sent.len() => outcomes,
             Ok((other, _)) => vec![Err(ServeError::Unavailable(unexpected(other).reason)); sent.len()],
             Err(error) => vec![Err(ServeError::Unavailable(error.reason)); sent.len()],
         };
         let failed =
             sent.iter().zip(outcomes).filter_map(|(hint, outcome)| Some((hint.storage_key.clone(), outcome.err()?)));
-        refused.extend(failed);
+        errors.extend(failed);
     }
 
-    let forgotten = hints.into_iter().map(|hint| {
+    let removals = hints.into_iter().map(|hint| {
         let delivered = hint.record.as_deref().and_then(record::digest);
-        let refused = refused.remove(&hint.storage_key);
+        let errors = errors.remove(&hint.storage_key);
         async move {
-            if let Some(error) = refused {
+            if let Some(error) = errors {
                 return Err(error);
             }
             let Delivery { storage_key, hint_digest, drop_with, .. } = hint;
             repairer.replica.remove_hint(RemoveHint { storage_key, target, hint_digest, delivered, drop_with }).await
         }
     });
-    join_all(forgotten).await
+    join_all(removals).await
 }
 
 /// Returns whether the records are large enough to justify first asking which of them the target already has.
-fn large(hints: &[Delivery]) -> bool {
+fn is_large(hints: &[Delivery]) -> bool {
     hints.iter().filter_map(|hint| hint.record.as_ref()).map(Bytes::len).sum::<usize>() >= limits::HINTS_PROBE_BYTES
 }
 
 /// Fetches the target's digests for these records. If the request fails, the map is empty.
 async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTreeMap<StorageKey, Option<u64>> {
     let storage_keys = hints.iter().map(|hint| key_ref(&hint.storage_key)).collect();
-    let asked = repairer.peers.fetch(target, storage_keys, true, CallOptions::internal(repairer.patience)).await;
+    let response =
+        repairer.peers.fetch(target, storage_keys, true, CallOptions::internal(repairer.replica_timeout)).await;
     let digest = |fetched| if let Ok(Fetched::Digest(digest)) = fetched { Some(digest) } else { None };
-    let digests = asked.unwrap_or_default().into_iter().map(digest);
+    let digests = response.unwrap_or_default().into_iter().map(digest);
     hints.iter().map(|hint| hint.storage_key.clone()).zip(digests).collect()
 }
 

@@ -1,5 +1,5 @@
-//! A storage that lost writes may have lost a hint, and kept the record that this node stands in for. Nobody compares
-//! what a stand-in holds, so that record would reach no owner and stay for ever.
+//! Recreates hints after a store has lost writes. The store may have lost a hint but kept its record. Anti-entropy does
+//! not cover fallback nodes, so that record would never reach an owner or be removed.
 
 use futures_util::future::try_join_all;
 
@@ -13,15 +13,15 @@ use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
-/// Makes hints for all owners of each record that this node holds and does not own.
-pub(super) async fn make_anew(base: &Base) -> Result<(), ServeError> {
+/// Creates hints for all owners of each record that this node holds but does not own.
+pub(super) async fn recreate(base: &Base) -> Result<(), ServeError> {
     let view = base.view();
-    // Once owners have changed, the cleanup hands over all that is not owned, and that may be much.
+    // After an ownership change, the cleanup hands over every unowned record, and there may be very many.
     if view.version() > 0 {
         return Ok(());
     }
 
-    // As the cluster was founded, each partition is one bucket.
+    // Until the first ownership change, each partition is exactly one bucket.
     for (partition, bucket) in view.partitions().iter().zip(view.partitions().buckets()) {
         let owners = |(namespace, copies)| (namespace, Owners::of(&view, TreeId { partition, copies }).read);
         let not_owned = view.copies_of_each().map(owners).filter(|(_, owners)| !owners.contains(&base.id));

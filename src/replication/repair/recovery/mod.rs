@@ -1,12 +1,12 @@
-//! A disk may be put back to an older copy. A node that went on with it would serve old values, bring deleted keys
-//! back, and give new writes the names of lost ones.
+//! Detects and repairs a store that was rolled back to an older copy. Such a store would serve stale values, resurrect
+//! deleted keys and reuse the dots of lost writes.
 //!
-//! Checking the files does not help: an older copy is intact. So each node tells the others how far its
-//! storage has come ([`Checkpoint`]), they keep it on their disks, and remember what they saw in it since
-//! ([`last_seen_writes`]); a node that starts asks what they last saw of it before it answers reads and names versions
-//! ([`decide`]). One that is behind, or that knows by itself that it may have lost writes, takes a new epoch and
-//! *catches up* ([`catch_up`]): what the others have dropped since leaves it, what they lack stays, and once its trees
-//! were brought together with theirs it answers reads again. Nothing here moves records by itself but for that.
+//! An older copy is intact, so checksums cannot reveal it. Instead, each node sends a checkpoint of its store to the
+//! other members. They persist it, and remember the last writes that they saw since ([`last_seen_writes`]). A starting
+//! node compares its store with those observations before it serves reads or assigns dots ([`decide`]).
+//!
+//! A store that is behind, or that may have lost writes, gets a new epoch and *catches up* ([`catch_up`]). It discards
+//! the versions that the other owners have removed, keeps those that they lack, and synchronizes its trees with theirs.
 
 pub(super) mod catch_up;
 pub(super) mod decide;
@@ -18,21 +18,21 @@ pub(super) mod settle;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub(crate) use decide::{advance, answer, keep, last_word};
+pub(crate) use decide::{send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::types::NodeId;
 
-/// Pause between looks while something is not as it should be.
-const TICK: Duration = Duration::from_millis(500);
+/// The delay between retries during recovery.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What this node knows of how its storage was seen, and of the others'.
+/// The state for exchanging checkpoints.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// Members that have said, since this process started, what they last saw of this node.
+    /// The members that have reported their observations of this store since the process started.
     heard: Mutex<BTreeSet<NodeId>>,
-    /// Held while what is kept of checkpoints is read and written.
-    keeping: tokio::sync::Mutex<()>,
+    /// Serializes access to the stored checkpoints.
+    checkpoint_lock: tokio::sync::Mutex<()>,
 }
 
 impl Recovery {

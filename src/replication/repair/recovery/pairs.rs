@@ -12,24 +12,24 @@ use crate::replication::replica::places::Owners;
 use crate::wire::sync::TreeId;
 
 /// The number of pairs that are exchanged concurrently.
-pub(super) const FILLED_AT_ONCE: usize = 16;
+pub(super) const EXCHANGE_CONCURRENCY: usize = 16;
 
 /// A tree and another owner of it.
 pub(super) type Pair = (TreeId, NodeId);
 
-/// The pairs that are equal already.
+/// Returns the pairs whose trees are already equal.
 pub(super) async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
     let mut by_peer: BTreeMap<NodeId, Vec<TreeId>> = BTreeMap::new();
     pairs.iter().for_each(|(tree, peer)| by_peer.entry(*peer).or_default().push(*tree));
-    let asked = by_peer.iter().map(|(peer, trees)| async {
+    let comparisons = by_peer.iter().map(|(peer, trees)| async {
         let equal = sync::equal(repairer, *peer, trees).await;
         equal.into_iter().map(|tree| (tree, *peer)).collect::<Vec<Pair>>()
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(comparisons).await.into_iter().flatten().collect()
 }
 
-/// The trees that this node owns with their other owners: first one owner of each tree, then the next, so that all of
-/// them share the work.
+/// Returns every owned tree with each of its other owners. The first owners of all trees come first, which spreads the
+/// work.
 pub(super) fn pairs(base: &Base) -> Vec<Pair> {
     let view = base.view();
     let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
@@ -41,7 +41,7 @@ pub(super) fn pairs(base: &Base) -> Vec<Pair> {
     pairs.into_iter().map(|((_, peer), tree)| (tree, peer)).collect()
 }
 
-/// The owners of a tree beside this node.
+/// Returns the owners of a tree other than this node.
 pub(super) fn co_owners(base: &Base, tree: TreeId) -> Vec<NodeId> {
     let view = base.view();
     Owners::of(&view, tree).read.iter().copied().filter(|node| *node != base.id).collect()

@@ -19,8 +19,8 @@ use crate::model::types::NodeId;
 use crate::model::version::Ballot;
 use crate::replication::base::Base;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::recovery::TICK;
-use crate::replication::repair::recovery::pairs::{FILLED_AT_ONCE, equal, pairs};
+use crate::replication::repair::recovery::RETRY_INTERVAL;
+use crate::replication::repair::recovery::pairs::{EXCHANGE_CONCURRENCY, equal, pairs};
 use crate::replication::repair::sync::fill;
 use crate::replication::replica::acceptor::{CEILING_MARGIN, Unsettled};
 use crate::wire::consensus::Fenced;
@@ -28,7 +28,7 @@ use crate::wire::consensus::Fenced;
 /// How long a promise may stay open before its proposer is assumed to be gone.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-/// Settles whenever there is a reason to.
+/// Runs the loop that settles whenever promises may have been forgotten or abandoned.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let acceptor = repairer.replica.acceptor();
     let mut abandoned = Ballot::NONE;
@@ -42,15 +42,15 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         let Some(unsettled) = acceptor.unsettled(abandoned) else { continue };
         match settle(&repairer, &unsettled).await {
             Ok(()) => acceptor.settled(&unsettled),
-            Err(reason) => tracing::debug!(reason, "cannot settle consensus promises yet; will retry"),
+            Err(reason) => tracing::debug!(reason, "failed to settle consensus promises; will retry"),
         }
     }
 }
 
 async fn settle(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), String> {
     let (version, epoch) = (repairer.view().version(), repairer.replica.epoch());
-    let mut open = pairs(repairer);
-    let owners: BTreeSet<NodeId> = open.iter().map(|(_, owner)| *owner).collect();
+    let mut pending = pairs(repairer);
+    let owners: BTreeSet<NodeId> = pending.iter().map(|(_, owner)| *owner).collect();
     let check = || {
         let view = repairer.view();
         if view.version() != version || view.layout().next.is_some() {
@@ -68,17 +68,17 @@ async fn settle(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), S
     fence(repairer, &owners, unsettled.ballot).await?;
 
     loop {
-        let equal: BTreeSet<_> = equal(repairer, &open).await.into_iter().collect();
-        let different = open.into_iter().filter(|pair| !equal.contains(pair));
+        let equal: BTreeSet<_> = equal(repairer, &pending).await.into_iter().collect();
+        let different = pending.into_iter().filter(|pair| !equal.contains(pair));
         let fills =
             different.map(|(tree, owner)| async move { (!fill(repairer, owner, tree).await).then_some((tree, owner)) });
-        open = run_concurrently(fills, FILLED_AT_ONCE).filter_map(std::future::ready).collect().await;
+        pending = run_concurrently(fills, EXCHANGE_CONCURRENCY).filter_map(std::future::ready).collect().await;
 
         check()?;
-        if open.is_empty() {
+        if pending.is_empty() {
             return Ok(());
         }
-        pause(TICK).await;
+        pause(RETRY_INTERVAL).await;
     }
 }
 

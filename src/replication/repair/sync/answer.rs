@@ -14,7 +14,7 @@ use crate::net::Identity;
 use crate::replication::base::Base;
 use crate::replication::merkle::{Leaves, PeerDigests};
 use crate::replication::repair::Repairer;
-use crate::replication::repair::sync::records::{Range, walk};
+use crate::replication::repair::sync::records::{LeafRange, walk};
 use crate::replication::replica::places::Owners;
 use crate::replication::replica::storage_error;
 use crate::wire::blob::Blob;
@@ -23,27 +23,27 @@ use crate::wire::sync::{RecordsPage, RecordsRequest, RootVerdict, SumsRequest, T
 
 /// Compares a peer's roots with this node's.
 pub(crate) fn roots(repairer: &Repairer, from: &Identity, roots: &[TreeRoot]) -> Result<Vec<RootVerdict>, ServeError> {
-    let peer = node(from)?;
-    bounded(roots.len(), limits::SYNC_ROOTS_MAX)?;
+    let peer = peer_id(from)?;
+    check_limit(roots.len(), limits::SYNC_ROOTS_MAX)?;
     Ok(roots.iter().map(|root| verdict(repairer, peer, root)).collect())
 }
 
 fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
     let tree = root.tree;
-    repairer.sync.busy.take_back(tree.partition, peer);
+    repairer.sync.locks.end_lease(tree.partition, peer);
     if check_owned(repairer, tree).is_err() {
         return RootVerdict::NotOwner;
     }
 
     match repairer.replica.current_root(tree) {
         Some(own) if own == root.root => {
-            let spread = repairer.sync.random(|rng| rng.random_range(super::SPREAD));
+            let spread = repairer.sync.random(|rng| rng.random_range(super::JITTER));
             repairer.sync.schedule().verified(peer, tree, Some(own), Instant::now(), spread);
             RootVerdict::Equal
         }
         Some(_)
             if repairer.replica.offers(tree).is_some()
-                && !repairer.sync.busy.is_taken(tree.partition, peer)
+                && !repairer.sync.locks.is_taken(tree.partition, peer)
                 && (!repairer.replica.hint_budget().is_delivering(peer) || repairer.peer(peer).is_catching_up()) =>
         {
             RootVerdict::Differs
@@ -54,14 +54,14 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
 
 /// Returns the requested sums from one of this node's trees.
 pub(crate) fn sums(repairer: &Repairer, from: &Identity, request: &SumsRequest) -> Result<Vec<u128>, ServeError> {
-    begin(repairer, node(from)?, request.tree)?;
-    bounded(request.nodes.len(), limits::SYNC_SUMS_MAX)?;
+    begin(repairer, peer_id(from)?, request.tree)?;
+    check_limit(request.nodes.len(), limits::SYNC_SUMS_MAX)?;
     if repairer.replica.current_root(request.tree).is_none() {
-        return Err(ServeError::Unavailable("this node does not know yet what it holds of the partition".to_owned()));
+        return Err(ServeError::Unavailable("this node has not built the partition's hash tree yet".to_owned()));
     }
 
     let sums = repairer.replica.trees().sums(request.tree, request.level, &request.nodes);
-    sums.ok_or_else(|| ServeError::Invalid("there are no such nodes in a tree of this cluster".to_owned()))
+    sums.ok_or_else(|| ServeError::Invalid("the requested hash tree nodes do not exist".to_owned()))
 }
 
 /// Returns a page of the records in the requested leaves that the peer lacks, and the tree keys that this node wants in
@@ -71,20 +71,19 @@ pub(crate) async fn records(
     from: &Identity,
     request: RecordsRequest,
 ) -> Result<RecordsPage, ServeError> {
-    let peer = node(from)?;
+    let peer = peer_id(from)?;
     begin(repairer, peer, request.tree)?;
-    let catches_up =
-        || ServeError::Unavailable("this node catches up, and may hold what others have dropped".to_owned());
-    let offered = repairer.replica.offers(request.tree).ok_or_else(catches_up)?;
-    bounded(request.held.len(), limits::SYNC_DIGESTS_MAX)?;
-    bounded(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
+    let catching_up = || ServeError::Unavailable("this node is catching up and may hold deleted records".to_owned());
+    let offered = repairer.replica.offers(request.tree).ok_or_else(catching_up)?;
+    check_limit(request.held.len(), limits::SYNC_DIGESTS_MAX)?;
+    check_limit(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
 
     // This fails only if the semaphore is closed, which never happens.
-    let turn = repairer.sync.answers.acquire().await;
+    let permit = repairer.sync.page_permits.acquire().await;
     let began = Instant::now();
 
     let bytes = |key: Option<Blob>| key.map(|key| Bytes::copy_from_slice(&key));
-    let range = Range {
+    let range = LeafRange {
         tree: request.tree,
         leaves: Leaves::from_list(&request.leaves),
         after: bytes(request.after),
@@ -104,11 +103,11 @@ pub(crate) async fn records(
     let covered = covered.await.map_err(|error| storage_error(&error))?;
 
     if repairer.replica.offers(request.tree) != Some(offered) {
-        return Err(catches_up());
+        return Err(catching_up());
     }
 
-    drop(turn);
-    repairer.pace.throttle_with(super::exchange::haste(repairer, peer), &repairer.meters, began.elapsed()).await;
+    drop(permit);
+    repairer.pace.throttle_with(super::exchange::priority(repairer, peer), &repairer.meters, began.elapsed()).await;
     Ok(RecordsPage { records, covered: covered.map(Blob), wanted: held.wanted() })
 }
 
@@ -116,7 +115,7 @@ pub(crate) async fn records(
 fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeError> {
     repairer.places.check_partition(tree.partition)?;
     check_owned(repairer, tree)?;
-    if repairer.sync.busy.lend(tree.partition, peer) {
+    if repairer.sync.locks.grant_lease(tree.partition, peer) {
         return Ok(());
     }
     Err(ServeError::Unavailable(format!("partition {} is busy with another exchange", tree.partition)))
@@ -129,21 +128,21 @@ fn check_owned(base: &Base, tree: TreeId) -> Result<(), ServeError> {
         return Ok(());
     }
     let TreeId { partition, copies } = tree;
-    Err(ServeError::Invalid(format!("owns none of the {copies} copies of partition {partition}")))
+    Err(ServeError::Invalid(format!("this node does not own partition {partition} for replication factor {copies}")))
 }
 
-fn node(from: &Identity) -> Result<NodeId, ServeError> {
+fn peer_id(from: &Identity) -> Result<NodeId, ServeError> {
     match from {
         Identity::Node(name) => Ok(ClusterHash::node_id(name)),
         Identity::Admin(_) | Identity::Client { .. } => {
-            Err(ServeError::Forbidden("only nodes compare trees with nodes".to_owned()))
+            Err(ServeError::Forbidden("only nodes can compare hash trees".to_owned()))
         }
     }
 }
 
-fn bounded(count: usize, most: usize) -> Result<(), ServeError> {
-    if count <= most {
+fn check_limit(count: usize, limit: usize) -> Result<(), ServeError> {
+    if count <= limit {
         return Ok(());
     }
-    Err(ServeError::Limit(format!("{count} entries in one message of anti-entropy, the limit is {most}")))
+    Err(ServeError::Limit(format!("the anti-entropy request has {count} entries, the limit is {limit}")))
 }

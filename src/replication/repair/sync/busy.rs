@@ -23,40 +23,40 @@ enum Holder {
 
 /// The partitions that are busy.
 #[derive(Debug, Default)]
-pub(crate) struct Busy {
+pub(crate) struct PartitionLocks {
     held: Mutex<BTreeMap<PartitionId, Holder>>,
 }
 
 /// A guard that reserves a partition for a local exchange until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Hold<'a> {
-    busy: &'a Busy,
+pub(crate) struct PartitionGuard<'a> {
+    busy: &'a PartitionLocks,
     partition: PartitionId,
 }
 
-impl Drop for Hold<'_> {
+impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
         self.busy.held().remove(&self.partition);
     }
 }
 
-impl Busy {
+impl PartitionLocks {
     fn held(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Holder>> {
         self.held.lock()
     }
 
     /// Reserves a partition for a local exchange. Returns `None` if the partition is busy.
-    pub(crate) fn hold(&self, partition: PartitionId) -> Option<Hold<'_>> {
+    pub(crate) fn hold(&self, partition: PartitionId) -> Option<PartitionGuard<'_>> {
         let mut held = self.held();
         if is_taken(&held, partition, None) {
             return None;
         }
         held.insert(partition, Holder::Own);
-        Some(Hold { busy: self, partition })
+        Some(PartitionGuard { busy: self, partition })
     }
 
     /// Grants or renews a peer's lease on a partition. Returns `false` if another exchange is using the partition.
-    pub(crate) fn lend(&self, partition: PartitionId, peer: NodeId) -> bool {
+    pub(crate) fn grant_lease(&self, partition: PartitionId, peer: NodeId) -> bool {
         let mut held = self.held();
         if is_taken(&held, partition, Some(peer)) {
             return false;
@@ -66,7 +66,7 @@ impl Busy {
     }
 
     /// Ends the peer's lease on the partition, if it has one.
-    pub(crate) fn take_back(&self, partition: PartitionId, peer: NodeId) {
+    pub(crate) fn end_lease(&self, partition: PartitionId, peer: NodeId) {
         let mut held = self.held();
         if matches!(held.get(&partition), Some(Holder::Peer(of, _)) if *of == peer) {
             held.remove(&partition);
@@ -92,21 +92,21 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_partition_is_worked_on_with_one_peer_at_a_time() {
-        let busy = Busy::default();
+    async fn partition_has_one_exchange_at_a_time() {
+        let busy = PartitionLocks::default();
         let at = PartitionId(1);
         let hold = busy.hold(at).unwrap();
         assert!(busy.hold(at).is_none());
-        assert!(!busy.lend(at, NodeId(1)));
+        assert!(!busy.grant_lease(at, NodeId(1)));
         drop(hold);
-        assert!(busy.lend(at, NodeId(1)) && busy.lend(at, NodeId(1)));
-        assert!(!busy.lend(at, NodeId(2)));
+        assert!(busy.grant_lease(at, NodeId(1)) && busy.grant_lease(at, NodeId(1)));
+        assert!(!busy.grant_lease(at, NodeId(2)));
         assert!(busy.hold(at).is_none());
-        busy.take_back(at, NodeId(2));
-        assert!(busy.hold(at).is_none(), "it was not that peer's");
+        busy.end_lease(at, NodeId(2));
+        assert!(busy.hold(at).is_none(), "another peer holds the lease");
         tokio::time::advance(LEASE * 2).await;
-        assert!(busy.lend(at, NodeId(2)), "a silent peer keeps it for ever");
-        busy.take_back(at, NodeId(2));
+        assert!(busy.grant_lease(at, NodeId(2)), "the lease of a silent peer must expire");
+        busy.end_lease(at, NodeId(2));
         assert!(busy.hold(at).is_some());
     }
 }

@@ -11,40 +11,40 @@ use tokio::time::Instant;
 use crate::common::{env, limits};
 use crate::model::types::PartitionId;
 use crate::replication::base::Base;
-use crate::replication::merkle::{Item, Page, Window};
+use crate::replication::merkle::{PageCursor, ScanProgress, ScannedRecord};
 use crate::replication::repair::Repairer;
 use crate::replication::replica::pace::Haste;
 use crate::storage::StoreError;
 
 /// The delay after a read error.
-const REST: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The extra delay after each page of a known partition, as a multiple of the time that the page took. Unknown
 /// partitions are limited only by the background throttle.
-const PAUSE_KNOWN: u32 = 19;
+const RESCAN_PAUSE_FACTOR: u32 = 19;
 
 /// Runs the scan loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let mut next_check = Instant::now() + limits::TREE_CHECK_INTERVAL;
-    let mut place = 0;
+    let mut index = 0;
     let mut tried = None;
 
     loop {
         repairer.replica.follow_epoch();
-        let kept = repairer.sync.known();
-        // After a split, `kept` can briefly lag behind the forest. Skip partitions that the forest does not have.
+        let maintained = repairer.sync.known();
+        // After a split, `maintained` can briefly lag behind the forest. Skip partitions that the forest does not have.
         let unknown = repairer.replica.trees().with(|forest| {
-            let is_of_these = |partition| forest.partitions().place(partition).is_some();
-            next_unknown(&kept, tried, |partition| forest.is_known(partition) || !is_of_these(partition))
+            let is_in_forest = |partition| forest.partitions().place(partition).is_some();
+            next_unknown(&maintained, tried, |partition| forest.is_known(partition) || !is_in_forest(partition))
         });
         tried = unknown.or(tried);
 
-        let Ok(count) = u32::try_from(kept.len().max(1)) else { return };
+        let Ok(count) = u32::try_from(maintained.len().max(1)) else { return };
         let (partition, pause) = match unknown {
             Some(partition) => (partition, 0),
-            None if Instant::now() >= next_check && !kept.is_empty() => {
+            None if Instant::now() >= next_check && !maintained.is_empty() => {
                 next_check = Instant::now() + limits::TREE_CHECK_INTERVAL / count;
-                place += 1;
-                (kept[place % kept.len()], PAUSE_KNOWN)
+                index += 1;
+                (maintained[index % maintained.len()], RESCAN_PAUSE_FACTOR)
             }
             None => {
                 next_check = next_check.min(Instant::now() + limits::TREE_CHECK_INTERVAL / count);
@@ -53,9 +53,9 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             }
         };
 
-        if let Err(error) = read(&repairer, partition, pause).await {
-            tracing::debug!(%partition, %error, "a partition cannot be read for its trees now");
-            env::pause(REST).await;
+        if let Err(error) = scan_partition(&repairer, partition, pause).await {
+            tracing::debug!(%partition, %error, "failed to scan a partition for its hash trees; will retry");
+            env::pause(RETRY_DELAY).await;
         }
     }
 }
@@ -67,13 +67,13 @@ fn next_unknown(
     tried: Option<PartitionId>,
     is_known: impl Fn(PartitionId) -> bool,
 ) -> Option<PartitionId> {
-    let (before, behind) = owned.split_at(owned.partition_point(|partition| Some(*partition) <= tried));
-    behind.iter().chain(before).copied().find(|partition| !is_known(*partition))
+    let (before, after) = owned.split_at(owned.partition_point(|partition| Some(*partition) <= tried));
+    after.iter().chain(before).copied().find(|partition| !is_known(*partition))
 }
 
 /// Scans one partition to its end, or until the scan is invalidated.
-async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> Result<(), StoreError> {
-    repairer.replica.trees().with(|forest| forest.begin_check(partition));
+async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> Result<(), StoreError> {
+    repairer.replica.trees().with(|forest| forest.begin_scan(partition));
     let mut unreadable = 0;
     loop {
         let began = Instant::now();
@@ -91,9 +91,9 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
 
         let worked = began.elapsed();
         // Catching up compares trees, so it cannot proceed until they are built.
-        let haste = Haste::urgent_if(repairer.replica.gate().catching_up().is_some());
-        repairer.pace.throttle_with(haste, &repairer.meters, worked).await;
-        if pause == 0 && page != Page::Stale {
+        let priority = Haste::urgent_if(repairer.replica.gate().catching_up().is_some());
+        repairer.pace.throttle_with(priority, &repairer.meters, worked).await;
+        if pause == 0 && page != ScanProgress::Stale {
             // Yield instead of sleeping: a timer takes at least 1 ms, far longer than scanning an empty partition.
             tokio::task::yield_now().await;
         } else {
@@ -101,8 +101,8 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
         }
 
         match page {
-            Page::More => {}
-            Page::Stale => return Ok(()),
+            ScanProgress::More => {}
+            ScanProgress::Stale => return Ok(()),
             page => {
                 finish(repairer, partition, page, unreadable);
                 return Ok(());
@@ -111,10 +111,10 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
     }
 }
 
-async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), StoreError> {
-    let most = limits::TREE_PAGE_MAX;
+async fn page(base: &Base, window: &PageCursor) -> Result<(Vec<ScannedRecord>, bool, u64), StoreError> {
+    let limit = limits::TREE_PAGE_MAX;
     let bytes = limits::TREE_PAGE_BYTES;
-    let page = base.replica.scan(window.partition, &[], window.after.as_deref(), (most, bytes)).await?;
+    let page = base.replica.scan(window.partition, &[], window.after.as_deref(), (limit, bytes)).await?;
     let copies = base.replica.trees().copies();
     let mut items = Vec::with_capacity(page.items.len());
 
@@ -124,7 +124,7 @@ async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), St
         tracing::warn!(
             partition = %window.partition,
             places = page.damaged,
-            "the storage's files have damaged places; the other owners repair what is missing"
+            "the store's files have corrupt regions; the missing records will be repaired from other replicas"
         );
     }
 
@@ -133,26 +133,26 @@ async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), St
         if let Some(error) = error {
             unreadable += 1;
             base.meters.records_damaged.increment();
-            tracing::warn!(partition = %window.partition, %error, "a record cannot be read; the other owners repair it");
+            tracing::warn!(partition = %window.partition, %error, "found a corrupt record; it will be repaired from other replicas");
         }
         items.push(item);
     }
     Ok((items, page.more, unreadable))
 }
 
-fn finish(repairer: &Repairer, partition: PartitionId, page: Page, unreadable: u64) {
+fn finish(repairer: &Repairer, partition: PartitionId, page: ScanProgress, unreadable: u64) {
     let meters = &repairer.meters;
     match page {
-        Page::Built => meters.trees_built.increment(),
-        Page::Right => meters.trees_checked.increment(),
+        ScanProgress::Built => meters.trees_built.increment(),
+        ScanProgress::Verified => meters.trees_checked.increment(),
         _ => {
             meters.trees_corrected.increment();
-            tracing::warn!(%partition, unreadable, "a hash tree did not fit the storage and was replaced");
+            tracing::warn!(%partition, unreadable, "a hash tree did not match the store and was rebuilt");
         }
     }
 
-    if page != Page::Right || unreadable > 0 {
-        repairer.sync.schedule().hurry(None, Some(partition), Instant::now());
+    if page != ScanProgress::Verified || unreadable > 0 {
+        repairer.sync.schedule().expedite(None, Some(partition), Instant::now());
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_partition_that_cannot_be_read_does_not_keep_the_others_waiting() {
+    fn unreadable_partition_does_not_starve_the_others() {
         let owned = [1, 4, 7].map(PartitionId);
         let next = |tried: Option<u32>, known: &[u32]| {
             let next = next_unknown(&owned, tried.map(PartitionId), |partition| known.contains(&partition.0));

@@ -20,10 +20,10 @@ use crate::membership::members::peers::{PeerError, unexpected};
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::replication::base::Base;
-use crate::replication::merkle::{Descent, Leaves, Step};
+use crate::replication::merkle::{Descent, DescentStep, Leaves};
 use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
-use crate::replication::repair::sync::records::{Range, walk};
+use crate::replication::repair::sync::records::{LeafRange, walk};
 use crate::replication::replica::Apply;
 use crate::replication::replica::pace::Haste;
 use crate::replication::replica::places::key_ref;
@@ -33,7 +33,7 @@ use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError};
 use crate::wire::sync::{RecordsPage, RecordsRequest, RootVerdict, SumsRequest, TreeId, TreeRoot};
 
 /// The timeout for a page of records. It allows for the peer scanning part of its store.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why an exchange did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -43,9 +43,9 @@ pub(crate) enum SyncError {
     Peer(String),
     /// The local tree or store is currently unavailable.
     #[error("{0}")]
-    Here(String),
+    Local(String),
     /// One side failed to merge some records. Contains their number and the first error.
-    #[error("{0} records were not taken over: {1}")]
+    #[error("failed to merge {0} records: {1}")]
     Records(usize, String),
 }
 
@@ -57,13 +57,13 @@ impl From<PeerError> for SyncError {
 
 impl From<StoreError> for SyncError {
     fn from(error: StoreError) -> Self {
-        Self::Here(error.to_string())
+        Self::Local(error.to_string())
     }
 }
 
 /// The number of records that an exchange transferred.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Moved {
+pub(crate) struct Transferred {
     /// Records received from the peer.
     pub(crate) received: u64,
     /// Records sent to the peer.
@@ -89,13 +89,13 @@ pub(crate) enum Purpose {
 
 /// Returns the priority of an exchange with `peer`. It is urgent while a replica is missing: when either node is
 /// catching up, or when the data of a dead member is being restored.
-pub(super) fn haste(base: &Base, peer: NodeId) -> Haste {
-    let catches_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
-    Haste::urgent_if(catches_up || base.view().layout().dead().next().is_some())
+pub(super) fn priority(base: &Base, peer: NodeId) -> Haste {
+    let is_catching_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
+    Haste::urgent_if(is_catching_up || base.view().layout().dead().next().is_some())
 }
 
 /// The metadata of a local record, which is kept in case the peer asks for the record.
-struct Own {
+struct LocalRecord {
     key: Bytes,
     tree_key: u64,
     digest: u64,
@@ -106,9 +106,9 @@ struct Own {
 impl Exchange<'_> {
     /// Sends roots to the peer and returns its verdict on each.
     pub(crate) async fn roots(&self, roots: Vec<TreeRoot>) -> Result<Vec<RootVerdict>, SyncError> {
-        let asked = roots.len();
-        match self.ask_peer(Request::SyncRoots(roots), self.repairer.patience).await? {
-            Reply::SyncRoots(verdicts) if verdicts.len() == asked => Ok(verdicts),
+        let expected = roots.len();
+        match self.call_peer(Request::SyncRoots(roots), self.repairer.replica_timeout).await? {
+            Reply::SyncRoots(verdicts) if verdicts.len() == expected => Ok(verdicts),
             other => Err(unexpected(other).into()),
         }
     }
@@ -121,25 +121,27 @@ impl Exchange<'_> {
     }
 
     /// Compares a tree outside the schedule, and synchronizes it if it differs.
-    pub(crate) async fn once(&self, tree: TreeId) -> Result<Moved, SyncError> {
-        let busy = || SyncError::Here("another exchange of the partition is under way".to_owned());
-        let _hold = self.repairer.sync.busy.hold(tree.partition).ok_or_else(busy)?;
+    pub(crate) async fn once(&self, tree: TreeId) -> Result<Transferred, SyncError> {
+        let busy = || SyncError::Local("another exchange of the partition is in progress".to_owned());
+        let _hold = self.repairer.sync.locks.hold(tree.partition).ok_or_else(busy)?;
         let _work = self.repairer.in_flight.begin();
 
         match self.compare_root(tree).await? {
-            RootVerdict::Equal => Ok(Moved::default()),
+            RootVerdict::Equal => Ok(Transferred::default()),
             RootVerdict::Differs => self.run(tree).await,
-            RootVerdict::NotOwner => Err(SyncError::Peer("owns no such records".to_owned())),
-            RootVerdict::Later => Err(SyncError::Peer("one of the two has to read the partition first".to_owned())),
+            RootVerdict::NotOwner => Err(SyncError::Peer("the peer does not own the partition".to_owned())),
+            RootVerdict::Later => {
+                Err(SyncError::Peer("one side is busy or has not built its hash tree yet".to_owned()))
+            }
         }
     }
 
     /// Synchronizes a tree whose roots differ.
-    pub(crate) async fn run(&self, tree: TreeId) -> Result<Moved, SyncError> {
+    pub(crate) async fn run(&self, tree: TreeId) -> Result<Transferred, SyncError> {
         let mut began = Instant::now();
-        let Some(leaves) = self.descend(tree).await? else { return Ok(Moved::default()) };
-        let mut range = Range { tree, leaves, after: None, until: None };
-        let mut moved = Moved::default();
+        let Some(leaves) = self.descend(tree).await? else { return Ok(Transferred::default()) };
+        let mut range = LeafRange { tree, leaves, after: None, until: None };
+        let mut transferred = Transferred::default();
         let mut failed = Failures::default();
 
         loop {
@@ -153,42 +155,42 @@ impl Exchange<'_> {
             let covered = page.covered.as_ref().map(|key| key.0.clone()).or_else(|| range.until.clone());
             if self.purpose != Purpose::HandOver {
                 let received = self.merge_received(tree, &page, &mut failed).await;
-                moved.received += received;
+                transferred.received += received;
                 self.note_copied(received, &page);
             }
-            moved.sent += self.send(tree, &page, own, &covered, &mut failed).await?;
+            transferred.sent += self.send(tree, &page, own, &covered, &mut failed).await?;
 
-            let haste = haste(self.repairer, self.peer);
-            self.repairer.pace.throttle_with(haste, &self.repairer.meters, read + worked.elapsed()).await;
+            let priority = priority(self.repairer, self.peer);
+            self.repairer.pace.throttle_with(priority, &self.repairer.meters, read + worked.elapsed()).await;
             began = Instant::now();
 
             match covered {
                 Some(covered) if range.after.as_ref().is_none_or(|after| covered > *after) => {
                     range.after = Some(covered)
                 }
-                Some(_) => return Err(SyncError::Peer("answers without getting on".to_owned())),
+                Some(_) => return Err(SyncError::Peer("the peer's response made no progress".to_owned())),
                 None => break,
             }
             range.until = None;
 
-            if self.purpose == Purpose::Copy && self.repairer.owner_changes.holds_copying(&self.repairer.view()) {
-                return Err(SyncError::Here("fetching is held by an administrator".to_owned()));
+            if self.purpose == Purpose::Copy && self.repairer.ownership.is_copy_paused(&self.repairer.view()) {
+                return Err(SyncError::Local("the copy task is paused by an administrator".to_owned()));
             }
         }
 
         self.repairer.sync.count(self.peer, |traffic| {
-            traffic.records_in += moved.received;
-            traffic.records_out += moved.sent;
+            traffic.records_in += transferred.received;
+            traffic.records_out += transferred.sent;
         });
 
-        if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(moved) }
+        if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(transferred) }
     }
 
     /// Adds a received page to the copy task's progress and metrics.
     fn note_copied(&self, records: u64, page: &RecordsPage) {
         if self.purpose == Purpose::Copy {
             let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.len()).sum();
-            self.repairer.owner_changes.copied(records, bytes as u64);
+            self.repairer.ownership.copied(records, bytes as u64);
             self.repairer.meters.copied.add(records);
             self.repairer.meters.copied_bytes.count(bytes);
         }
@@ -199,7 +201,7 @@ impl Exchange<'_> {
         let mut descent = Descent::new(self.repairer.replica.trees().shape());
         loop {
             let request = SumsRequest { tree, level: descent.level(), nodes: descent.nodes().to_vec() };
-            let theirs = match self.ask_peer(Request::SyncSums(request), self.repairer.patience).await? {
+            let theirs = match self.call_peer(Request::SyncSums(request), self.repairer.replica_timeout).await? {
                 Reply::SyncSums(sums) => sums,
                 other => return Err(unexpected(other).into()),
             };
@@ -208,31 +210,31 @@ impl Exchange<'_> {
             // both.
             self.repairer.replica.follow_epoch();
             let own = self.repairer.replica.trees().sums(tree, descent.level(), descent.nodes());
-            let own = own.ok_or_else(|| SyncError::Here("the partition has to be read again first".to_owned()))?;
+            let own = own.ok_or_else(|| SyncError::Local("the local hash tree is being rebuilt".to_owned()))?;
 
-            match descent.take(&own, &theirs) {
-                Some(Step::Deeper) => {}
-                Some(Step::Equal) => return Ok(None),
-                Some(Step::Differ(leaves)) => return Ok(Some(leaves)),
-                None => return Err(SyncError::Peer("sent another number of sums than was asked for".to_owned())),
+            match descent.compare(&own, &theirs) {
+                Some(DescentStep::Deeper) => {}
+                Some(DescentStep::Equal) => return Ok(None),
+                Some(DescentStep::Differ(leaves)) => return Ok(Some(leaves)),
+                None => return Err(SyncError::Peer("the peer sent the wrong number of sums".to_owned())),
             }
         }
     }
 
     /// Lists the local records in the range, up to the limit for one message. Also returns the last key scanned if the
     /// list ends before the range does.
-    async fn own(&self, range: &Range) -> Result<(Vec<Own>, Option<Bytes>), SyncError> {
+    async fn own(&self, range: &LeafRange) -> Result<(Vec<LocalRecord>, Option<Bytes>), SyncError> {
         let mut own = Vec::new();
         let until = walk(self.repairer, range, |found| {
             let size = found.key.len() + found.record.len();
-            own.push(Own { key: found.key, tree_key: found.tree_key, digest: found.digest, size });
+            own.push(LocalRecord { key: found.key, tree_key: found.tree_key, digest: found.digest, size });
             own.len() < limits::SYNC_DIGESTS_MAX
         });
         let until = until.await?;
         Ok((own, until))
     }
 
-    async fn page(&self, range: &Range, own: &[Own]) -> Result<RecordsPage, SyncError> {
+    async fn page(&self, range: &LeafRange, own: &[LocalRecord]) -> Result<RecordsPage, SyncError> {
         let request = RecordsRequest {
             tree: range.tree,
             leaves: range.leaves.to_list(),
@@ -241,7 +243,7 @@ impl Exchange<'_> {
             held: own.iter().map(|own| (own.tree_key, own.digest)).collect(),
         };
 
-        match self.ask_peer(Request::SyncRecords(request), PATIENCE).await? {
+        match self.call_peer(Request::SyncRecords(request), PAGE_TIMEOUT).await? {
             Reply::SyncRecords(page) => Ok(page),
             other => Err(unexpected(other).into()),
         }
@@ -256,17 +258,17 @@ impl Exchange<'_> {
 
         let mut received = 0;
         // Merge in small batches, so that client requests can run in between.
-        for piece in page.records.chunks(limits::BACKGROUND_WRITE_STEP) {
-            let mut applies = Vec::with_capacity(piece.len());
-            for (key, record) in piece {
+        for chunk in page.records.chunks(limits::BACKGROUND_WRITE_STEP) {
+            let mut applies = Vec::with_capacity(chunk.len());
+            for (key, record) in chunk {
                 match repairer.places.storage_key_in(tree.partition, key.0.clone()) {
                     Some(storage_key) => {
                         applies.push(Apply { storage_key, record: record.0.clone(), hints: Vec::new(), unsynced })
                     }
-                    None => failed.add(&"it does not belong to its partition"),
+                    None => failed.add(&"the record does not belong to the partition"),
                 }
             }
-            received += failed.count_others(repairer.replica.merge(applies).await);
+            received += failed.count_successes(repairer.replica.merge(applies).await);
         }
         received
     }
@@ -276,7 +278,7 @@ impl Exchange<'_> {
         &self,
         tree: TreeId,
         page: &RecordsPage,
-        own: Vec<Own>,
+        own: Vec<LocalRecord>,
         covered: &Option<Bytes>,
         failed: &mut Failures,
     ) -> Result<u64, SyncError> {
@@ -292,11 +294,11 @@ impl Exchange<'_> {
         // Batch by the sizes seen during the scan, so that only about one message of records is read at a time.
         for found in pack(own, limits::SYNC_RECORDS_MAX, |(_, size)| *size) {
             let storage_keys: Vec<StorageKey> = found.into_iter().map(|(storage_key, _)| storage_key).collect();
-            let not_offered = || SyncError::Here("this node may hold what others have dropped".to_owned());
+            let not_offered = || SyncError::Local("this node is catching up and may hold deleted records".to_owned());
             let offered = self.repairer.replica.offers(tree).ok_or_else(not_offered)?;
 
             let records = self.repairer.replica.fetch(storage_keys.clone()).await;
-            let records = records.map_err(|error| SyncError::Here(error.to_string()))?;
+            let records = records.map_err(|error| SyncError::Local(error.to_string()))?;
             if self.repairer.replica.offers(tree) != Some(offered) {
                 return Err(not_offered());
             }
@@ -330,15 +332,15 @@ impl Exchange<'_> {
         if writes.is_empty() {
             return Ok(0);
         }
-        match self.ask_peer(Request::Apply(writes), PATIENCE).await? {
-            Reply::Apply(outcomes) => Ok(failed.count_others(outcomes)),
+        match self.call_peer(Request::Apply(writes), PAGE_TIMEOUT).await? {
+            Reply::Apply(outcomes) => Ok(failed.count_successes(outcomes)),
             other => Err(unexpected(other).into()),
         }
     }
 
-    async fn ask_peer(&self, request: Request, patience: Duration) -> Result<Reply, SyncError> {
-        let asked = self.repairer.peers.request_in_bulk(self.peer, request, Instant::now() + patience).await;
-        let (reply, bytes) = asked?;
+    async fn call_peer(&self, request: Request, timeout: Duration) -> Result<Reply, SyncError> {
+        let response = self.repairer.peers.request_in_bulk(self.peer, request, Instant::now() + timeout).await;
+        let (reply, bytes) = response?;
         self.repairer.sync.count(self.peer, |traffic| {
             traffic.bytes_in += bytes.received;
             traffic.bytes_out += bytes.sent;
@@ -363,7 +365,7 @@ impl Failures {
     }
 
     /// Records the failures among `outcomes`, and returns the number of successes.
-    fn count_others<T>(&mut self, outcomes: Vec<Result<T, ServeError>>) -> u64 {
+    fn count_successes<T>(&mut self, outcomes: Vec<Result<T, ServeError>>) -> u64 {
         outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(|error| self.add(error));
         outcomes.iter().flatten().count() as u64
     }

@@ -23,26 +23,26 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use report::{knows_all, repair, repair_state, repair_task, status};
+pub(crate) use report::{all_trees_built, repair, repair_state, repair_task, status};
 pub(crate) use state::SyncState;
 
 use crate::common::limits;
 use crate::model::types::{NodeId, PartitionId};
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::sync::busy::Hold;
-use crate::replication::repair::sync::exchange::{Exchange, Moved, Purpose, SyncError};
+use crate::replication::repair::sync::busy::PartitionGuard;
+use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, Transferred};
 use crate::replication::replica::places::Owners;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// Random jitter for the interval between comparisons, which spreads them over time.
-const SPREAD: Range<Duration> = Duration::ZERO..Duration::from_secs(8);
+const JITTER: Range<Duration> = Duration::ZERO..Duration::from_secs(8);
 /// The number of attempts to reserve a busy partition, and the delay between them.
 const RESERVE_ATTEMPTS: u32 = 50;
 const RESERVE_DELAY: Duration = Duration::from_millis(20);
 
 /// The result of searching a tree for differences.
-pub(crate) enum Descended {
+pub(crate) enum DescentResult {
     /// The trees are equal.
     Equal,
     /// These leaves differ.
@@ -54,31 +54,31 @@ pub(crate) enum Descended {
 }
 
 /// Finds the leaves in which a peer's tree differs from this node's.
-pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Descended {
+pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> DescentResult {
     if !Owners::of(&repairer.view(), tree).read.contains(&repairer.id) {
-        return Descended::NotComparable;
+        return DescentResult::NotComparable;
     }
     match (Exchange { repairer, peer, purpose: Purpose::Repair }).descend(tree).await {
-        Ok(None) => Descended::Equal,
-        Ok(Some(leaves)) => Descended::Differ(leaves),
-        Err(error) => Descended::Unknown(error.to_string()),
+        Ok(None) => DescentResult::Equal,
+        Ok(Some(leaves)) => DescentResult::Differ(leaves),
+        Err(error) => DescentResult::Unknown(error.to_string()),
     }
 }
 
 /// Synchronizes a tree in both directions, as part of the copy task of an ownership change.
-pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
+pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::Copy }).once(tree).await
 }
 
 /// Synchronizes a tree in both directions. On success, each side has merged every record that the other had before.
-pub(crate) async fn exchange(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
+pub(crate) async fn exchange(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::Repair }).once(tree).await
 }
 
 /// Keeps exchanges away from a partition until the guard is dropped. Returns `None` if the partition stays busy.
-pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Option<Hold<'_>> {
+pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Option<PartitionGuard<'_>> {
     for _ in 0..RESERVE_ATTEMPTS {
-        if let Some(hold) = repairer.sync.busy.hold(partition) {
+        if let Some(hold) = repairer.sync.locks.hold(partition) {
             return Some(hold);
         }
         tokio::time::sleep(RESERVE_DELAY).await;
@@ -92,7 +92,7 @@ pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -
     match exchange(repairer, peer, tree).await {
         Ok(_) | Err(SyncError::Records(..)) => true,
         Err(error) => {
-            tracing::debug!(%peer, partition = %tree.partition, %error, "a lost copy is not filled yet");
+            tracing::debug!(%peer, partition = %tree.partition, %error, "failed to refill a partition from a peer; will retry");
             false
         }
     }
@@ -106,15 +106,15 @@ pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeI
     let known: Vec<TreeRoot> = known.collect();
 
     let mut equal = Vec::new();
-    for some in known.chunks(limits::SYNC_ROOTS_MAX) {
-        let Ok(verdicts) = exchange.roots(some.to_vec()).await else { break };
-        let same = some.iter().zip(verdicts).filter(|(_, verdict)| *verdict == RootVerdict::Equal);
+    for chunk in known.chunks(limits::SYNC_ROOTS_MAX) {
+        let Ok(verdicts) = exchange.roots(chunk.to_vec()).await else { break };
+        let same = chunk.iter().zip(verdicts).filter(|(_, verdict)| *verdict == RootVerdict::Equal);
         equal.extend(same.map(|(root, _)| root.tree));
     }
     equal
 }
 
 /// Sends a peer the records of a tree that it lacks. On success, the peer has all of this node's records in the tree.
-pub(crate) async fn hand_over(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
+pub(crate) async fn hand_over(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::HandOver }).once(tree).await
 }

@@ -13,7 +13,7 @@ use crate::wire::sync::TreeId;
 
 /// The leaves and the key range to scan.
 #[derive(Debug, Clone)]
-pub(crate) struct Range {
+pub(crate) struct LeafRange {
     pub(crate) tree: TreeId,
     pub(crate) leaves: Leaves,
     /// The exclusive lower bound.
@@ -24,7 +24,7 @@ pub(crate) struct Range {
 
 /// A record that the scan found.
 #[derive(Debug, Clone)]
-pub(crate) struct Found {
+pub(crate) struct LeafRecord {
     pub(crate) key: Bytes,
     /// The hash that selects the key's leaf.
     pub(crate) tree_key: u64,
@@ -37,8 +37,8 @@ pub(crate) struct Found {
 /// last key examined if the scan stopped early, or `None` at the end of the range.
 pub(crate) async fn walk(
     base: &Base,
-    range: &Range,
-    mut take: impl FnMut(Found) -> bool,
+    range: &LeafRange,
+    mut take: impl FnMut(LeafRecord) -> bool,
 ) -> Result<Option<Bytes>, StoreError> {
     let shape = base.replica.trees().shape();
     let copies = base.replica.trees().copies();
@@ -63,7 +63,7 @@ pub(crate) async fn walk(
                 base.replica.trees().item(&copies, &key, &record).filter(|(item, _)| item.copies == range.tree.copies);
             let Some(digest) = item.and_then(|(item, _)| item.digest) else { continue };
 
-            if !take(Found { key: key.clone(), tree_key, digest, record }) {
+            if !take(LeafRecord { key: key.clone(), tree_key, digest, record }) {
                 return Ok(Some(key));
             }
         }

@@ -9,44 +9,46 @@ use crate::common::env::millis;
 use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::schedule::Progress;
-use crate::replication::repair::sync::state::{Asked, lock};
+use crate::replication::repair::sync::state::{RequestedRepair, lock};
 use crate::wire::examine::RepairState;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
 /// Returns whether the trees are built for all partitions that this node may have to compare.
-pub(crate) fn knows_all(repairer: &Repairer) -> bool {
-    let kept = repairer.sync.known();
-    repairer.replica.trees().with(|forest| kept.iter().all(|partition| forest.is_known(*partition)))
+pub(crate) fn all_trees_built(repairer: &Repairer) -> bool {
+    let maintained = repairer.sync.known();
+    repairer.replica.trees().with(|forest| maintained.iter().all(|partition| forest.is_known(*partition)))
 }
 
 /// Returns the most recently requested repair as a task.
 pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
-    let asked = (*lock(&repairer.sync.repair))?;
-    let since = repairer.started.checked_add(Duration::from_millis(asked.since_ms))?;
-    let trees = repairer.sync.schedule().by_tree(asked.partition, since);
+    let repair = (*lock(&repairer.sync.repair))?;
+    let since = repairer.started.checked_add(Duration::from_millis(repair.since_ms))?;
+    let trees = repairer.sync.schedule().by_tree(repair.partition, since);
     let (done, total) = trees
         .values()
         .fold((0, 0), |(done, total), progress| (done + u64::from(progress.done), total + u64::from(progress.pairs)));
 
     let name = repairer.own_name();
-    let ends = done >= total;
-    let whose = asked.partition.map_or_else(|| "all it owns".to_owned(), |partition| format!("partition {partition}"));
+    let is_done = done >= total;
+    let scope = repair
+        .partition
+        .map_or_else(|| "all of its partitions".to_owned(), |partition| format!("partition {partition}"));
 
     Some(Task {
-        id: format!("repair-{}-{name}", asked.since_ms),
+        id: format!("repair-{}-{name}", repair.since_ms),
         kind: TaskKind::Repair,
-        what: format!("{name} compares {whose} with the other owners"),
+        what: format!("{name} compares {scope} with the other owners"),
         node: name,
-        state: if ends { TaskState::Done } else { TaskState::Running },
+        state: if is_done { TaskState::Done } else { TaskState::Running },
         change: 0,
         done,
         total,
         records: 0,
         bytes: 0,
-        active_ms: millis(repairer.started.elapsed()).saturating_sub(asked.since_ms),
-        began_ms: asked.wall_ms,
+        active_ms: millis(repairer.started.elapsed()).saturating_sub(repair.since_ms),
+        began_ms: repair.wall_ms,
         ended_ms: 0,
         waits_for: Vec::new(),
     })
@@ -63,15 +65,16 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
     // A start time in the future came from an earlier run of this process, so the repair starts again.
     let since_ms = request.since_ms.filter(|since| *since <= running_ms).unwrap_or_else(|| {
         // Clear earlier rejections, because those records are retried.
-        repairer.sync.forget_refused(request.partition);
-        repairer.sync.schedule().hurry(None, request.partition, now);
-        let asked = Asked { since_ms: running_ms, partition: request.partition, wall_ms: repairer.env.wall_ms() };
-        *lock(&repairer.sync.repair) = Some(asked);
+        repairer.sync.clear_rejections(request.partition);
+        repairer.sync.schedule().expedite(None, request.partition, now);
+        let repair =
+            RequestedRepair { since_ms: running_ms, partition: request.partition, wall_ms: repairer.env.wall_ms() };
+        *lock(&repairer.sync.repair) = Some(repair);
         running_ms
     });
 
     let since = repairer.started.checked_add(Duration::from_millis(since_ms));
-    let since = since.ok_or_else(|| ServeError::Invalid("the repair's beginning is no time".to_owned()))?;
+    let since = since.ok_or_else(|| ServeError::Invalid("the repair's start time is out of range".to_owned()))?;
     let trees = repairer.sync.schedule().by_tree(request.partition, since);
 
     let age = |(tree, progress): (TreeId, Progress)| TreeAge {
@@ -79,7 +82,7 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
         peers: progress.pairs,
         done: progress.done,
         age_ms: progress.oldest.map(|oldest| millis(now - oldest)),
-        refused: repairer.sync.refused(tree),
+        refused: repairer.sync.rejected(tree),
     };
     Ok(RepairProgress { since_ms, trees: trees.into_iter().map(age).collect(), sync: status(repairer) })
 }
@@ -91,7 +94,7 @@ pub(crate) fn repair_state(repairer: &Repairer) -> RepairState {
     let verified_ms = oldest.and_then(|ages| ages.into_iter().max());
 
     let mut refused: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for (peer, _) in lock(&repairer.sync.refused).iter() {
+    for (peer, _) in lock(&repairer.sync.rejected).iter() {
         *refused.entry(*peer).or_default() += 1;
     }
     let stuck = repairer.sync.schedule().stuck();

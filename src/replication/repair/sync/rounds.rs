@@ -13,12 +13,12 @@ use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, haste};
-use crate::replication::repair::sync::{SPREAD, SyncState};
+use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, priority};
+use crate::replication::repair::sync::{JITTER, SyncState};
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// The delay between a peer connecting and the first comparison. Hints deliver most missed writes more cheaply.
-const SETTLING: Duration = Duration::from_secs(2);
+const CONNECT_DELAY: Duration = Duration::from_secs(2);
 /// The pause after a round without differences, as a multiple of its duration.
 const PAUSE_EQUAL: u32 = 9;
 /// The pause after an exchange that left the trees different, as a multiple of its duration.
@@ -26,7 +26,7 @@ const PAUSE_DIFFERENT: u32 = 1;
 /// The maximum pause.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Random jitter for retries, so that two nodes whose exchanges collided do not collide again.
-const SPREAD_SHORT: Range<Duration> = Duration::ZERO..Duration::from_millis(500);
+const RETRY_JITTER: Range<Duration> = Duration::ZERO..Duration::from_millis(500);
 
 /// Runs the anti-entropy loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -43,11 +43,11 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         note_connections(repairer, &view, &mut connected);
 
         // A node that is catching up synchronizes with every other owner itself, so comparing would duplicate the work.
-        let catches_up = repairer.replica.gate().catching_up().is_some();
+        let is_catching_up = repairer.replica.gate().catching_up().is_some();
         let usable = |peer: NodeId| {
-            let settled = connected.get(&peer).is_some_and(|since| since.elapsed() >= SETTLING);
+            let settled = connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY);
             settled
-                && !catches_up
+                && !is_catching_up
                 && !repairer.peer(peer).is_catching_up()
                 && !repairer.replica.hint_budget().is_delivering(peer)
         };
@@ -64,14 +64,14 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             !repairer
                 .replica
                 .current_root(*tree)
-                .is_some_and(|root| repairer.sync.schedule().pass_over(peer, *tree, root, began))
+                .is_some_and(|root| repairer.sync.schedule().skip_if_unchanged(peer, *tree, root, began))
         });
         if trees.is_empty() {
             continue;
         }
 
         if round(repairer, peer, trees).await {
-            repairer.pace.throttle_with(haste(repairer, peer), &repairer.meters, began.elapsed()).await;
+            repairer.pace.throttle_with(priority(repairer, peer), &repairer.meters, began.elapsed()).await;
         } else {
             pause((began.elapsed() * PAUSE_EQUAL).min(PAUSE_MAX)).await;
         }
@@ -84,7 +84,7 @@ fn note_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTr
     for peer in view.others() {
         if !connected.contains_key(&peer) && repairer.peer(peer).is_connected() {
             connected.insert(peer, Instant::now());
-            repairer.sync.schedule().hurry(Some(peer), None, Instant::now());
+            repairer.sync.schedule().expedite(Some(peer), None, Instant::now());
         }
     }
 }
@@ -92,20 +92,20 @@ fn note_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTr
 /// Compares trees with a peer and synchronizes those that differ. Returns whether any differed.
 async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bool {
     let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
-    let spread = || repairer.sync.random(|rng| rng.random_range(SPREAD_SHORT));
+    let jitter = || repairer.sync.random(|rng| rng.random_range(RETRY_JITTER));
     let offered =
         |tree: TreeId| repairer.replica.current_root(tree).filter(|_| repairer.replica.offers(tree).is_some());
     let root = |tree: TreeId| offered(tree).map(|root| TreeRoot { tree, root });
 
     let (known, unknown): (Vec<TreeId>, Vec<TreeId>) = trees.into_iter().partition(|tree| root(*tree).is_some());
-    unknown.into_iter().for_each(|tree| repairer.sync.schedule().later(peer, tree, Instant::now(), spread()));
+    unknown.into_iter().for_each(|tree| repairer.sync.schedule().retry_soon(peer, tree, Instant::now(), jitter()));
     let roots: Vec<TreeRoot> = known.into_iter().filter_map(root).collect();
 
     let verdicts = match exchange.roots(roots.clone()).await {
         Ok(verdicts) => verdicts,
         Err(error) => {
-            tracing::debug!(%peer, %error, "trees cannot be compared now");
-            roots.iter().for_each(|root| repairer.sync.schedule().postpone(peer, root.tree, Instant::now(), spread()));
+            tracing::debug!(%peer, %error, "failed to compare hash trees; will retry");
+            roots.iter().for_each(|root| repairer.sync.schedule().postpone(peer, root.tree, Instant::now(), jitter()));
             return false;
         }
     };
@@ -120,16 +120,16 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
 
     let any = !differ.is_empty();
     for tree in differ {
-        bring_together(&exchange, tree).await;
+        sync_tree(&exchange, tree).await;
     }
     any
 }
 
 /// Runs one exchange, checks whether the trees are now equal, and schedules the next comparison.
-async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
+async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
     let repairer = exchange.repairer;
     let peer = exchange.peer;
-    let Some(hold) = repairer.sync.busy.hold(tree.partition) else {
+    let Some(hold) = repairer.sync.locks.hold(tree.partition) else {
         return reschedule(&repairer.sync, peer, tree, None, RootVerdict::Later);
     };
     let began = Instant::now();
@@ -138,7 +138,7 @@ async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
     let outcome = match exchange.run(tree).await {
         Ok(moved) => {
             let TreeId { partition, copies } = tree;
-            tracing::debug!(%peer, %partition, %copies, moved.received, moved.sent, "records brought together");
+            tracing::debug!(%peer, %partition, %copies, moved.received, moved.sent, "anti-entropy exchange completed");
             repairer.sync.schedule().taken(peer, tree, began);
             exchange.compare_root(tree).await
         }
@@ -152,7 +152,7 @@ async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
     });
 
     if verdict == RootVerdict::Equal {
-        repairer.sync.note_refused(peer, tree, false);
+        repairer.sync.note_rejection(peer, tree, false);
     }
     reschedule(&repairer.sync, peer, tree, None, verdict);
 
@@ -167,24 +167,24 @@ fn note_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncErr
     let TreeId { partition, copies } = tree;
     if let SyncError::Records(count, _) = error {
         repairer.meters.sync_refused.count(*count);
-        if repairer.sync.note_refused(peer, tree, true) {
-            tracing::warn!(%peer, %partition, %copies, %error, "replicas differ; they are tried again, silently from now on");
+        if repairer.sync.note_rejection(peer, tree, true) {
+            tracing::warn!(%peer, %partition, %copies, %error, "replicas differ because records were rejected; will retry without further warnings");
             return;
         }
     }
-    tracing::debug!(%peer, %partition, %copies, %error, "trees were not brought together");
+    tracing::debug!(%peer, %partition, %copies, %error, "anti-entropy exchange failed; will retry");
 }
 
 /// Schedules the next comparison according to the verdict. `root` is the compared root, if known.
 fn reschedule(sync: &SyncState, peer: NodeId, tree: TreeId, root: Option<u128>, verdict: RootVerdict) {
     let now = Instant::now();
-    let long = sync.random(|rng| rng.random_range(SPREAD));
-    let short = sync.random(|rng| rng.random_range(SPREAD_SHORT));
+    let long = sync.random(|rng| rng.random_range(JITTER));
+    let short = sync.random(|rng| rng.random_range(RETRY_JITTER));
 
     let mut schedule = sync.schedule();
     match verdict {
         RootVerdict::Equal => schedule.verified(peer, tree, root, now, long),
-        RootVerdict::Later => schedule.later(peer, tree, now, short),
+        RootVerdict::Later => schedule.retry_soon(peer, tree, now, short),
         RootVerdict::Differs | RootVerdict::NotOwner => schedule.postpone(peer, tree, now, short),
     }
 }

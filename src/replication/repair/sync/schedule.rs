@@ -12,15 +12,15 @@ use crate::model::types::{Copies, NodeId, PartitionId};
 use crate::wire::sync::TreeId;
 
 /// The retry delay when one side is not ready.
-const LATER: Duration = Duration::from_secs(1);
+const NOT_READY_DELAY: Duration = Duration::from_secs(1);
 /// The initial backoff after a comparison that did not end with equal trees. It doubles with each further failure.
-const PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 /// The time by which a comparison may run early to share a message with others.
 const EARLY: Duration = Duration::from_secs(8);
 /// The number of consecutive failures at which a comparison is reported as stuck.
-const STUCK: u32 = 24;
+const STUCK_FAILURES: u32 = 24;
 /// The maximum number of times that the backoff doubles.
-const PAUSE_DOUBLED_MAX: u32 = 6;
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
 /// The state of comparing one tree with one other owner.
 #[derive(Debug, Clone, Copy)]
@@ -39,13 +39,13 @@ struct Comparison {
 
 /// The comparisons with one peer. There can be a hundred thousand, so they are indexed by due time.
 #[derive(Debug, Default)]
-struct WithPeer {
+struct PeerSchedule {
     comparisons: BTreeMap<TreeId, Comparison>,
     /// The comparisons ordered by due time. Queue 0 must wait until it is due, and queue 1 may run early.
     queues: [BTreeSet<(Instant, TreeId)>; 2],
 }
 
-impl WithPeer {
+impl PeerSchedule {
     /// Modifies a comparison, if it exists, and updates its position in the queues.
     fn change(&mut self, tree: TreeId, change: impl FnOnce(&mut Comparison)) {
         let Some(comparison) = self.comparisons.get_mut(&tree) else { return };
@@ -59,7 +59,7 @@ impl WithPeer {
     }
 
     /// Returns up to one message of trees that are due or nearly due, most overdue first.
-    fn soon(&self, now: Instant) -> Vec<TreeId> {
+    fn due_trees(&self, now: Instant) -> Vec<TreeId> {
         let mut trees = Vec::new();
         for (queue, until) in self.queues.iter().zip([now, now + EARLY]) {
             trees.extend(queue.iter().take_while(|(due, _)| *due <= until).take(limits::SYNC_ROOTS_MAX));
@@ -80,7 +80,7 @@ impl WithPeer {
 /// All recurring comparisons of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
-    peers: BTreeMap<NodeId, WithPeer>,
+    peers: BTreeMap<NodeId, PeerSchedule>,
 }
 
 /// The progress of a set of comparisons.
@@ -121,9 +121,9 @@ impl Schedule {
     }
 
     /// Records that the trees were equal, with `root` if it is known. The next comparison is due after the regular
-    /// interval plus `spread`.
-    pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, spread: Duration) {
-        let due = now + limits::SYNC_INTERVAL + spread;
+    /// interval plus `jitter`.
+    pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, jitter: Duration) {
+        let due = now + limits::SYNC_INTERVAL + jitter;
         let verified = Comparison { verified: Some(now), taken: Some(now), root, due, failures: 0, early: true };
         self.change(peer, tree, |comparison| *comparison = verified);
     }
@@ -141,35 +141,35 @@ impl Schedule {
 
     /// Skips a due comparison if the trees were recently equal and the local root has not changed. If the peer's tree
     /// has changed, the peer initiates the comparison. Returns whether the comparison was skipped.
-    pub(crate) fn pass_over(&mut self, peer: NodeId, tree: TreeId, root: u128, now: Instant) -> bool {
+    pub(crate) fn skip_if_unchanged(&mut self, peer: NodeId, tree: TreeId, root: u128, now: Instant) -> bool {
         let Some(comparison) = self.get(peer, tree) else { return false };
         let fresh = comparison.verified.is_some_and(|verified| now < verified + limits::SYNC_INTERVAL_UNCHANGED);
-        let passes = fresh && comparison.root == Some(root);
-        if passes {
+        let is_skipped = fresh && comparison.root == Some(root);
+        if is_skipped {
             self.change(peer, tree, |comparison| comparison.due = now + limits::SYNC_INTERVAL);
         }
-        passes
+        is_skipped
     }
 
     /// Reschedules a failed or unequal comparison with exponential backoff.
-    pub(crate) fn postpone(&mut self, peer: NodeId, tree: TreeId, now: Instant, spread: Duration) {
+    pub(crate) fn postpone(&mut self, peer: NodeId, tree: TreeId, now: Instant, jitter: Duration) {
         self.change(peer, tree, |comparison| {
-            comparison.due = now + PAUSE * (1 << comparison.failures.min(PAUSE_DOUBLED_MAX)) + spread;
+            comparison.due = now + INITIAL_BACKOFF * (1 << comparison.failures.min(BACKOFF_DOUBLINGS_MAX)) + jitter;
             comparison.failures = comparison.failures.saturating_add(1);
             comparison.early = false;
         });
     }
 
     /// Retries a comparison shortly because one side is not ready. This does not count as a failure.
-    pub(crate) fn later(&mut self, peer: NodeId, tree: TreeId, now: Instant, spread: Duration) {
+    pub(crate) fn retry_soon(&mut self, peer: NodeId, tree: TreeId, now: Instant, jitter: Duration) {
         self.change(peer, tree, |comparison| {
-            comparison.due = now + LATER + spread;
+            comparison.due = now + NOT_READY_DELAY + jitter;
             comparison.early = false;
         });
     }
 
     /// Makes comparisons due immediately. `peer` and `partition` are optional filters.
-    pub(crate) fn hurry(&mut self, peer: Option<NodeId>, partition: Option<PartitionId>, now: Instant) {
+    pub(crate) fn expedite(&mut self, peer: Option<NodeId>, partition: Option<PartitionId>, now: Instant) {
         for (_, with) in self.peers.iter_mut().filter(|(of, _)| peer.is_none_or(|peer| peer == **of)) {
             let trees: Vec<TreeId> = with.of(partition).map(|(tree, _)| *tree).collect();
             for tree in trees {
@@ -187,12 +187,13 @@ impl Schedule {
     pub(crate) fn next(&self, now: Instant, usable: impl Fn(NodeId) -> bool) -> Option<(NodeId, Vec<TreeId>)> {
         let firsts = self.peers.iter().filter_map(|(peer, with)| Some((with.first_due()?, *peer)));
         let (_, peer) = firsts.filter(|(due, peer)| *due <= now && usable(*peer)).min()?;
-        Some((peer, self.peers.get(&peer)?.soon(now)))
+        Some((peer, self.peers.get(&peer)?.due_trees(now)))
     }
 
     /// Counts the stuck comparisons per peer. With the backoff, they have been failing for about ten minutes or more.
     pub(crate) fn stuck(&self) -> BTreeMap<NodeId, u64> {
-        let count = |with: &WithPeer| with.comparisons.values().filter(|one| one.failures >= STUCK).count() as u64;
+        let count =
+            |with: &PeerSchedule| with.comparisons.values().filter(|one| one.failures >= STUCK_FAILURES).count() as u64;
         self.peers.iter().map(|(peer, with)| (*peer, count(with))).filter(|(_, count)| *count > 0).collect()
     }
 
@@ -245,7 +246,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_verified_least_recently_is_next_and_peers_that_cannot_be_reached_are_passed_over() {
+    async fn least_recently_verified_usable_peer_is_next() {
         let now = Instant::now();
         let mut schedule = schedule(now);
         assert_eq!(schedule.next(now, |_| true).unwrap(), (NodeId(1), vec![tree(0), tree(1), tree(2)]));
@@ -259,20 +260,24 @@ mod tests {
         let later = now + limits::SYNC_INTERVAL;
         assert_eq!(schedule.next(later, |_| true).unwrap(), (NodeId(2), vec![tree(1), tree(2), tree(0)]));
         schedule.postpone(NodeId(2), tree(2), now + limits::SYNC_INTERVAL, NONE);
-        assert_eq!(schedule.next(later, |_| true).unwrap(), (NodeId(2), vec![tree(1), tree(0)]), "it was to wait");
+        assert_eq!(
+            schedule.next(later, |_| true).unwrap(),
+            (NodeId(2), vec![tree(1), tree(0)]),
+            "the postponed tree is not due yet"
+        );
     }
 
     /// Scanning all comparisons in each of these steps would take billions of operations.
     #[tokio::test(start_paused = true)]
-    async fn the_most_partitions_are_hurried_one_by_one_and_each_comes_once() {
+    async fn expediting_scales_to_the_maximum_partition_count() {
         let now = Instant::now();
         let all = || (0..limits::PARTITIONS_MAX).map(tree);
         let mut schedule = Schedule::default();
         schedule.follow(&all().map(|tree| (NodeId(1), tree)).collect(), now);
-        all().for_each(|tree| schedule.later(NodeId(1), tree, now, NONE));
+        all().for_each(|tree| schedule.retry_soon(NodeId(1), tree, now, NONE));
 
         for tree in all() {
-            schedule.hurry(None, Some(tree.partition), now);
+            schedule.expedite(None, Some(tree.partition), now);
             assert_eq!(schedule.next(now, |_| true), Some((NodeId(1), vec![tree])));
             schedule.verified(NodeId(1), tree, None, now, NONE);
         }
@@ -282,50 +287,53 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_failed_waits_longer_each_time_unless_there_is_a_hurry() {
+    async fn failures_back_off_until_expedited() {
         let now = Instant::now();
         let mut schedule = schedule(now);
         schedule.follow(&BTreeSet::from([(NodeId(1), tree(0))]), now);
         schedule.postpone(NodeId(1), tree(0), now, NONE);
-        assert!(schedule.next(now + PAUSE, |_| true).is_some());
+        assert!(schedule.next(now + INITIAL_BACKOFF, |_| true).is_some());
         schedule.postpone(NodeId(1), tree(0), now, NONE);
-        assert!(schedule.next(now + PAUSE, |_| true).is_none());
+        assert!(schedule.next(now + INITIAL_BACKOFF, |_| true).is_none());
         for _ in 0..100 {
             schedule.postpone(NodeId(1), tree(0), now, NONE);
         }
-        assert!(schedule.next(now + Duration::from_secs(60), |_| true).is_some(), "it is never given up");
+        assert!(schedule.next(now + Duration::from_secs(60), |_| true).is_some(), "the backoff must be bounded");
         assert_eq!(schedule.stuck(), BTreeMap::from([(NodeId(1), 1)]));
-        schedule.hurry(Some(NodeId(2)), None, now);
-        schedule.hurry(None, Some(PartitionId(9)), now);
-        assert!(schedule.next(now, |_| true).is_none(), "that was not about this one");
-        schedule.hurry(Some(NodeId(1)), Some(PartitionId(0)), now);
+        schedule.expedite(Some(NodeId(2)), None, now);
+        schedule.expedite(None, Some(PartitionId(9)), now);
+        assert!(schedule.next(now, |_| true).is_none(), "the filters do not match this comparison");
+        schedule.expedite(Some(NodeId(1)), Some(PartitionId(0)), now);
         assert!(schedule.next(now, |_| true).is_some());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_tree_that_did_not_change_is_passed_over_for_a_while_unless_there_is_a_hurry() {
+    async fn unchanged_tree_is_skipped_until_expedited() {
         let now = Instant::now();
         let mut schedule = schedule(now);
         let later = now + limits::SYNC_INTERVAL;
         let verified = |schedule: &mut Schedule| schedule.verified(NodeId(1), tree(0), Some(7), now, NONE);
-        assert!(!schedule.pass_over(NodeId(1), tree(0), 7, later), "it was never compared");
+        assert!(!schedule.skip_if_unchanged(NodeId(1), tree(0), 7, later), "the tree was never compared");
         verified(&mut schedule);
-        assert!(!schedule.pass_over(NodeId(1), tree(0), 8, later), "it changed");
-        assert!(schedule.pass_over(NodeId(1), tree(0), 7, later));
+        assert!(!schedule.skip_if_unchanged(NodeId(1), tree(0), 8, later), "the root has changed");
+        assert!(schedule.skip_if_unchanged(NodeId(1), tree(0), 7, later));
         let due = |schedule: &mut Schedule, at| {
             schedule.next(at, |peer| peer == NodeId(1)).is_some_and(|(_, trees)| trees.contains(&tree(0)))
         };
         (1..3).for_each(|at| schedule.verified(NodeId(1), tree(at), None, later, NONE));
         assert!(!due(&mut schedule, later) && due(&mut schedule, later + limits::SYNC_INTERVAL));
-        assert!(!schedule.pass_over(NodeId(1), tree(0), 7, now + limits::SYNC_INTERVAL_UNCHANGED), "it was long ago");
-        schedule.hurry(None, None, later);
-        assert!(!schedule.pass_over(NodeId(1), tree(0), 7, later), "somebody wants to know");
+        assert!(
+            !schedule.skip_if_unchanged(NodeId(1), tree(0), 7, now + limits::SYNC_INTERVAL_UNCHANGED),
+            "the last comparison is too old"
+        );
+        schedule.expedite(None, None, later);
+        assert!(!schedule.skip_if_unchanged(NodeId(1), tree(0), 7, later), "the comparison was expedited");
         verified(&mut schedule);
-        assert!(schedule.pass_over(NodeId(1), tree(0), 7, later), "that was compared");
+        assert!(schedule.skip_if_unchanged(NodeId(1), tree(0), 7, later), "the tree was compared again");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn progress_counts_what_was_done_since_and_an_age_needs_all() {
+    async fn progress_has_an_age_only_when_all_pairs_are_verified() {
         let now = Instant::now();
         let mut schedule = schedule(now);
         schedule.verified(NodeId(1), tree(0), None, now, NONE);

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::common::limits;
 use crate::model::types::{NodeId, PartitionId};
 use crate::placement::view::ClusterView;
-use crate::replication::repair::sync::busy::Busy;
+use crate::replication::repair::sync::busy::PartitionLocks;
 use crate::replication::repair::sync::schedule::Schedule;
 use crate::wire::sync::TreeId;
 
@@ -23,20 +23,20 @@ pub(crate) struct SyncState {
     /// The partitions whose trees are maintained. Initially these are the owned partitions. After any ownership change
     /// they are all partitions, because this node may have to fetch or hand over any of them.
     known: Mutex<Arc<[PartitionId]>>,
-    pub(super) busy: Busy,
+    pub(super) locks: PartitionLocks,
     /// Limits the number of pages that are assembled for peers concurrently.
-    pub(super) answers: Semaphore,
-    pub(super) traffic: Mutex<BTreeMap<NodeId, Traffic>>,
+    pub(super) page_permits: Semaphore,
+    pub(super) traffic: Mutex<BTreeMap<NodeId, SyncTraffic>>,
     /// The repair that an administrator requested most recently.
-    pub(super) repair: Mutex<Option<Asked>>,
+    pub(super) repair: Mutex<Option<RequestedRepair>>,
     /// The (peer, tree) pairs that remain different because records were rejected.
-    pub(super) refused: Mutex<BTreeSet<(NodeId, TreeId)>>,
+    pub(super) rejected: Mutex<BTreeSet<(NodeId, TreeId)>>,
     rng: Mutex<StdRng>,
 }
 
 /// Traffic counters for the exchanges that this node initiated.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Traffic {
+pub(crate) struct SyncTraffic {
     pub(crate) records_in: u64,
     pub(crate) records_out: u64,
     pub(crate) bytes_in: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Traffic {
 
 /// A repair that an administrator requested.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asked {
+pub(super) struct RequestedRepair {
     /// The start time in milliseconds since this process started.
     pub(super) since_ms: u64,
     pub(super) partition: Option<PartitionId>,
@@ -64,11 +64,11 @@ impl SyncState {
             schedule: Mutex::default(),
             owned: Mutex::new(Arc::from([])),
             known: Mutex::new(Arc::from([])),
-            busy: Busy::default(),
-            answers: Semaphore::new(limits::SYNC_CONCURRENT_PAGES_MAX),
+            locks: PartitionLocks::default(),
+            page_permits: Semaphore::new(limits::SYNC_CONCURRENT_PAGES_MAX),
             traffic: Mutex::default(),
             repair: Mutex::default(),
-            refused: Mutex::default(),
+            rejected: Mutex::default(),
             rng: Mutex::new(rng),
         }
     }
@@ -85,7 +85,7 @@ impl SyncState {
         lock(&self.known).clone()
     }
 
-    pub(super) fn count(&self, peer: NodeId, add: impl FnOnce(&mut Traffic)) {
+    pub(super) fn count(&self, peer: NodeId, add: impl FnOnce(&mut SyncTraffic)) {
         add(lock(&self.traffic).entry(peer).or_default());
     }
 
@@ -94,14 +94,14 @@ impl SyncState {
     }
 
     /// Clears the recorded rejections of one partition, or of all partitions if `None`.
-    pub(super) fn forget_refused(&self, partition: Option<PartitionId>) {
+    pub(super) fn clear_rejections(&self, partition: Option<PartitionId>) {
         let keep = |tree: &TreeId| partition.is_some_and(|partition| partition != tree.partition);
-        lock(&self.refused).retain(|(_, tree)| keep(tree));
+        lock(&self.rejected).retain(|(_, tree)| keep(tree));
     }
 
     /// Returns the number of peers with which the tree remains different because of rejected records.
-    pub(super) fn refused(&self, tree: TreeId) -> u32 {
-        let count = lock(&self.refused).iter().filter(|(_, of)| *of == tree).count();
+    pub(super) fn rejected(&self, tree: TreeId) -> u32 {
+        let count = lock(&self.rejected).iter().filter(|(_, of)| *of == tree).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
@@ -112,9 +112,9 @@ impl SyncState {
 
     /// Records whether an exchange had rejected records. Returns `true` only for a new rejection, so that one that
     /// recurs on every retry produces a single warning.
-    pub(super) fn note_refused(&self, peer: NodeId, tree: TreeId, refused: bool) -> bool {
-        let mut noted = lock(&self.refused);
-        if refused {
+    pub(super) fn note_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
+        let mut noted = lock(&self.rejected);
+        if rejected {
             return noted.insert((peer, tree));
         }
         noted.remove(&(peer, tree));
@@ -139,7 +139,7 @@ impl SyncState {
         *lock(&self.owned) = owned;
 
         self.schedule().follow(&pairs, Instant::now());
-        lock(&self.refused).retain(|pair| pairs.contains(pair));
+        lock(&self.rejected).retain(|pair| pairs.contains(pair));
         lock(&self.traffic).retain(|peer, _| view.members().contains_key(peer));
     }
 }
@@ -152,10 +152,10 @@ mod tests {
     use crate::model::types::Copies;
 
     #[test]
-    fn records_that_are_refused_again_and_again_are_worth_one_warning_until_the_trees_are_equal() {
+    fn repeated_rejection_warns_once_until_trees_are_equal() {
         let sync = SyncState::new(StdRng::seed_from_u64(1));
         let tree = |partition: u32| TreeId { partition: PartitionId(partition), copies: Copies::settled(3) };
-        let note = |peer, at, refused| sync.note_refused(NodeId(peer), tree(at), refused);
+        let note = |peer, at, rejected| sync.note_rejection(NodeId(peer), tree(at), rejected);
         assert_eq!([note(1, 1, true), note(1, 1, true), note(1, 2, true), note(2, 1, true)], [true, false, true, true]);
         assert!(!note(1, 1, false));
         assert_eq!([note(1, 1, true), note(1, 2, true)], [true, false]);

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use crate::model::types::{NamespacePolicy, Partitions};
     use crate::placement::view::ClusterView;
-    use crate::replication::merkle::{Item, Page};
+    use crate::replication::merkle::{ScanProgress, ScannedRecord};
     use crate::wire::rpc::{ClusterInfo, MemberInfo};
     use crate::wire::sync::TreeId;
 
@@ -164,10 +164,11 @@ mod tests {
     fn grown(view: &ClusterView) -> Trees {
         let trees = Trees::new(view, Epoch(7));
         trees.with(|forest| {
-            forest.begin_check(PARTITION);
+            forest.begin_scan(PARTITION);
             let window = forest.next_page().unwrap();
-            let item = Item { key: Bytes::from_static(b"default\0k"), copies: Copies::settled(3), digest: Some(9) };
-            assert_eq!(forest.take_page(&window, vec![item], false), Page::Built);
+            let item =
+                ScannedRecord { key: Bytes::from_static(b"default\0k"), copies: Copies::settled(3), digest: Some(9) };
+            assert_eq!(forest.take_page(&window, vec![item], false), ScanProgress::Built);
         });
         trees
     }
