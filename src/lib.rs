@@ -52,6 +52,10 @@ pub mod wire;
 pub mod net;
 
 #[cfg(feature = "client")]
+#[doc(hidden)]
+pub mod config;
+
+#[cfg(feature = "client")]
 pub mod client;
 
 #[cfg(feature = "server")]
@@ -73,10 +77,6 @@ pub mod replication;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod node;
-
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod config;
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]

@@ -1,70 +1,16 @@
-//! The client configuration file, which `dynamomini dev` writes and the command line also reads.
+//! Connects with the settings in `client.toml`, which `dynamomini dev` writes and the command line also reads.
+//!
+//! The file is parsed by [`document`]. Unlike the command line, the library ignores the environment.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use serde::Deserialize;
-
 use crate::client::{Client, ClientBuilder, ClientError};
-use crate::common::limits;
-use crate::model::types::{ClusterName, Consistency, Namespace, Zone, parse_duration};
+use crate::config::document;
+use crate::config::settings::LIBRARY;
+use crate::config::value::Value;
+use crate::model::types::ClusterName;
 use crate::net::{TlsFiles, TlsMaterial};
-
-/// The schema of the configuration file.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Settings {
-    cluster: Cluster,
-    nodes: Vec<String>,
-    tls: Tls,
-    namespace: Option<Namespace>,
-    zone: Option<Zone>,
-    timeout_ms: Option<Amount>,
-    r: Option<Amount>,
-    w: Option<Amount>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Cluster {
-    name: ClusterName,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Tls {
-    ca: PathBuf,
-    cert: PathBuf,
-    key: PathBuf,
-}
-
-/// A number, or a string such as `"quorum"` or `"5s"`.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-enum Amount {
-    Number(u64),
-    Word(String),
-}
-
-impl Amount {
-    fn text(self) -> String {
-        match self {
-            Self::Number(number) => number.to_string(),
-            Self::Word(word) => word,
-        }
-    }
-
-    fn replicas(self) -> Result<Consistency, ClientError> {
-        Ok(self.text().parse()?)
-    }
-
-    fn span(self) -> Result<Duration, ClientError> {
-        let text = self.text();
-        Ok(text.parse().map(Duration::from_millis).or_else(|_| parse_duration(&text))?)
-    }
-}
 
 impl Client {
     /// Connects using a configuration file, such as the `client.toml` that `dynamomini dev` writes for the command
@@ -95,37 +41,42 @@ impl ClientBuilder {
     /// Fails if the file or the TLS files that it refers to are unreadable or invalid.
     pub fn from_config(file: impl AsRef<Path>) -> Result<Self, ClientError> {
         let file = file.as_ref();
-        let wrong = |problem: String| ClientError::Config(format!("{}: {problem}", file.display()));
-        let text = read(file).map_err(|error| wrong(error.to_string()))?;
-        let settings: Settings = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
-
-        let folder = file.parent().unwrap_or_else(|| Path::new(""));
-        let Tls { ca, cert, key } = settings.tls;
-        let files = TlsFiles { ca: folder.join(ca), cert: folder.join(cert), key: folder.join(key) };
-        let mut builder = Client::builder(TlsMaterial::load(&files)?).cluster(settings.cluster.name);
-
-        builder = settings.nodes.into_iter().fold(builder, Self::node);
-        builder = settings.namespace.into_iter().fold(builder, Self::namespace);
-        builder = settings.zone.into_iter().fold(builder, Self::zone);
-        if let Some(timeout) = settings.timeout_ms {
-            builder = builder.timeout(timeout.span()?);
+        let document = document::read(&LIBRARY, file);
+        if !document.problems.is_empty() {
+            let problems: Vec<String> = document.problems.iter().map(ToString::to_string).collect();
+            return Err(ClientError::Config(problems.join("\n")));
         }
-        if let Some(r) = settings.r {
-            builder = builder.r(r.replicas()?);
+
+        let get = |key: &str| document.values.iter().find(|(known, ..)| known == key).map(|(_, value, _)| value);
+        let missing = |key: &str| ClientError::Config(format!("{}: {key}: is missing", file.display()));
+        let text = |key: &str| get(key).map(Value::to_string);
+        let required = |key: &str| text(key).ok_or_else(|| missing(key));
+        let dir = file.parent().unwrap_or_else(|| Path::new(""));
+        let path = |key: &str| required(key).map(|path| dir.join(path));
+
+        let cluster: ClusterName = required("cluster.name")?.parse()?;
+        let Some(Value::List(nodes)) = get("nodes") else { return Err(missing("nodes")) };
+        let files = TlsFiles { ca: path("tls.ca")?, cert: path("tls.cert")?, key: path("tls.key")? };
+
+        let mut builder = Client::builder(TlsMaterial::load(&files)?).cluster(cluster);
+        for node in nodes {
+            builder = builder.node(node.as_str());
         }
-        if let Some(w) = settings.w {
-            builder = builder.w(w.replicas()?);
+        if let Some(namespace) = text("namespace") {
+            builder = builder.namespace(namespace.parse()?);
+        }
+        if let Some(zone) = text("zone") {
+            builder = builder.zone(zone.parse()?);
+        }
+        if let Some(Value::Integer(ms)) = get("timeout_ms") {
+            builder = builder.timeout(Duration::from_millis(*ms));
+        }
+        if let Some(r) = text("r") {
+            builder = builder.r(r.parse()?);
+        }
+        if let Some(w) = text("w") {
+            builder = builder.w(w.parse()?);
         }
         Ok(builder)
     }
-}
-
-/// Reads a file of at most `limits::CONFIG_FILE_MAX` bytes.
-fn read(file: &Path) -> io::Result<String> {
-    let mut text = String::new();
-    File::open(file)?.take(limits::CONFIG_FILE_MAX + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > limits::CONFIG_FILE_MAX {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, "is too large for a file of settings"));
-    }
-    Ok(text)
 }

@@ -2,6 +2,8 @@
 //!
 //! This module checks syntax, unknown keys and individual values. Constraints between values are checked elsewhere.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use toml::Spanned;
@@ -15,24 +17,28 @@ use crate::model::types::Namespace;
 
 /// The contents of a configuration file.
 #[derive(Debug, Default)]
-pub(crate) struct Document {
+pub struct Document {
     /// The full dotted keys with their values and locations.
-    pub(crate) values: Vec<(String, Value, Source)>,
+    pub values: Vec<(String, Value, Source)>,
     /// The keys that were present but whose values were rejected.
-    pub(crate) rejected: Vec<String>,
+    pub rejected: Vec<String>,
     /// Namespaces that have a table, even an empty one.
-    pub(crate) namespaces: Vec<String>,
+    pub namespaces: Vec<String>,
     /// The location of each `[[members]]` table.
-    pub(crate) members: Vec<Source>,
+    pub members: Vec<Source>,
     /// All problems found in the file.
-    pub(crate) problems: Vec<Problem>,
+    pub problems: Vec<Problem>,
     /// Whether the file could not be read or parsed, in which case missing keys are not worth reporting.
-    pub(crate) unparsable: bool,
+    pub unparsable: bool,
 }
 
 /// Reads and flattens a file.
-pub(crate) fn read(catalogue: &'static Catalogue, path: &Path) -> Document {
+pub fn read(catalogue: &'static Catalogue, path: &Path) -> Document {
     let unparsable = |problem| Document { problems: vec![problem], unparsable: true, ..Document::default() };
+    if path.to_str().is_none() && catalogue.settings.iter().any(|setting| matches!(setting.kind, Kind::Path)) {
+        let message = "has a path that is not UTF-8, so relative paths in the file cannot be resolved";
+        return unparsable(Problem::at(path.display().to_string(), message, "move the file to another directory"));
+    }
     match read_text(path) {
         Ok(text) => parse(catalogue, path, &text),
         Err(problem) => unparsable(problem),
@@ -41,26 +47,17 @@ pub(crate) fn read(catalogue: &'static Catalogue, path: &Path) -> Document {
 
 fn read_text(path: &Path) -> Result<String, Problem> {
     let location = path.display().to_string();
-    if path.to_str().is_none() {
-        let message = "has a path that is not UTF-8, so relative paths in the file cannot be resolved";
-        return Err(Problem::at(location, message, "move the file to another directory"));
-    }
-
-    let bytes = match std::fs::metadata(path) {
-        Ok(metadata) if metadata.len() > limits::CONFIG_FILE_MAX => {
-            let message = format!("is larger than {} bytes", limits::CONFIG_FILE_MAX);
-            return Err(Problem::at(location, message, "check that the path points to a configuration file"));
-        }
-        Ok(_) => std::fs::read(path),
-        Err(error) => Err(error),
-    };
-
-    let bytes = bytes.map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
-            Problem::at(&location, "file not found", "correct the --config path, or create the file")
-        }
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(limits::CONFIG_FILE_MAX + 1).read_to_end(&mut bytes));
+    read.map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => Problem::at(&location, "file not found", "correct the path, or create the file"),
         _ => Problem::at(&location, format!("cannot be read: {error}"), "correct the path or the file's permissions"),
     })?;
+
+    if bytes.len() as u64 > limits::CONFIG_FILE_MAX {
+        let message = format!("is larger than {} bytes", limits::CONFIG_FILE_MAX);
+        return Err(Problem::at(location, message, "check that the path points to a configuration file"));
+    }
 
     String::from_utf8(bytes).map_err(|error| {
         let message = format!("is not UTF-8 text (byte {})", error.utf8_error().valid_up_to());
@@ -69,7 +66,7 @@ fn read_text(path: &Path) -> Result<String, Problem> {
 }
 
 /// Parses and flattens the text of a file.
-pub(crate) fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> Document {
+pub fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> Document {
     let (table, errors) = DeTable::parse_recoverable(text);
     let mut flattener = Flattener { catalogue, path: path.to_owned(), text, document: Document::default() };
     if errors.is_empty() {
@@ -241,7 +238,7 @@ impl Flattener<'_> {
 }
 
 /// Resolves `path` relative to the directory that contains `file`.
-pub(crate) fn resolve_relative(file: &Path, path: &str) -> String {
+pub fn resolve_relative(file: &Path, path: &str) -> String {
     let dir = file.parent().unwrap_or_else(|| Path::new(""));
     dir.join(path).to_string_lossy().into_owned()
 }

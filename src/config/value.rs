@@ -36,6 +36,7 @@ impl fmt::Display for Value {
     }
 }
 
+#[cfg(feature = "cli")]
 impl Value {
     pub fn to_json(&self) -> serde_json::Value {
         match self {
@@ -76,14 +77,14 @@ pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, ValueError> 
         }
         (Kind::Consistency | Kind::Number(..), DeValue::Integer(number)) => from_text(kind, &number.to_string()),
         (Kind::Bool, DeValue::Boolean(flag)) => Ok(Value::Bool(*flag)),
-        (Kind::Integer(..) | Kind::Number(..) | Kind::Bool | Kind::HostPorts, DeValue::String(_)) => {
+        (Kind::Integer(..) | Kind::Number(..) | Kind::Bool | Kind::HostPorts | Kind::Strings, DeValue::String(_)) => {
             Err(wrong_type(kind, value))
         }
         (_, DeValue::String(text)) => from_text(kind, text),
-        (Kind::HostPorts, DeValue::Array(items)) => {
+        (Kind::HostPorts | Kind::Strings, DeValue::Array(items)) => {
             let texts: Option<Vec<&str>> = items.iter().map(|item| item.get_ref().as_str()).collect();
             let mixed = || ValueError::new("contains an element that is not a string", "write it as [\"host:7400\"]");
-            texts.map_or_else(|| Err(mixed()), |texts| host_ports(&texts))
+            texts.map_or_else(|| Err(mixed()), |texts| list(kind, &texts))
         }
         _ => Err(wrong_type(kind, value)),
     }
@@ -135,18 +136,20 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, ValueError> {
         Kind::HostPort => {
             text.parse::<HostPort>().map(|_| value).map_err(|invalid| ValueError::new(invalid.to_string(), ""))
         }
-        Kind::HostPorts => {
-            host_ports(&text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect::<Vec<_>>())
+        Kind::HostPorts | Kind::Strings => {
+            list(kind, &text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect::<Vec<_>>())
         }
     }
 }
 
-fn host_ports(texts: &[&str]) -> Result<Value, ValueError> {
-    if texts.is_empty() {
-        return Err(ValueError::new("is empty", "list at least one host:port"));
-    }
-    for text in texts {
-        text.parse::<HostPort>().map_err(|invalid| ValueError::new(invalid.to_string(), ""))?;
+fn list(kind: &Kind, texts: &[&str]) -> Result<Value, ValueError> {
+    if matches!(kind, Kind::HostPorts) {
+        if texts.is_empty() {
+            return Err(ValueError::new("is empty", "list at least one host:port"));
+        }
+        for text in texts {
+            text.parse::<HostPort>().map_err(|invalid| ValueError::new(invalid.to_string(), ""))?;
+        }
     }
     Ok(Value::List(texts.iter().map(|text| (*text).to_owned()).collect()))
 }
@@ -183,7 +186,7 @@ fn wrong_type(kind: &Kind, value: &DeValue<'_>) -> ValueError {
         Kind::Number(_, shape) => ("an integer", format!("a {shape}")),
         Kind::Millis(..) => ("an integer of milliseconds or a string", "500, or \"5s\"".to_owned()),
         Kind::Bool => ("a boolean", "true".to_owned()),
-        Kind::HostPorts => ("an array of strings", "[\"host:7400\"]".to_owned()),
+        Kind::HostPorts | Kind::Strings => ("an array of strings", "[\"host:7400\"]".to_owned()),
         Kind::Span => ("a string", "\"30s\"".to_owned()),
         Kind::Consistency => ("a string or an integer", "\"quorum\", or 2".to_owned()),
         Kind::Choice(choices) => ("a string", format!("{:?}", choices.first().unwrap_or(&""))),

@@ -85,7 +85,7 @@ impl CommandScope {
     ) -> Result<(), CommandError> {
         match &self.principal()?.identity {
             Identity::Client { name, grants } if !grants.allows(permission, namespace, prefix) => {
-                Err(CommandError::from_read(&ServeError::Forbidden(grants.denial(name, permission, namespace))))
+                Err(CommandError::from_read(&ServeError::Forbidden(grants.denial_message(name, permission, namespace))))
             }
             _ => Ok(()),
         }

@@ -36,7 +36,7 @@ fn syntax_errors_name_line_and_column() {
     let missing = Inputs { file: Some(fixture_dir().join("none.toml")), ..Inputs::default() };
     assert_eq!(
         problems(&missing, HostChecks::All),
-        ["D/none.toml: file not found; correct the --config path, or create the file"]
+        ["D/none.toml: file not found; correct the path, or create the file"]
     );
 }
 

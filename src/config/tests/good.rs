@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::client::ClientBuilder;
 use crate::config::node::{Durability, EngineConfig, Preset};
 use crate::config::redis::{RedisEndpoint, Secret};
 use crate::config::tests::{NODE, NOW_MS, file, fixture_dir, mask_fixture_dir};
@@ -169,6 +170,18 @@ fn show_lists_sources_and_masks_secrets() {
     assert_eq!(lines.join("\n"), include_str!("show.txt").trim_end());
     let json = show::json(&validated.merged).to_string();
     assert!(!json.contains("hunter2"), "a secret was shown: {json}");
+}
+
+#[test]
+fn library_reads_client_file_leniently() {
+    const REST: &str = "[cluster]\nname = \"shop\"\n[tls]\nca = \"ca.crt\"\ncert = \"web.crt\"\nkey = \"web.key\"\n";
+    let inputs = file("lenient", &format!("nodes = []\ntimeout_ms = \"1h\"\nr = 2\n{REST}"));
+    let builder = format!("{:?}", ClientBuilder::from_config(inputs.file.as_ref().unwrap()).unwrap());
+    assert!(builder.contains("timeout: 3600s, r: Some(Count(2))"), "{builder}");
+    assert_eq!(load_client(&inputs, HostChecks::None, NOW_MS).merged.problems.len(), 2);
+
+    let error = ClientBuilder::from_config(file("no-nodes", REST).file.unwrap()).unwrap_err();
+    assert_eq!(mask_fixture_dir(&error.to_string()), "D/no-nodes.toml: nodes: is missing");
 }
 
 #[test]

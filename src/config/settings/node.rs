@@ -1,0 +1,186 @@
+//! The settings table of a node.
+
+use crate::common::limits;
+use crate::config::settings::DefaultValue::{Absent, Required, Value};
+use crate::config::settings::{
+    CLUSTER, Catalogue, ENV_PREFIX, Kind, Setting, ZONE, any_text, validate, validation_result,
+};
+use crate::model::types::{Invalid, Namespace, NodeName};
+
+/// The settings of a node.
+pub static NODE: Catalogue =
+    Catalogue { title: "node", settings: NODE_SETTINGS, members: MEMBER_SETTINGS, env_prefix: ENV_PREFIX };
+
+const NODE_NAME: Kind = Kind::Text(validate::<NodeName, _>, "node name");
+const WEIGHT: Kind = Kind::Integer(1, limits::WEIGHT_MAX as u64);
+
+#[rustfmt::skip]
+const NODE_SETTINGS: &[Setting] = &[
+    Setting::new("cluster.name", CLUSTER, Required, "Name of the cluster, fixed when the cluster is created. Nodes and clients of other clusters are rejected."),
+    Setting::new("cluster.seeds", Kind::HostPorts, Absent, "QUIC addresses of nodes through which to discover the cluster. A host name may resolve to several addresses. Seeds are retried indefinitely, so nodes can start in any order."),
+    Setting::new("cluster.partitions", Kind::Number(partitions, "power of two, 16 to 65536"), Value("1024"), "Initial number of partitions; do not change it after `cluster split`. A node without [[members]] gets it from its seeds. Use 1024 for up to 40 nodes, 4096 for up to 101, 16384 for up to 256 and 65536 for up to 645."),
+    Setting::new("cluster.join", Kind::Choice(&["auto", "approve"]), Value("auto"), "Whether a new node takes over its share of the data automatically, or waits for `dynamomini cluster join`."),
+    Setting::new("node.name", NODE_NAME, Required, "Name of the node: a DNS label that is unique in the cluster and matches the node's certificate."),
+    Setting::new("node.zone", ZONE, Value("default"), "Failure zone, such as a rack or a region. Replicas are distributed across zones. Defaults to this node's entry in [[members]]."),
+    Setting::new("node.weight", WEIGHT, Value("100"), "The node's share of the data, relative to other nodes. Defaults to this node's entry in [[members]]."),
+    Setting::new("node.data_dir", Kind::Path, Value("data"), "Directory for all of the node's state. If it is missing, it is created with access for the node's user only."),
+    Setting::new("listen.quic", Kind::Listen, Value("0.0.0.0:7400"), "UDP address for nodes and clients (QUIC)."),
+    Setting::new("listen.gossip", Kind::Listen, Value("0.0.0.0:7401"), "UDP address for gossip."),
+    Setting::new("listen.admin", Kind::Listen, Value("127.0.0.1:7402"), "TCP address of the HTTP listener for health checks and metrics. It has no authentication, so keep it on loopback."),
+    Setting::new("listen.redis", Kind::Listen, Absent, "TCP address for Redis clients. Addresses other than loopback always use TLS. Disabled by default."),
+    Setting::new("advertise.quic", Kind::HostPort, Absent, "Address at which other nodes and clients reach listen.quic. Defaults to this node's entry in [[members]], then to the listen address."),
+    Setting::new("advertise.gossip", Kind::HostPort, Absent, "Address at which other nodes reach listen.gossip. Defaults to this node's entry in [[members]], then to the listen address, then to the host of advertise.quic."),
+    Setting::new("storage.engine", Kind::Choice(&["embedded", "redis", "memory"]), Value("embedded"), "Storage engine: files in data_dir, a Redis server dedicated to this node, or memory (for tests)."),
+    Setting::new("storage.durability", Kind::Choice(&["off", "interval", "every-batch"]), Value("every-batch"), "When the embedded engine syncs to disk: left to the operating system, every interval_ms, or before each write is acknowledged."),
+    Setting::new("storage.interval_ms", Kind::Millis(1, 60_000), Value("100"), "Time between syncs when durability is interval. A power failure can lose the writes of this period."),
+    Setting::new("storage.cache_mib", Kind::Integer(1, 1 << 20), Value("256"), "Size of the value cache in MiB. The embedded engine also keeps every key in memory, plus about 170 bytes per record."),
+    Setting::new("storage.reap_after_ms", Kind::Millis(0, 31_536_000_000), Value("600000"), "Age at which tombstones and expired records are garbage collected, once all members agree. At least 600000, or 0 to keep them forever."),
+    Setting::new("storage.hints_max", Kind::Integer(0, limits::HINTS_PER_TARGET_MAX), Value("1000000"), "Maximum number of hints stored for each node that is down. Beyond that, whole partitions are marked for repair instead."),
+    Setting::new("storage.redis.url", Kind::Secret, Value("redis://127.0.0.1:6379"), "URL of the Redis server dedicated to this node: redis://, rediss:// (TLS) or unix://."),
+    Setting::new("storage.redis.username", Kind::Text(any_text, "text"), Absent, "Redis ACL user. Overwrites are cheaper if the user may run @transaction commands."),
+    Setting::new("storage.redis.password", Kind::Secret, Absent, "Redis password. Prefer password_file or the environment variable."),
+    Setting::new("storage.redis.password_file", Kind::Path, Absent, "File that contains the Redis password. Must be readable only by its owner."),
+    Setting::new("storage.redis.database", Kind::Integer(0, 1_000_000), Absent, "Redis database number. Defaults to the number in the URL, or 0."),
+    Setting::new("storage.redis.ca", Kind::Path, Absent, "CA certificate used to verify the Redis server (rediss:// only). Defaults to the public CAs."),
+    Setting::new("storage.redis.cert", Kind::Path, Absent, "Client certificate presented to Redis (rediss:// only)."),
+    Setting::new("storage.redis.key", Kind::Path, Absent, "Private key for storage.redis.cert. Must be readable only by its owner."),
+    Setting::new("storage.redis.connect_timeout_ms", Kind::Millis(10, 60_000), Value("1000"), "Timeout for connecting to Redis."),
+    Setting::new("storage.redis.response_timeout_ms", Kind::Millis(10, 60_000), Value("2000"), "Timeout for a response from Redis."),
+    Setting::new("storage.redis.prefix", Kind::Text(any_text, "text"), Value("dm:"), "Prefix of all keys that the node stores in Redis."),
+    Setting::new("namespaces.default.n", Kind::Integer(1, limits::REPLICAS_MAX as u64), Value("3"), "Initial number of replicas of each key. Use `cluster copies` to change it later."),
+    Setting::new("namespaces.default.r", Kind::Consistency, Value("quorum"), "Number of replicas that must respond to a read; at most N."),
+    Setting::new("namespaces.default.w", Kind::Consistency, Value("quorum"), "Number of replicas that must store a write before it is acknowledged; at most N."),
+    Setting::new("namespaces.default.conflict", Kind::Choice(&["siblings", "last-write-wins"]), Value("siblings"), "Whether concurrent writes are all kept as siblings, or only the latest is kept."),
+    Setting::new("namespaces.default.ttl", Kind::Span, Value("never"), "TTL of writes that do not specify one."),
+    Setting::new("namespaces.default.sloppy", Kind::Bool, Value("true"), "Whether a fallback node takes the place of an owner that does not respond (sloppy quorum)."),
+    Setting::new("redis.databases", Kind::Text(|text| validation_result(databases(text)), "namespaces, separated by commas"), Value("default"), "Namespaces that Redis clients select with SELECT 0, SELECT 1 and so on."),
+    Setting::new("redis.prefixes", Kind::Text(|text| validation_result(prefixes(text)), "PREFIX=NAMESPACE, separated by commas"), Absent, "Routes Redis keys with these prefixes to fixed namespaces, regardless of the selected database."),
+    Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. Without it, anyone who can connect to a listener without TLS has full access."),
+    Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
+    Setting::new("tls.ca", Kind::Path, Required, "Certificate (PEM) of the CA whose nodes and clients are trusted."),
+    Setting::new("tls.cert", Kind::Path, Required, "This node's certificate (PEM)."),
+    Setting::new("tls.key", Kind::Path, Required, "Private key for tls.cert (PEM, unencrypted). Must be readable only by its owner."),
+    Setting::new("timeouts.request_ms", Kind::Millis(10, 300_000), Value("5000"), "Timeout of a request that does not specify one."),
+    Setting::new("timeouts.replica_ms", Kind::Millis(10, 300_000), Value("1500"), "Timeout of a request to one replica; at most request_ms."),
+    Setting::new("timeouts.hedge_ms", Kind::Millis(1, 300_000), Value("50"), "Maximum delay before a read is also sent to another replica; the minimum delay is a fifth of this. At most replica_ms."),
+    Setting::new("timeouts.idle_ms", Kind::Millis(500, 600_000), Value("3000"), "Period of silence after which a connection with requests in flight is considered lost. Idle connections time out after 330 s."),
+    Setting::new("timeouts.keepalive_ms", Kind::Millis(100, 300_000), Value("1000"), "Keepalive interval while requests are in flight; at most half of idle_ms. Idle connections send a keepalive every 100 s."),
+    Setting::new("timeouts.background_p99_ms", Kind::Millis(1, 60_000), Value("50"), "Background work (partition transfers, repair, hints) is throttled while the p99 latency of puts or gets exceeds this value, or is 25% above the p99 without background work. It always gets at least 5% of the time, or 50% while restoring missing replicas."),
+    Setting::new("timeouts.shutdown_ms", Kind::Millis(0, 600_000), Value("10000"), "Time allowed for in-flight work to finish at shutdown."),
+    Setting::new("net.lanes", Kind::Integer(0, limits::LANES_MAX as u64), Value("0"), "Number of QUIC streams that carry a connection's requests. More streams tolerate packet loss better; fewer cost less. 0 selects 1 if the round-trip time is under 5 ms, and 16 otherwise."),
+    Setting::new("net.mtu_max", Kind::Integer(1_200, 65_527), Value("1452"), "Largest UDP payload that path MTU discovery tries, in bytes."),
+    Setting::new("gossip.preset", Kind::Choice(&["local", "lan", "wan"]), Value("lan"), "Gossip timing for one machine, one site, or several continents. The other gossip settings override individual values."),
+    Setting::new("gossip.interval_ms", Kind::Millis(50, 60_000), Absent, "Time between probes. Presets: 500 local, 1000 lan, 3000 wan."),
+    Setting::new("gossip.probe_timeout_ms", Kind::Millis(10, 60_000), Absent, "Timeout of a direct probe, after which other members probe indirectly. Presets: 200 local, 300 lan, 1000 wan."),
+    Setting::new("gossip.indirect_probes", Kind::Integer(0, 16), Absent, "Number of members that probe indirectly after a direct probe times out. All presets: 3."),
+    Setting::new("gossip.suspicion_min_ms", Kind::Millis(100, 600_000), Absent, "Time before a suspect member is declared down, if several members suspect it. Presets: 1000 local, 1800 lan, 5000 wan."),
+    Setting::new("gossip.suspicion_max_ms", Kind::Millis(100, 600_000), Absent, "Time before a suspect member is declared down, if only one member suspects it. Presets: 5000 local, 8000 lan, 30000 wan."),
+    Setting::new("gossip.push_pull_ms", Kind::Millis(100, 3_600_000), Absent, "Minimum time between full state exchanges initiated by this node. Presets: 1000 local and lan, 3000 wan."),
+    Setting::new("log.level", Kind::Text(log_level, "level or filters"), Value("info"), "error, warn, info, debug, trace, or filters such as info,dynamomini::net=debug."),
+    Setting::new("log.slow_ms", Kind::Millis(0, 600_000), Value("500"), "Slower requests are logged with the duration of each stage, up to ten per second. 0 disables this log."),
+    Setting::new("log.format", Kind::Choice(&["text", "json"]), Value("text"), "Format of the log lines written to standard error."),
+    Setting::new("runtime.threads", Kind::Integer(0, 1_024), Value("0"), "Number of network threads; 0 means one per core."),
+];
+
+#[rustfmt::skip]
+const MEMBER_SETTINGS: &[Setting] = &[
+    Setting::new("name", NODE_NAME, Required, "The member's node.name."),
+    Setting::new("quic", Kind::HostPort, Required, "The member's QUIC address."),
+    Setting::new("gossip", Kind::HostPort, Absent, "The member's gossip address."),
+    Setting::new("zone", ZONE, Value("default"), "The member's failure zone."),
+    Setting::new("weight", WEIGHT, Value("100"), "The member's share of the data, relative to other nodes."),
+];
+
+fn partitions(text: &str) -> Result<(), String> {
+    let count = text.parse::<u32>().map_err(|_| format!("{text:?} is not an integer"))?;
+    validation_result(crate::model::types::Partitions::new(count))
+}
+
+/// Parses a comma-separated list of namespace names.
+///
+/// # Errors
+/// Fails if a name is invalid.
+pub(crate) fn databases(text: &str) -> Result<Vec<Namespace>, Invalid> {
+    text.split(',').map(|name| Namespace::new(name.trim())).collect()
+}
+
+/// Parses a comma-separated list of mappings from key prefix to namespace, such as `cart:=carts`.
+///
+/// # Errors
+/// Fails if a mapping is malformed or its namespace name is invalid.
+pub(crate) fn prefixes(text: &str) -> Result<Vec<(String, Namespace)>, Invalid> {
+    let pair = |pair: &str| {
+        let form = || Invalid::new("prefix", pair, "PREFIX=NAMESPACE, separated by commas, such as cart:=carts");
+        let (prefix, namespace) =
+            pair.trim().rsplit_once('=').filter(|(prefix, _)| !prefix.is_empty()).ok_or_else(form)?;
+        Ok((prefix.to_owned(), Namespace::new(namespace)?))
+    };
+    text.split(',').map(pair).collect()
+}
+
+/// Validates a log filter. A bare word must be a level, because a misspelled level would be parsed as a target.
+///
+/// # Errors
+/// Returns a message that lists the accepted formats.
+pub fn log_level(text: &str) -> Result<(), String> {
+    let allowed = "error, warn, info, debug, trace, or filters such as info,dynamomini::net=debug";
+    let levels = ["off", "error", "warn", "info", "debug", "trace"];
+    let is_well_formed = text.split(',').all(|part| part.contains('=') || levels.contains(&part));
+    match tracing_subscriber::EnvFilter::builder().parse(text) {
+        Ok(_) if is_well_formed => Ok(()),
+        _ => Err(format!("log level {text:?} is not valid: {allowed}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::config::settings::{CLIENT, closest};
+
+    #[test]
+    fn parses_databases_and_prefixes() {
+        assert_eq!(databases("default, carts").unwrap()[1].as_str(), "carts");
+        let prefixes = prefixes("cart:=carts,a=b=c").unwrap();
+        assert_eq!(prefixes[1], ("a=b".to_owned(), Namespace::new("c").unwrap()));
+        assert!(super::prefixes("carts").is_err() && super::prefixes("=carts").is_err() && databases("A").is_err());
+    }
+
+    #[test]
+    fn defaults_are_valid() {
+        for setting in NODE.settings.iter().chain(NODE.members).chain(CLIENT.settings) {
+            if let Value(text) = setting.default {
+                assert!(crate::config::value::from_text(&setting.kind, text).is_ok(), "{}", setting.key);
+            }
+        }
+    }
+
+    #[test]
+    fn environment_names_and_flags_are_unique() {
+        let mut names = BTreeSet::new();
+        for catalogue in [&NODE, &CLIENT] {
+            let mut flags = BTreeSet::new();
+            for setting in catalogue.settings {
+                assert!(flags.insert(setting.flag()), "{}", setting.key);
+                assert!(names.insert(catalogue.env_name(setting.key)), "{}", setting.key);
+            }
+        }
+        assert!(names.contains("DYNAMOMINI_STORAGE_REDIS_URL"));
+        assert!(names.contains("DYNAMOMINI_CLIENT_TLS_CA"));
+    }
+
+    #[test]
+    fn finds_namespace_and_member_keys() {
+        assert_eq!(NODE.find("namespaces.orders.n").map(|found| found.key), Some("namespaces.default.n"));
+        assert_eq!(NODE.find("members[3].quic").map(|found| found.key), Some("quic"));
+        assert!(NODE.find("namespaces.orders.m").is_none());
+        assert!(CLIENT.find("members[0].quic").is_none());
+    }
+
+    #[test]
+    fn closest_matches_only_plausible_typos() {
+        assert_eq!(closest("storge.engine", ["storage.engine", "node.name"]), Some("storage.engine"));
+        assert_eq!(closest("frobnicate", ["storage.engine", "node.name"]), None);
+    }
+}
