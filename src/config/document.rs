@@ -50,7 +50,9 @@ fn read_text(path: &Path) -> Result<String, Problem> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(limits::CONFIG_FILE_MAX + 1).read_to_end(&mut bytes));
     read.map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => Problem::at(&location, "file not found", "correct the path, or create the file"),
+        std::io::ErrorKind::NotFound => {
+            Problem::at(&location, "file not found", "correct the path, or create the file")
+        }
         _ => Problem::at(&location, format!("cannot be read: {error}"), "correct the path or the file's permissions"),
     })?;
 

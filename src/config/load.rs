@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use crate::config::check;
 use crate::config::client::{self, ClientConfig};
 use crate::config::flags::{ClientFlags, NodeFlags};
 use crate::config::merge::{ENV_CONFIG, Inputs, MergedSettings};
 use crate::config::node::{self, NodeConfig};
 use crate::config::problem::{ConfigError, Problem};
-use crate::config::check;
 use crate::config::settings::{CLIENT, NODE};
 
 /// The host checks to run in addition to validating the values.

@@ -324,7 +324,7 @@ async fn deadline_is_kept_when_no_node_responds() {
     assert!(error.is_retryable() && error.may_have_applied());
     assert!(error.to_string().contains("; the write may have been applied (request "), "{error}");
     let error = client.get_with("k", GetOptions { timeout, ..GetOptions::default() }).await.unwrap_err();
-    assert!(error.to_string().starts_with("no answer before the deadline (n"), "{error}");
+    assert!(error.to_string().starts_with("no response before the deadline (n"), "{error}");
     assert!(!error.may_have_applied(), "a read applies nothing: {error}");
     assert!(start.elapsed() < Duration::from_secs(20));
 }

@@ -127,7 +127,7 @@ async fn read_only_key_mount_gets_no_chmod_advice() {
     let Some(mut check) = unshared('m', mount, "exec \"$@\"", node_dir.dir.path()) else { return };
     check.args([PROGRAM, "config", "check", "--config"]).arg(node_dir.path("node.toml"));
     let text = stderr(&output(check).await);
-    assert_contains(&text, &["n1.key", "defaultMode of a Kubernetes secret"]);
+    assert_contains(&text, &["n1.key", "defaultMode for a Kubernetes secret"]);
     assert!(!text.contains("chmod"), "{text}");
 
     // With `fsGroup` and with systemd, the key belongs to root and is group-readable. In the namespace, we are root.

@@ -201,7 +201,7 @@ async fn node_waits_for_renewed_certificate() {
     let old = std::fs::read(&cert).unwrap();
     node.issue(&crate::rejections::days_ago(20), 10);
     std::fs::write(&cert, old).unwrap();
-    wait_until_blocked_on(&node.admin, &["n9.key does not belong to the certificate"]).await;
+    wait_until_blocked_on(&node.admin, &["n9.key does not match the certificate"]).await;
 
     node.issue(&Env::real(), 30);
     wait_until_ready(&node.admin).await;
@@ -217,7 +217,7 @@ async fn node_waits_for_certificate_matching_its_key() {
     let new = std::fs::read(&cert).unwrap();
     std::fs::write(&cert, old).unwrap();
     node.start();
-    wait_until_blocked_on(&node.admin, &["n9.key does not belong to the certificate"]).await;
+    wait_until_blocked_on(&node.admin, &["n9.key does not match the certificate"]).await;
     std::fs::write(&cert, new).unwrap();
     wait_until_ready(&node.admin).await;
 }
@@ -280,7 +280,7 @@ async fn node_waits_for_users_file_and_rereads_config() {
     let text = std::fs::read_to_string(&config).unwrap().replace("[listen]\n", "[listen]\nredis = \"127.0.0.1:0\"\n");
     std::fs::write(&config, &text).unwrap();
     node.start();
-    wait_until_blocked_on(&node.admin, &["redis.users", "there is no file", "mistyped"]).await;
+    wait_until_blocked_on(&node.admin, &["redis.users", "does not exist", "mistyped"]).await;
 
     let corrected = node.dir.path().join("corrected");
     std::fs::write(&corrected, text.replace("mistyped", "users")).unwrap();
@@ -295,7 +295,7 @@ async fn node_waits_for_key_file() {
     let [key, later] = ["n9.key", "later"].map(|name| node.dir.path().join(name));
     std::fs::rename(&key, &later).unwrap();
     node.start();
-    wait_until_blocked_on(&node.admin, &["there is no file", "n9.key"]).await;
+    wait_until_blocked_on(&node.admin, &["does not exist", "n9.key"]).await;
     std::fs::rename(&later, &key).unwrap();
     wait_until_ready(&node.admin).await;
 }

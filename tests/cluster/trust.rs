@@ -24,7 +24,7 @@ async fn permanent_error(client: dynamomini::client::ClientBuilder) -> ClientErr
 async fn client_is_limited_to_its_grants() {
     let cluster = Cluster::start(Setup::default()).await;
     let none = cluster.builder(&["dynamomini://client/nobody"]).connect().await.unwrap();
-    let text = "not permitted: client nobody may do nothing: its certificate carries no dynamomini://grant/… name; issue one that does";
+    let text = "not permitted: client nobody has no permissions: its certificate contains no dynamomini://grant/… name; issue one with grants";
     assert_eq!(none.put("k", "v", PutOptions::default()).await.unwrap_err().to_string(), text);
     assert_eq!(none.get("k").await.unwrap_err().to_string(), text);
     let error = none.multi_get(&[bytes("k"), bytes("l")], GetOptions::default()).await.remove(1).unwrap_err();
@@ -65,11 +65,11 @@ async fn wrong_ca_fails_fast() {
     // The client does not trust the nodes' CA.
     let error = permanent_error(add(Client::builder(material(&other.issue(&[ADMIN]), &other.root)))).await;
     assert!(matches!(error, ClientError::Refused(_)), "{error:?}");
-    assert!(error.to_string().contains("its certificate is of another authority"), "{error}");
+    assert!(error.to_string().contains("its certificate was issued by a different CA"), "{error}");
 
     // The nodes do not trust the client's CA.
     let error = permanent_error(add(Client::builder(material(&other.issue(&[ADMIN]), &cluster.authority.root)))).await;
-    assert!(error.to_string().contains("the certificate of this process is of another authority"), "{error}");
+    assert!(error.to_string().contains("this process's certificate was issued by a different CA"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,7 +81,7 @@ async fn expired_certificate_fails_fast() {
     });
     let client = Client::builder(material(&expired, &cluster.authority.root)).node(cluster.address(0));
     let error = permanent_error(client).await;
-    assert!(error.to_string().contains("the certificate of this process has expired"), "{error}");
+    assert!(error.to_string().contains("this process's certificate has expired"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,7 +91,7 @@ async fn wrong_cluster_or_node_name_is_rejected() {
     let text = error.to_string();
     assert!(text.contains("is of cluster test, not shop"), "{text}");
     let error = permanent_error(cluster.builder(&[ADMIN]).pin(NodeName::new("n9").unwrap())).await;
-    assert_eq!(error.to_string(), "there is no node n9: the cluster has n1, n2, n3");
+    assert_eq!(error.to_string(), "unknown node n9; the cluster's members are n1, n2, n3");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,7 +107,7 @@ async fn unresponsive_seed_is_reported_and_skipped() {
     let error = error.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     let text = error.to_string();
-    assert!(text.starts_with("no answer before the deadline ("), "{text}");
+    assert!(text.starts_with("no response before the deadline ("), "{text}");
     assert!(text.contains(&unresponsive) && text.contains("no.such.host.invalid:7"), "{text}");
     assert_eq!(text.matches(&unresponsive).count(), 1, "each address must be listed once: {text}");
 

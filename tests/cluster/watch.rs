@@ -194,8 +194,8 @@ async fn command_prints_changes_and_resumes() {
     watcher.interrupt().await;
 
     let rejected = run(&["watch", "--config", &config, "--from", "junk"]).await;
-    assert!(rejected.status.code() == Some(2) && stderr(&rejected).contains("place to resume from"));
+    assert!(rejected.status.code() == Some(2) && stderr(&rejected).contains("resume token"));
     let rejected = run(&["watch", "--config", &config, "--node", "n1"]).await;
-    assert!(stderr(&rejected).contains("asks all nodes"), "{}", stderr(&rejected));
+    assert!(stderr(&rejected).contains("must poll all nodes"), "{}", stderr(&rejected));
     client.close().await;
 }

@@ -133,7 +133,7 @@ fn connection_from_unexpected_address_is_served_but_not_reused() {
         let from_impostor = link(&impostor, 2);
         echo(&from_impostor, 1).await.unwrap();
         let error = echo(&link(&node, 1), 1).await.unwrap_err();
-        assert!(error.to_string().contains("nobody answered at"), "{error}");
+        assert!(error.to_string().contains("no response from"), "{error}");
     });
 }
 

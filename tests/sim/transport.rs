@@ -145,7 +145,7 @@ async fn abandon_large_request(simulation: Simulation) -> (String, u64) {
 #[test]
 fn abandoned_large_request_is_cancelled() {
     let (error, received) = simulate(1, 0.1, abandon_large_request);
-    assert!(error.contains("no reply came before the deadline"), "{error}");
+    assert!(error.contains("no reply before the deadline"), "{error}");
     assert!(received < 100, "{received} bytes arrived after the deadline");
 }
 
@@ -208,7 +208,7 @@ fn dead_connection_times_out_despite_short_requests() {
         crash(&network, server);
         request().await.unwrap_err();
         let lost = tokio::time::timeout(2 * TransportSettings::default().idle_timeout, connection.closed()).await;
-        assert!(lost.unwrap().to_string().contains("nothing came from it"));
+        assert!(lost.unwrap().to_string().contains("no packets received for"));
     });
 }
 

@@ -249,7 +249,7 @@ impl rustls::client::danger::ServerCertVerifier for AnyServer {
         _: &rustls::pki_types::CertificateDer<'_>,
         _: &rustls::DigitallySignedStruct,
     ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("not spoken".into()))
+        Err(rustls::Error::General("unsupported".into()))
     }
 
     fn verify_tls13_signature(
