@@ -89,7 +89,7 @@ async fn wrong_cluster_or_node_name_is_rejected() {
     let cluster = Cluster::start(Setup::default()).await;
     let error = permanent_error(cluster.builder(&[ADMIN]).cluster(ClusterName::new("shop").unwrap())).await;
     let text = error.to_string();
-    assert!(text.contains("is of cluster test, not shop"), "{text}");
+    assert!(text.contains("belongs to cluster test, not shop"), "{text}");
     let error = permanent_error(cluster.builder(&[ADMIN]).pin(NodeName::new("n9").unwrap())).await;
     assert_eq!(error.to_string(), "unknown node n9; the cluster's members are n1, n2, n3");
 }
