@@ -348,7 +348,7 @@ impl Client {
     }
 
     /// Groups `(index, key, size)` items by preferred node, and returns the indices of each group. A group has at most
-    /// `most` items and respects the size limit of a request.
+    /// `group_max` items and respects the size limit of a request.
     pub(super) fn group_by_owner<'a>(
         &self,
         keys: impl Iterator<Item = (usize, &'a Bytes, usize)>,

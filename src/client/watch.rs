@@ -390,7 +390,7 @@ impl Watch {
         self.view = Some(view);
     }
 
-    /// Polls a node after `pause`.
+    /// Polls a node after `delay`.
     fn schedule_poll(&mut self, node: NodeId, delay: Duration) {
         let Some(node_poll) = self.nodes.get(&node) else { return };
         let position = Some((self.received.clone(), node_poll.reading.clone()));

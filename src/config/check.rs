@@ -96,7 +96,7 @@ fn bind_failed(merged: &mut MergedSettings, key: &str, protocol: &str, address: 
     merged.report(key, message, fix);
 }
 
-/// Creates and removes a probe file in `folder`, or in its nearest existing ancestor. The directory itself is not
+/// Creates and removes a probe file in `dir`, or in its nearest existing ancestor. The directory itself is not
 /// created, because the check may run as a different user than the node.
 fn writable(dir: &Path) -> std::io::Result<()> {
     let mut existing = dir;

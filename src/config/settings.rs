@@ -211,7 +211,7 @@ pub static CLIENT: Catalogue = Catalogue {
     env_prefix: CLIENT_ENV_PREFIX,
 };
 
-/// The same settings as the client library validates them. The library is more lenient: a program may add nodes to an
+/// The settings of a client, as the client library validates them. The library is more lenient: a program may add nodes to an
 /// empty list, and a long timeout is capped instead of rejected. Paths are plain text here and are resolved by the
 /// library, which also supports a directory whose name is not UTF-8.
 pub static LIBRARY: Catalogue = Catalogue {

@@ -30,7 +30,7 @@ fn blocked_tombstones(reports: &[QueryResult]) -> Option<Finding> {
         summary: format!("tombstones cannot be removed: {reason}"),
         evidence: format!("deleted and expired keys that still use memory and disk space: {counts}"),
         remedy: "garbage collection needs every member: start, upgrade or remove the member that blocks it, or run \
-                 `dynamomini repair` if replicas differ; collection then resumes by itself"
+                 `dynamomini repair` if replicas differ; collection then resumes automatically"
             .to_owned(),
     })
 }

@@ -176,7 +176,7 @@ impl CommandScope {
     }
 
     /// Runs a read-modify-write command atomically at an owner of `key`. The command table must have an update
-    /// function for `arguments`.
+    /// function for `args`.
     pub(super) async fn update(&self, key: &Bytes, args: &[Bytes]) -> CommandResult {
         let principal = self.principal()?;
         let namespace = self.namespace(key);

@@ -8,7 +8,7 @@ use crate::config::{HostChecks, load_client, load_node};
 const CONFIGURATION: &str = include_str!("../../../docs/configuration.md");
 const DEPLOYMENT: &str = include_str!("../../../docs/deployment.md");
 
-/// Writes the TOML block of the deployment page that contains `words` to a file.
+/// Writes the TOML block of the deployment page that contains `needle` to a file.
 fn manual_example(needle: &str) -> (tempfile::TempDir, Inputs) {
     let blocks = DEPLOYMENT.split("\n```").filter_map(|part| part.strip_prefix("toml\n"));
     let text = blocks.into_iter().find(|block| block.contains(needle)).expect("the page contains the example");

@@ -46,36 +46,36 @@ fn is_exposed(mode: u32, owner: u32, group: u32, own: bool) -> bool {
 }
 
 fn read(path: &Path, private: bool) -> Result<String, FileError> {
-    let shown = path.display();
+    let path_text = path.display();
     let file_error = |message: String, fix: &str| FileError { message, fix: fix.to_owned(), is_missing: false };
     let failed = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::NotFound => {
-            let message = format!("file {shown} does not exist");
+            let message = format!("file {path_text} does not exist");
             FileError { is_missing: true, ..file_error(message, "correct the path, or create the file") }
         }
         std::io::ErrorKind::InvalidData => file_error(
-            format!("{shown} is not a text file"),
+            format!("{path_text} is not a text file"),
             "check the path; keys and certificates must be in PEM format",
         ),
-        _ => file_error(format!("failed to read {shown}: {error}"), "give the current user read access"),
+        _ => file_error(format!("failed to read {path_text}: {error}"), "give the current user read access"),
     };
 
     // Read the mode and the contents from one open handle, so that both belong to the same file.
     let mut file = std::fs::File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     if !metadata.is_file() {
-        return Err(file_error(format!("{shown} is not a file"), "specify a regular file"));
+        return Err(file_error(format!("{path_text} is not a file"), "specify a regular file"));
     }
 
     let mode = metadata.mode() & 0o777;
     let own = metadata.uid() == rustix::process::geteuid().as_raw();
     if private && is_exposed(mode, metadata.uid(), metadata.gid(), own) {
-        let message = format!("{shown} is accessible to users other than its owner (mode {mode:04o})");
+        let message = format!("{path_text} is accessible to users other than its owner (mode {mode:04o})");
         // On a read-only mount not even the owner can run `chmod`, so do not suggest it.
         let is_read_only = rustix::fs::fstatvfs(&file)
             .is_ok_and(|system| system.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY));
         let fix = if own && mode & 0o200 != 0 && !is_read_only {
-            format!("run: chmod 600 {shown}")
+            format!("run: chmod 600 {path_text}")
         } else {
             "have its provider restrict it to the owner and group (mode 0440, which is defaultMode for a Kubernetes \
              secret)"
@@ -85,7 +85,7 @@ fn read(path: &Path, private: bool) -> Result<String, FileError> {
     }
 
     if metadata.len() > limits::PEM_FILE_MAX {
-        return Err(file_error(format!("{shown} is larger than {} bytes", limits::PEM_FILE_MAX), "check the path"));
+        return Err(file_error(format!("{path_text} is larger than {} bytes", limits::PEM_FILE_MAX), "check the path"));
     }
 
     let mut text = String::new();

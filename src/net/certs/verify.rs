@@ -124,16 +124,16 @@ fn pem(key: &'static str, path: &Path, read: fn(&Path) -> Result<String, FileErr
 }
 
 fn chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
-    let shown = path.display();
+    let path_text = path.display();
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(TlsProblem::new(
             key,
-            format!("{shown} contains no certificate"),
+            format!("{path_text} contains no certificate"),
             "use a PEM file that begins with BEGIN CERTIFICATE",
         )),
-        Err(error) => Err(TlsProblem::new(key, format!("{shown} is not PEM: {error}"), "copy or issue it again")),
+        Err(error) => Err(TlsProblem::new(key, format!("{path_text} is not PEM: {error}"), "copy or issue it again")),
     }
 }
 
@@ -177,29 +177,33 @@ fn roots(path: &Path, text: &str, now_ms: u64) -> Result<RootCertStore, TlsProbl
 }
 
 fn check_dates(key: &'static str, path: &Path, der: &CertificateDer<'_>, now_ms: u64) -> Result<(), TlsProblem> {
-    let shown = path.display();
+    let path_text = path.display();
     let Some(validity) = describe::validity(der) else {
-        return Err(TlsProblem::new(key, format!("{shown} cannot be read as a certificate"), "copy or issue it again"));
+        return Err(TlsProblem::new(
+            key,
+            format!("{path_text} cannot be read as a certificate"),
+            "copy or issue it again",
+        ));
     };
 
     let now = i64::try_from(now_ms / 1000).unwrap_or(i64::MAX);
     if now > validity.not_after {
         let expiry = describe::date(validity.not_after);
         let problem = if key == "tls.cert" && describe::is_authority(der) {
-            let message = format!("an intermediate certificate in {shown} expired on {expiry}");
+            let message = format!("an intermediate certificate in {path_text} expired on {expiry}");
             TlsProblem::new(key, message, "replace it with the CA's current intermediate certificate")
         } else {
             TlsProblem::new(
                 key,
-                format!("{shown} expired on {expiry}"),
-                format!("have its CA reissue it, or run: dynamomini certs renew {shown}"),
+                format!("{path_text} expired on {expiry}"),
+                format!("have its CA reissue it, or run: dynamomini certs renew {path_text}"),
             )
         };
         return Err(TlsProblem { transient: true, ..problem });
     }
 
     if now < validity.not_before {
-        let message = format!("{shown} is not valid before {}", describe::date(validity.not_before));
+        let message = format!("{path_text} is not valid before {}", describe::date(validity.not_before));
         let problem = TlsProblem::new(key, message, "check this host's clock, or issue it again");
         return Err(TlsProblem { transient: true, ..problem });
     }
@@ -207,18 +211,18 @@ fn check_dates(key: &'static str, path: &Path, der: &CertificateDer<'_>, now_ms:
 }
 
 fn check_identity(path: &Path, der: &CertificateDer<'_>, expected: &ExpectedIdentity) -> Result<(), TlsProblem> {
-    let shown = path.display();
+    let path_text = path.display();
     let actual =
-        Certificate::parse(der).map_err(|error| TlsProblem::new("tls.cert", format!("{shown}: {error}"), ""))?;
+        Certificate::parse(der).map_err(|error| TlsProblem::new("tls.cert", format!("{path_text}: {error}"), ""))?;
     match (expected, &actual.identity) {
         (ExpectedIdentity::Node(name), Identity::Node(actual)) if actual == name => Ok(()),
         (ExpectedIdentity::AnyNode, Identity::Node(_)) => Ok(()),
         (ExpectedIdentity::AnyNode, other) => {
-            let message = format!("{shown} is the certificate of {other}, not of a node");
+            let message = format!("{path_text} is the certificate of {other}, not of a node");
             Err(TlsProblem::new("tls.cert", message, "run: dynamomini certs node NAME"))
         }
         (ExpectedIdentity::Node(name), other) => {
-            let message = format!("{shown} is the certificate of {other}, not of node {name}");
+            let message = format!("{path_text} is the certificate of {other}, not of node {name}");
             Err(TlsProblem::new(
                 "tls.cert",
                 message,
@@ -227,7 +231,7 @@ fn check_identity(path: &Path, der: &CertificateDer<'_>, expected: &ExpectedIden
         }
         (ExpectedIdentity::ClientOrAdmin, Identity::Client { .. } | Identity::Admin(_)) => Ok(()),
         (ExpectedIdentity::ClientOrAdmin, other) => {
-            let message = format!("{shown} is the certificate of {other}, not of a client");
+            let message = format!("{path_text} is the certificate of {other}, not of a client");
             let fix = "run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that certificate";
             Err(TlsProblem::new("tls.cert", message, fix))
         }
