@@ -6,7 +6,8 @@ use super::net::Net;
 
 fn fail(net: &Net, scenario: &str, checker: &str, description: &str) -> ! {
     panic!(
-        "seed {seed}: {checker}: {description}\nreproduce: SIM_SEED={seed} cargo test --release --test sim gossip::{scenario} -- --exact --nocapture",
+        "seed {seed}: {checker}: {description}\nreproduce: SIM_SEED={seed} cargo test --release --test sim \
+         gossip::{scenario} -- --exact --nocapture",
         seed = net.seed,
     )
 }
