@@ -18,7 +18,7 @@ use dynamomini::net::tls::ring_provider;
 use dynamomini::net::{
     BindConfig, Endpoint, EndpointKeys, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
 };
-use dynamomini::node::{Bounds, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::placement::layout::Layout;
 use dynamomini::storage::{Engine, StoreConfig, StoreIdentity};
 use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, Zone};
@@ -109,7 +109,7 @@ impl BenchCluster {
             endpoint,
             links: LINKS,
             timeouts: Timeouts { replica: TIMEOUT, hedge: TIMEOUT, ..Timeouts::default() },
-            bounds: Bounds::CLIENTS,
+            bounds: AdmissionLimits::CLIENTS,
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
             trees,

@@ -38,7 +38,7 @@ use crate::membership::members::keys;
 use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
 use crate::node::admin::Admin;
-use crate::node::{Bounds, Node, Parts, ProcessHost};
+use crate::node::{AdmissionLimits, Node, Parts, ProcessHost};
 use crate::storage::lock::Lock;
 use crate::storage::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
@@ -170,7 +170,7 @@ async fn start(
     let engine = open_storage(env, config, &cluster, startup).await?;
     let process = ProcessHost { host: Arc::new(host.with_data_dir(&config.data_dir)), slow: config.log.slow };
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
-    admin_state.open(node.observer());
+    admin_state.set_node(node.observer());
     let redis_tasks = env.child();
     match redis {
         Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
@@ -299,7 +299,7 @@ fn assemble(
         endpoint,
         links: LinkSettings { lanes, ..LinkSettings::default() },
         timeouts: parts::timeouts(config),
-        bounds: Bounds::CLIENTS,
+        bounds: AdmissionLimits::CLIENTS,
         hints_max: config.hints_max,
         clock_drift: CLOCK_DRIFT_MAX,
         ownership: parts::ownership(config, &gossip),

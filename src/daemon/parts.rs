@@ -16,7 +16,7 @@ use crate::model::types::Namespace;
 use crate::net::{Datagrams, Endpoint, TlsMaterial, Udp, tls};
 use crate::node::{OwnershipParts, Timeouts};
 use crate::placement::layout::Layout;
-use crate::replication::transfer::Joining;
+use crate::replication::transfer::JoinRole;
 use crate::storage::{self, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
@@ -34,7 +34,7 @@ pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
 /// Builds the settings for ownership changes, including whether the node joins automatically.
 pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts) -> OwnershipParts {
     let GossipParts { quic, zone, weight, .. } = gossip;
-    let joining = Joining { quic: quic.clone(), zone: zone.clone(), weight: *weight };
+    let joining = JoinRole { quic: quic.clone(), zone: zone.clone(), weight: *weight };
     let joining = (config.auto_join && *weight > 0).then_some(joining);
     OwnershipParts { data_dir: Some(config.data_dir.clone()), joining }
 }

@@ -14,7 +14,7 @@ use crate::common::env::{Backoff, Env};
 use crate::daemon::signals::Signals;
 use crate::membership::members::keys::KeysError;
 use crate::node::Observer;
-use crate::node::admin::Desk;
+use crate::node::admin::AdminState;
 use crate::storage::OpenError;
 
 /// The initial and the maximum backoff between attempts.
@@ -39,7 +39,7 @@ pub(super) struct Startup {
     /// The signals that abort startup.
     pub(super) signals: Signals,
     /// The state behind `/health/ready`, once the admin listener is running.
-    pub(super) admin_state: Option<Desk>,
+    pub(super) admin_state: Option<AdminState>,
     wait_reason: Option<String>,
     /// Adds jitter, so that nodes waiting for the same server do not retry in lockstep.
     rng: StdRng,
@@ -81,7 +81,7 @@ impl Startup {
         }
         tracing::warn!("node is not ready yet; waiting: {reason}");
         if let Some(admin_state) = &self.admin_state {
-            admin_state.waits_for(Some(reason.to_owned()));
+            admin_state.set_waiting_for(Some(reason.to_owned()));
         }
         // Report `Ready` anyway, so that `systemctl start` or a package upgrade does not block until other nodes are
         // up.
@@ -93,7 +93,7 @@ impl Startup {
     pub(super) fn clear_waiting(&mut self) {
         if self.wait_reason.take().is_some() {
             if let Some(admin_state) = &self.admin_state {
-                admin_state.waits_for(None);
+                admin_state.set_waiting_for(None);
             }
             notify_systemd(&[NotifyState::Status("starting")]);
         }
@@ -128,7 +128,7 @@ pub(super) async fn update_systemd_status(node: &Observer, env: &Env) {
     let mut reported = STATUS_READY.to_owned();
     loop {
         env.tick(STATUS_INTERVAL).await;
-        let status = node.obstacles().first().map_or_else(|| STATUS_READY.to_owned(), |reason| waiting_status(reason));
+        let status = node.not_ready_reasons().first().map_or_else(|| STATUS_READY.to_owned(), |reason| waiting_status(reason));
         if status != reported {
             notify_systemd(&[NotifyState::Status(&status)]);
             reported = status;

@@ -239,7 +239,7 @@ pub(crate) fn lifetime(record: &[u8]) -> Option<Lifetime> {
 }
 
 /// Checks whether the bytes are a valid header that lacks its values.
-pub(crate) fn lacks_values(record: &[u8]) -> bool {
+pub(crate) fn needs_full_records(record: &[u8]) -> bool {
     read_lifetime(record).is_some_and(|(lifetime, header_end)| lifetime.value_bytes > 0 && header_end == record.len())
 }
 

@@ -1,9 +1,9 @@
-//! Which requests are worked on now, which wait for their turn, and which are turned away at once, so that a node with
-//! more to do than it can goes on doing what it can, instead of doing everything too late.
+//! Admission control: decides whether a request runs now, waits in a queue or is rejected. An overloaded node then
+//! keeps completing as many requests as it can, instead of completing all of them too late.
 //!
-//! What clients ask waits in line, and only as long as it can still be answered in time; what other nodes ask belongs
-//! to requests that were let in somewhere already, and does not wait behind those of clients. Nothing here knows what a
-//! request is: only how much work and how many bytes it is.
+//! A client request is queued only while it can still finish before its deadline. Requests from other nodes were
+//! already admitted by their coordinator, so they have a separate limit and never queue behind clients. This module
+//! knows only each request's units of work and its size.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,43 +16,42 @@ use crate::common::limits;
 use crate::common::meter::{Counter, Gauge, GaugeGuard};
 use crate::wire::rpc::ServeError;
 
-/// How much a node takes on.
+/// The admission limits for one class of requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bounds {
-    /// Keys worked on at the same time.
+pub struct AdmissionLimits {
+    /// The maximum number of keys in progress.
     pub work: usize,
-    /// Keys that may wait for their turn.
+    /// The maximum number of queued keys.
     pub waiting: usize,
-    /// Bytes of the requests that are worked on or wait.
+    /// The maximum total size of the requests that are in progress or queued.
     pub bytes: usize,
 }
 
-impl Bounds {
-    /// What clients may have a node do.
+impl AdmissionLimits {
+    /// The limits for client requests.
     pub const CLIENTS: Self =
         Self { work: limits::CLIENT_WORK_MAX, waiting: limits::CLIENT_WORK_WAITING_MAX, bytes: limits::WORK_BYTES_MAX };
-    /// What other nodes may. None of it waits.
+    /// The limits for requests from other nodes, which are never queued.
     pub const NODES: Self = Self { work: limits::NODE_WORK_MAX, waiting: 0, bytes: limits::WORK_BYTES_MAX };
 }
 
-/// Why a request is turned away.
+/// The reason why a request is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Overload {
-    /// As much waits as may.
+    /// The queue is full.
     Full,
-    /// As many bytes are held as may be.
+    /// The limit on request bytes is reached.
     Bytes,
-    /// Its turn would come too late.
+    /// The request would not finish before its deadline.
     Late,
-    /// Its turn did not come in time.
+    /// The deadline passed while the request was queued.
     Expired,
 }
 
 impl Overload {
-    /// All there are.
     pub(crate) const ALL: [Self; 4] = [Self::Full, Self::Bytes, Self::Late, Self::Expired];
 
-    /// Its name in metrics.
+    /// Returns the metric label.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Full => "queue_full",
@@ -63,31 +62,31 @@ impl Overload {
     }
 }
 
-/// The door for one class of requests.
+/// Admission control for one class of requests.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    bounds: Bounds,
+    bounds: AdmissionLimits,
     work: Semaphore,
     waiting: Gauge,
     bytes: Gauge,
-    /// How long a unit of work takes of late, in microseconds, while all room for work is taken; 0 is not known.
+    /// The moving average of a request's duration while the node is saturated, in microseconds. Zero if unknown.
     unit_us: AtomicU64,
-    refused: [Counter; Overload::ALL.len()],
+    rejected: [Counter; Overload::ALL.len()],
 }
 
-/// A request that is worked on, until dropped.
+/// The permit of an admitted request. Dropping it releases the capacity.
 #[derive(Debug)]
 pub(crate) struct Admitted {
     admission: Arc<Admission>,
     units: usize,
     bytes: usize,
-    began: Instant,
+    started: Instant,
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
         if self.admission.work.available_permits() == 0 {
-            self.admission.took(self.began.elapsed());
+            self.admission.record_duration(self.started.elapsed());
         }
         self.admission.bytes.release(self.bytes);
         self.admission.work.add_permits(self.units);
@@ -95,69 +94,70 @@ impl Drop for Admitted {
 }
 
 impl Admission {
-    pub(crate) fn new(bounds: Bounds) -> Arc<Self> {
+    pub(crate) fn new(bounds: AdmissionLimits) -> Arc<Self> {
         Arc::new(Self {
             bounds,
             work: Semaphore::new(bounds.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
             unit_us: AtomicU64::new(0),
-            refused: Default::default(),
+            rejected: Default::default(),
         })
     }
 
-    /// A request's turn, if that is now. Otherwise nothing is counted, and [`Admission::enter`] decides.
+    /// Admits a request if there is capacity now. Otherwise records nothing, and the caller falls back to
+    /// [`Admission::enter`].
     pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
         let held = self.bytes.hold_within(self.bounds.bytes, bytes)?;
         let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;
         Some(self.admitted(permit, held, bytes))
     }
 
-    /// Waits for a request's turn: `units` of work, `bytes` in memory.
+    /// Waits until a request with `units` of work and a size of `bytes` is admitted.
     ///
     /// # Errors
-    /// [`ServeError::Overloaded`] when there is no room, or its turn will not or did not come before the deadline.
-    /// Nothing was done then.
+    /// Returns [`ServeError::Overloaded`] if a limit is reached or the request cannot start before its deadline. The
+    /// request then has no effect.
     pub(crate) async fn enter(
         self: &Arc<Self>,
         units: usize,
         bytes: usize,
         deadline: Instant,
     ) -> Result<Admitted, ServeError> {
-        let held = self.bytes.hold_within(self.bounds.bytes, bytes).ok_or_else(|| self.turn_away(Overload::Bytes))?;
+        let held = self.bytes.hold_within(self.bounds.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
         let units = units.clamp(1, self.bounds.work);
         let permits = u32::try_from(units).unwrap_or(u32::MAX);
         if let Ok(permit) = self.work.try_acquire_many(permits) {
             return Ok(self.admitted(permit, held, bytes));
         }
 
-        let room = self.bounds.waiting.max(units * self.may_wait());
-        let _waiting = self.waiting.hold_within(room, units).ok_or_else(|| self.turn_away(Overload::Full))?;
+        let capacity = self.bounds.waiting.max(units * self.may_wait());
+        let _waiting = self.waiting.hold_within(capacity, units).ok_or_else(|| self.reject(Overload::Full))?;
         if Instant::now() + self.expected_wait() > deadline {
-            return Err(self.turn_away(Overload::Late));
+            return Err(self.reject(Overload::Late));
         }
 
         match timeout_at(deadline, self.work.acquire_many(permits)).await {
-            // Fails only when the semaphore is closed, which nobody does.
-            Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.turn_away(Overload::Full))?, held, bytes)),
-            Err(_) => Err(self.turn_away(Overload::Expired)),
+            // The semaphore is never closed, so acquiring cannot fail.
+            Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.reject(Overload::Full))?, held, bytes)),
+            Err(_) => Err(self.reject(Overload::Expired)),
         }
     }
 
-    /// 1 where anything may wait: then the largest request may, too, when nothing else does.
+    /// Returns 1 if queueing is enabled, which lets even the largest request wait in an otherwise empty queue.
     fn may_wait(&self) -> usize {
         usize::from(self.bounds.waiting > 0)
     }
 
-    /// It outlives its asker's stack, so it gives both back itself.
+    /// Converts the borrowed guards into an owned permit, which can outlive the caller's stack frame.
     fn admitted(self: &Arc<Self>, permit: SemaphorePermit<'_>, held: GaugeGuard<'_>, bytes: usize) -> Admitted {
         let units = permit.num_permits();
         permit.forget();
         held.keep();
-        Admitted { admission: self.clone(), units, bytes, began: Instant::now() }
+        Admitted { admission: self.clone(), units, bytes, started: Instant::now() }
     }
 
-    /// How long whoever comes last now waits until it is done, by what work takes of late.
+    /// Estimates how long a request that joins the queue now will take to finish.
     fn expected_wait(&self) -> Duration {
         let waiting = self.waiting.get() as u64;
         let work = self.bounds.work.max(1) as u64;
@@ -165,48 +165,47 @@ impl Admission {
         Duration::from_micros(unit.saturating_mul(waiting) / work + unit)
     }
 
-    /// Takes in how long a request was worked on. Concurrent ones may overwrite each other; either is as good.
-    fn took(&self, took: Duration) {
-        let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    /// Updates the average duration. Concurrent updates may overwrite each other, which is harmless.
+    fn record_duration(&self, record_duration: Duration) {
+        let record_duration = u64::try_from(record_duration.as_micros()).unwrap_or(u64::MAX);
         let known = self.unit_us.load(Ordering::Relaxed);
-        let next = if known == 0 { took } else { (known.saturating_mul(15).saturating_add(took)) / 16 };
+        let next = if known == 0 { record_duration } else { (known.saturating_mul(15).saturating_add(record_duration)) / 16 };
         self.unit_us.store(next, Ordering::Relaxed);
     }
 
-    fn turn_away(&self, why: Overload) -> ServeError {
-        self.refused[why as usize].increment();
+    fn reject(&self, reason: Overload) -> ServeError {
+        self.rejected[reason as usize].increment();
         let waiting = self.waiting.get();
-        ServeError::Overloaded(match why {
-            Overload::Full => format!("this node has {waiting} requests waiting, as many as it takes"),
-            Overload::Bytes => "this node holds as many bytes of requests as it takes".to_owned(),
-            Overload::Late => format!("this node has {waiting} requests waiting: the answer would come too late"),
-            Overload::Expired => "this node had too much to do to begin before the deadline".to_owned(),
+        ServeError::Overloaded(match reason {
+            Overload::Full => format!("this node's queue is full, with {waiting} requests waiting"),
+            Overload::Bytes => "this node has reached its memory limit for requests".to_owned(),
+            Overload::Late => format!("this node has {waiting} requests waiting and cannot respond before the deadline"),
+            Overload::Expired => "this node was too busy to start the request before its deadline".to_owned(),
         })
     }
 
-    /// Work under way.
+    /// Returns the units of work in progress.
     pub(crate) fn working(&self) -> usize {
         self.bounds.work.saturating_sub(self.work.available_permits())
     }
 
-    /// Work that waits.
+    /// Returns the queued units of work.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.get()
     }
 
-    /// Bytes of both.
+    /// Returns the total size of the requests that are in progress or queued.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.get()
     }
 
-    /// How much there may be of all that.
-    pub(crate) fn bounds(&self) -> Bounds {
+    pub(crate) fn bounds(&self) -> AdmissionLimits {
         self.bounds
     }
 
-    /// Requests turned away for this reason.
-    pub(crate) fn refused(&self, why: Overload) -> u64 {
-        self.refused[why as usize].get()
+    /// Returns the number of requests rejected for this reason.
+    pub(crate) fn rejected(&self, reason: Overload) -> u64 {
+        self.rejected[reason as usize].get()
     }
 }
 
@@ -217,64 +216,63 @@ mod tests {
 
     use super::*;
 
-    const SMALL: Bounds = Bounds { work: 10, waiting: 100, bytes: 1_000 };
+    const SMALL: AdmissionLimits = AdmissionLimits { work: 10, waiting: 100, bytes: 1_000 };
 
     fn soon() -> Instant {
         Instant::now() + Duration::from_secs(1)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_waits_gets_its_turn_and_what_finds_no_room_is_told_at_once() {
-        let admission = Admission::new(Bounds { waiting: 1, ..SMALL });
+    async fn queues_up_to_the_limit_and_then_rejects() {
+        let admission = Admission::new(AdmissionLimits { waiting: 1, ..SMALL });
         let all = admission.enter(10, 0, soon()).await.unwrap();
         let (second, third) = (admission.enter(1, 0, soon()), admission.enter(1, 0, soon()));
         let mut second = std::pin::pin!(second);
         assert!(futures_util::poll!(second.as_mut()).is_pending());
         assert!(matches!(third.await, Err(ServeError::Overloaded(_))));
-        assert_eq!((admission.working(), admission.waiting(), admission.refused(Overload::Full)), (10, 1, 1));
+        assert_eq!((admission.working(), admission.waiting(), admission.rejected(Overload::Full)), (10, 1, 1));
         drop(all);
         drop(second.await.unwrap());
         assert_eq!((admission.working(), admission.waiting()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_larger_than_the_queue_waits_when_nothing_else_does() {
-        let admission = Admission::new(Bounds { waiting: 1, ..SMALL });
+    async fn oversized_request_may_wait_in_an_empty_queue() {
+        let admission = Admission::new(AdmissionLimits { waiting: 1, ..SMALL });
         let one = admission.enter(1, 0, soon()).await.unwrap();
         let mut large = std::pin::pin!(admission.enter(1_000, 0, soon()));
         assert!(futures_util::poll!(large.as_mut()).is_pending());
         drop(one);
         assert_eq!(large.await.map(|_| ()), Ok(()));
-        let none = Admission::new(Bounds { waiting: 0, ..SMALL });
+        let none = Admission::new(AdmissionLimits { waiting: 0, ..SMALL });
         let _one = none.enter(1, 0, soon()).await.unwrap();
         assert!(none.enter(1_000, 0, soon()).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bytes_are_bounded_and_given_back() {
+    async fn bytes_are_limited_and_released() {
         let admission = Admission::new(SMALL);
         let held = admission.enter(1, 600, soon()).await.unwrap();
         assert!(admission.enter(1, 600, soon()).await.is_err());
-        assert_eq!((admission.bytes(), admission.refused(Overload::Bytes)), (600, 1));
+        assert_eq!((admission.bytes(), admission.rejected(Overload::Bytes)), (600, 1));
         drop(held);
         assert!(admission.enter(1, 600, soon()).await.is_ok());
         assert_eq!(admission.bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_waited_until_its_deadline_is_not_worked_on() {
+    async fn expired_request_is_rejected() {
         let admission = Admission::new(SMALL);
         let _all = admission.enter(10, 0, soon()).await.unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         assert!(matches!(admission.enter(1, 0, soon()).await, Err(ServeError::Overloaded(_))));
-        assert_eq!((began.elapsed(), admission.refused(Overload::Expired)), (Duration::from_secs(1), 1));
+        assert_eq!((started.elapsed(), admission.rejected(Overload::Expired)), (Duration::from_secs(1), 1));
         assert_eq!(admission.waiting(), 0);
     }
 
-    /// Three times as many requests as can be worked on (10 at a time, 20 ms each), each with 100 ms until its
-    /// deadline.
+    /// Offers three times the capacity (10 concurrent requests of 20 ms each), with a timeout of 100 ms.
     #[tokio::test(start_paused = true)]
-    async fn under_three_times_the_load_it_can_bear_it_does_all_it_can_and_nothing_in_vain() {
+    async fn goodput_holds_under_triple_load() {
         const WORK: Duration = Duration::from_millis(20);
         let admission = Admission::new(SMALL);
         let request = |number: u32| {
@@ -289,9 +287,9 @@ mod tests {
         };
         let outcomes = join_all((0..6_000).map(request)).await;
         let (done, good) = (outcomes.iter().filter(|o| o.0).count(), outcomes.iter().filter(|o| o.1).count());
-        // 6000 requests come in 4 s, in which 2000 can be done.
-        assert!(good >= 1_900, "{good} in time of {done} done");
-        assert!(done - good <= 40, "{} were done in vain", done - good);
-        assert!(admission.refused(Overload::Late) > 3_000, "{}", admission.refused(Overload::Late));
+        // The 6000 requests arrive over 4 s, in which 2000 can complete.
+        assert!(good >= 1_900, "{good} of {done} completed in time");
+        assert!(done - good <= 40, "{} completed after their deadline", done - good);
+        assert!(admission.rejected(Overload::Late) > 3_000, "{}", admission.rejected(Overload::Late));
     }
 }

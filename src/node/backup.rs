@@ -1,7 +1,7 @@
-//! Serves backups: whole records go out and come back, at the pace of all work in the background.
+//! Serves backup and restore requests, which are throttled like other background work.
 //!
-//! A cluster is known by a number in the storages of its nodes, which the first backup gives it. By this a record is
-//! recognised that comes back to where it was read, whatever became of names, nodes and epochs since.
+//! The first backup assigns the cluster a lineage ID, which the nodes store. It identifies a backup that is restored to
+//! the cluster that it came from, even if names, nodes and epochs have changed since.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::replication::replica::storage_error;
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::rpc::ServeError;
 
-/// Serves a request when it is its turn among the work in the background.
+/// Serves a request as throttled background work.
 pub(crate) async fn serve(
     core: &Arc<Core>,
     request: BackupRequest,
@@ -29,5 +29,5 @@ pub(crate) async fn serve(
             BackupRequest::Merge(merge) => restore::merge(&core.coordinator, merge, scope).await,
         }
     };
-    core.pace.in_turn(&core.meters, Box::pin(work)).await
+    core.pace.run_throttled(&core.meters, Box::pin(work)).await
 }

@@ -1,4 +1,4 @@
-//! What the services of one node share.
+//! The state that a node's services share.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -6,43 +6,43 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::node::admission::Admission;
-use crate::node::examine::{Hour, Rounds};
+use crate::node::examine::{ActivityHistory, ReportCache};
 use crate::node::process_host::ProcessHost;
 use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
 use crate::replication::base::Base;
-use crate::replication::coordinate::{Coordinator, Table};
+use crate::replication::coordinate::{Coordinator, PutBatcher};
 use crate::replication::repair::Repairer;
-use crate::replication::transfer::Mover;
+use crate::replication::transfer::Rebalancer;
 
-/// The shared parts.
+/// The shared state of a running node.
 pub(crate) struct Core {
     pub(super) base: Base,
-    /// Runs the requests of clients.
+    /// Coordinates client requests.
     pub(crate) coordinator: Arc<Coordinator>,
-    /// The puts that it coordinates now.
-    pub(crate) puts: Arc<Table>,
-    /// Brings replicas together again.
+    /// Batches the puts that this node coordinates.
+    pub(crate) puts: Arc<PutBatcher>,
+    /// Runs hinted handoff, anti-entropy and recovery.
     pub(crate) repairer: Arc<Repairer>,
-    /// Takes part in changes of owners.
-    pub(crate) mover: Arc<Mover>,
+    /// Runs ownership changes.
+    pub(crate) rebalancer: Arc<Rebalancer>,
     pub(crate) timeouts: Timeouts,
-    /// Keeps clients waiting at the start.
+    /// Holds client requests during startup.
     pub(crate) gate: StartupGate,
-    /// The door for what clients ask this node to coordinate.
+    /// Admission control for client requests.
     pub(crate) clients: Arc<Admission>,
-    /// The door for what other nodes ask.
+    /// Admission control for requests from other nodes.
     pub(crate) nodes: Arc<Admission>,
     pub(crate) process: ProcessHost,
     pub(crate) slow_log: SlowLog,
-    /// What clients had this node do in the last hour.
-    pub(crate) hour: Hour,
-    /// What all members said of themselves when this node last asked them.
-    pub(crate) rounds: Rounds,
+    /// The client activity of the last hour.
+    pub(crate) activity: ActivityHistory,
+    /// The cached health and activity reports of all members.
+    pub(crate) reports: ReportCache,
     pub(crate) started: Instant,
-    /// Clients that wait for news of the cluster.
+    /// The clients that are waiting for a change to the cluster view.
     pub(crate) watchers: Watchers,
 }
 

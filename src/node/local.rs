@@ -1,5 +1,5 @@
-//! The door for clients that this process serves by itself, through a listener of another protocol: what they ask
-//! passes the same admission, rights and meters as what comes over QUIC, without a connection of the node to itself.
+//! The in-process entry point for listeners of other protocols, such as Redis. Their requests go through the same
+//! admission control, permission checks and metrics as QUIC requests, but need no connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::model::version::RequestId;
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::node::serve::Serve;
-use crate::node::served::Asker;
+use crate::node::served::Caller;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;
@@ -27,24 +27,24 @@ use crate::wire::rpc::{
     WriteMode,
 };
 
-/// A client of such a listener.
+/// An authenticated client of such a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Party {
-    /// Who it is, and what it may do.
+pub struct Principal {
+    /// The client's identity and grants.
     pub identity: Identity,
-    /// Who and where it is, for the log.
+    /// The client's name and address, for the log.
     pub label: String,
 }
 
-impl Party {
-    /// A client at an address.
+impl Principal {
+    /// Creates a principal for a client at this address.
     pub fn new(identity: Identity, address: SocketAddr) -> Self {
         let label = format!("{identity} at {address}");
         Self { identity, label }
     }
 }
 
-/// Asks a node on behalf of clients. Clones share the names of their writes.
+/// Sends requests to the node on behalf of clients. Clones share one sequence of request IDs.
 #[derive(Clone)]
 pub struct Local(Arc<Inner>);
 
@@ -70,36 +70,36 @@ impl Local {
         &self.0.serve.0
     }
 
-    /// The name of the next write.
+    /// Returns a new request ID.
     pub fn next_request(&self) -> RequestId {
         let sequence = self.0.sequence.fetch_add(1, Ordering::Relaxed);
         RequestId { client: self.0.session, sequence }
     }
 
-    /// Reads keys; one outcome each, in order. Such clients are shown one value of a key: where there are several, that
-    /// is counted.
+    /// Reads keys, and returns one outcome per key, in order. If a key has siblings, only the newest is returned.
     ///
     /// # Errors
-    /// When the request as a whole was refused or failed.
+    /// Fails if the request as a whole was rejected or failed.
     pub async fn get(
         &self,
-        party: &Party,
+        principal: &Principal,
         request: GetRequest,
         deadline: Instant,
     ) -> Result<Vec<Result<KeyRead, ServeError>>, ServeError> {
-        match self.serve(party, Request::Get(request), 0, deadline).await {
+        match self.serve(principal, Request::Get(request), 0, deadline).await {
             Reply::Get(outcomes) => Ok(outcomes),
-            other => Err(refused(other)),
+            other => Err(into_error(other)),
         }
     }
 
-    /// Writes keys; one outcome each, in order. Each stands and fails alone. `first_sent` is the time of the first attempt.
+    /// Writes keys independently, and returns one outcome per key, in order. `first_sent` is the time of the first
+    /// attempt.
     ///
     /// # Errors
     /// As [`Local::get`].
     pub async fn put(
         &self,
-        party: &Party,
+        principal: &Principal,
         put: PutRequest,
         mode: WriteMode,
         first_sent: Instant,
@@ -109,9 +109,9 @@ impl Local {
         let bytes = size.sum();
         let request =
             if put.retry { mode.request(put).into_retry(millis(first_sent.elapsed())) } else { mode.request(put) };
-        match self.serve(party, request, bytes, deadline).await {
+        match self.serve(principal, request, bytes, deadline).await {
             Reply::Put(outcomes) => Ok(outcomes),
-            other => Err(refused(other)),
+            other => Err(into_error(other)),
         }
     }
 
@@ -127,17 +127,17 @@ impl Local {
     /// that it was applied.
     pub async fn execute(
         &self,
-        party: &Party,
+        principal: &Principal,
         request: CommandRequest,
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
         let Some(submission) = consensus::command(self.core(), &request)? else {
-            return Box::pin(self.execute_on_old_owners(party, request, deadline)).await;
+            return Box::pin(self.execute_on_old_owners(principal, request, deadline)).await;
         };
         let bytes = request.key.len() + request.command.len();
-        match self.serve(party, Request::Submit(submission), bytes, deadline).await {
+        match self.serve(principal, Request::Submit(submission), bytes, deadline).await {
             Reply::Applied(Applied::Replied(reply)) => Ok(reply.0),
-            other => Err(refused(other)),
+            other => Err(into_error(other)),
         }
     }
 
@@ -145,7 +145,7 @@ impl Local {
     /// upgrade.
     async fn execute_on_old_owners(
         &self,
-        party: &Party,
+        principal: &Principal,
         request: CommandRequest,
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
@@ -157,7 +157,7 @@ impl Local {
 
         let r = Some(Consistency::Quorum);
         let get = GetRequest { namespace: namespace.clone(), keys: vec![key.clone()], r, strict: false };
-        let found = self.get(party, get, deadline).await.and_then(|mut found| found.pop().ok_or_else(missing)?);
+        let found = self.get(principal, get, deadline).await.and_then(|mut found| found.pop().ok_or_else(missing)?);
         let KeyRead { siblings, context } = found.map_err(|error| match error {
             // Nothing has been written yet.
             ServeError::Deadline(reason) => ServeError::Unavailable(reason),
@@ -183,7 +183,7 @@ impl Local {
         let item = PutItem { key, value, context, request: self.next_request(), ttl, condition };
         let put = PutRequest { namespace, items: vec![item], w, sloppy: None, retry: false };
 
-        let outcomes = self.put(party, put, WriteMode { replaces: false, until }, Instant::now(), deadline).await;
+        let outcomes = self.put(principal, put, WriteMode { replaces: false, until }, Instant::now(), deadline).await;
         match outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(missing)?) {
             Ok(_) => Ok(reply),
             Err(ServeError::Condition(_)) => Err(contended()),
@@ -195,58 +195,58 @@ impl Local {
     ///
     /// # Errors
     /// As [`Local::get`].
-    pub async fn scan(&self, party: &Party, request: ScanRequest, deadline: Instant) -> Result<ScanReply, ServeError> {
-        match self.serve(party, Request::Scan(request), 0, deadline).await {
+    pub async fn scan(&self, principal: &Principal, request: ScanRequest, deadline: Instant) -> Result<ScanReply, ServeError> {
+        match self.serve(principal, Request::Scan(request), 0, deadline).await {
             Reply::Scan(page) => Ok(page),
-            other => Err(refused(other)),
+            other => Err(into_error(other)),
         }
     }
 
     // Boxed, or the compiler looks through all that a node does for each command of the listener: a fifth of its checks.
     fn serve<'a>(
         &'a self,
-        party: &'a Party,
+        principal: &'a Principal,
         request: Request,
         bytes: usize,
         deadline: Instant,
     ) -> BoxFuture<'a, Reply> {
         let trace = TraceId(self.0.session.wrapping_add(self.0.sequence.fetch_add(1, Ordering::Relaxed)));
-        let asker = Asker {
-            identity: &party.identity,
-            label: &party.label,
+        let caller = Caller {
+            identity: &principal.identity,
+            label: &principal.label,
             peer: None,
             arrived: Instant::now(),
             sent: None,
             deadline,
             bytes,
         };
-        Box::pin(self.0.serve.answer(asker, Ok(Traced { trace, layout: None, request })))
+        Box::pin(self.0.serve.answer(caller, Ok(Traced { trace, layout: None, request })))
     }
 
-    /// The cluster as the node knows it now.
+    /// Returns the node's current cluster view.
     pub fn view(&self) -> Arc<ClusterView> {
         self.core().view()
     }
 
-    /// The part of the hash space that a key lies in, by which scans go.
+    /// Returns the bucket of a key. Scans proceed bucket by bucket.
     pub fn bucket(&self, namespace: &Namespace, key: &[u8]) -> Bucket {
-        self.core().places.of(namespace, key).storage_key.bucket
+        self.core().locator.locate(namespace, key).storage_key.bucket
     }
 
-    /// How many such parts there are.
+    /// Returns the number of buckets.
     pub fn buckets(&self) -> u32 {
-        self.core().places.buckets().count()
+        self.core().locator.buckets().count()
     }
 
-    /// Whether a node is connected and answered in time of late.
+    /// Checks whether a node is connected and has recently responded in time.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.core().peer(node).is_responsive()
     }
 }
 
-fn refused(reply: Reply) -> ServeError {
+fn into_error(reply: Reply) -> ServeError {
     match reply {
         Reply::Error(error) => error,
-        _ => ServeError::Internal("a reply of the wrong kind".to_owned()),
+        _ => ServeError::Internal("unexpected response".to_owned()),
     }
 }

@@ -1,14 +1,14 @@
-//! Everything a node counts and times, as plain values with names and meanings. How they are shown is not known here.
+//! Collects a node's metrics as plain values with names and help texts. `admin` renders them.
 //!
-//! Labels take few values: kinds, outcomes and stages are fixed, and peers are members of the cluster, with all clients
-//! as one. No key, client or namespace is a label.
+//! Label cardinality is bounded: kinds, outcomes and stages are fixed, peers are cluster members, and all clients count
+//! as one peer. Keys, clients and namespaces are never labels.
 
 use std::sync::Arc;
 
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::meter::{Counter, Family, Value};
-use crate::doctor::{Kind as Wrong, renewal_deadline};
+use crate::doctor::{Kind as FindingKind, renewal_deadline};
 use crate::membership::members::gossip::Gossip;
 use crate::membership::members::peers::Peers;
 use crate::membership::swim::StorageHealth;
@@ -20,14 +20,14 @@ use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
 use crate::replication::base::Base;
 use crate::replication::repair::gc::{self, Blocker};
-use crate::replication::stats::{Call, Meters, Outcome, Stage};
+use crate::replication::stats::{StorageCall, Meters, RequestOutcome, Stage};
 use crate::wire::gossip::MemberState;
 use crate::wire::properties::RequestKind;
 use crate::wire::status::ProcessUsage;
 
-/// Reads all of them.
+/// Reads all metrics.
 pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
-    let mut families = about(core);
+    let mut families = node_info(core);
     families.push(findings(core).await);
     families.extend(requests(&core.meters));
     families.extend(
@@ -47,32 +47,32 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families
 }
 
-/// What it is, and whether it is ready.
-fn about(core: &Core) -> Vec<Family> {
-    let build = Family::new("dynamomini_build_info", "Always 1; the labels have the version and the kind of storage.");
+/// Returns the metrics for the version, readiness and certificates.
+fn node_info(core: &Core) -> Vec<Family> {
+    let build = Family::new("dynamomini_build_info", "Always 1; the labels give the version and the storage engine.");
     let labels = [("version", env!("CARGO_PKG_VERSION")), ("engine", core.replica.engine_name())];
-    let ready = u64::from(readiness::obstacles(core).is_empty());
+    let ready = u64::from(readiness::not_ready_reasons(core).is_empty());
 
     let mut families = vec![
         build.with(labels, Value::Gauge(1.0)),
-        Family::gauge("dynamomini_ready", "1 when the node can do its part, as /health/ready says.", ready),
+        Family::gauge("dynamomini_ready", "1 if the node is ready, as reported by /health/ready.", ready),
         Family::gauge(
             "dynamomini_uptime_seconds",
-            "Time since the node began to serve.",
+            "Time since the node started serving.",
             core.started.elapsed().as_secs(),
         ),
         Family::gauge(
             "dynamomini_members",
-            "Members of the cluster, this node among them.",
+            "Members of the cluster, including this node.",
             total(core.view().members().len()),
         ),
     ];
 
-    let help = "When this node's certificate expires.";
+    let help = "Expiry time of this node's certificate.";
     let second = u64::try_from(core.peers.endpoint().certificate().not_after_ms / 1_000).unwrap_or(0);
     families.push(Family::gauge("dynamomini_certificate_expiry_timestamp_seconds", help, second));
 
-    let help = "By when this node's certificates should be renewed.";
+    let help = "Time by which this node's certificates should be renewed.";
     let chain = core.peers.endpoint().chain();
     let second = chain.iter().map(|link| renewal_deadline(link.not_before_s, link.not_after_s)).min().unwrap_or(0);
     let second = u64::try_from(second).unwrap_or(0);
@@ -80,115 +80,115 @@ fn about(core: &Core) -> Vec<Family> {
     families
 }
 
-/// What is wrong with the cluster, by kind.
+/// Returns the number of health findings by kind.
 async fn findings(core: &Arc<Core>) -> Family {
     let findings = &examine::last_examination(core).await.findings;
-    let help = "What `doctor` finds, by kind.";
-    Wrong::ALL.into_iter().fold(Family::new("dynamomini_findings", help), |family, kind| {
+    let help = "Findings of `doctor`, by kind.";
+    FindingKind::ALL.into_iter().fold(Family::new("dynamomini_findings", help), |family, kind| {
         let count = findings.iter().filter(|finding| finding.kind == kind).count();
         family.with([("finding", kind.as_str())], Value::Gauge(total(count) as f64))
     })
 }
 
-/// Requests by kind and outcome, and how long they and their stages took. What never happened is there as zero, since a
-/// rate does not see the beginning of a series.
+/// Returns the request counts and latencies. All label combinations start at zero, because `rate()` misses the first
+/// sample of a new series.
 fn requests(meters: &Meters) -> Vec<Family> {
-    let help = "Requests answered, by kind and outcome; of one with several keys, the first failure.";
-    let mut answered = Family::new("dynamomini_requests_total", help);
-    let help = "Time from a request's arrival to its answer.";
-    let mut took = Family::new("dynamomini_request_duration_seconds", help);
-    let help = "Time of each stage of requests, at the coordinator and in the replica's queues.";
+    let help = "Completed requests, by kind and outcome. A multi-key request counts as its first failure.";
+    let mut completed = Family::new("dynamomini_requests_total", help);
+    let help = "Time from a request's arrival to its response.";
+    let mut durations = Family::new("dynamomini_request_duration_seconds", help);
+    let help = "Duration of request stages, at the coordinator and in the replica's queues.";
     let mut stages = Family::new("dynamomini_stage_duration_seconds", help);
 
     for kind in RequestKind::ALL {
-        for outcome in Outcome::ALL {
+        for outcome in RequestOutcome::ALL {
             let labels = [("kind", kind.label()), ("outcome", outcome.label())];
-            answered = answered.with(labels, Value::Counter(meters.outcomes(kind, outcome) as f64));
+            completed = completed.with(labels, Value::Counter(meters.outcomes(kind, outcome) as f64));
         }
-        took = took.with([("kind", kind.label())], Value::Durations(meters.requests(kind).read()));
+        durations = durations.with([("kind", kind.label())], Value::Durations(meters.requests(kind).read()));
     }
 
     for stage in Stage::ALL {
         stages = stages.with([("stage", stage.label())], Value::Durations(meters.stages(stage).read()));
     }
-    vec![answered, took, stages]
+    vec![completed, durations, stages]
 }
 
-/// The storage: how long its calls took, how it is, and how much it holds, when it says so in time.
+/// Returns the latency, health and size of the store. The size is omitted if measuring it times out.
 async fn storage(base: &Base) -> Vec<Family> {
-    let help = "Time of storage calls; one serves many requests.";
-    let mut took = Family::new("dynamomini_storage_duration_seconds", help);
-    let mut errors = Family::new("dynamomini_storage_errors_total", "Calls of the storage that failed.");
-    for call in Call::ALL {
+    let help = "Duration of storage calls. One call can serve many requests.";
+    let mut durations = Family::new("dynamomini_storage_duration_seconds", help);
+    let mut errors = Family::new("dynamomini_storage_errors_total", "Failed storage calls.");
+    for call in StorageCall::ALL {
         let labels = [("call", call.label())];
-        took = took.with(labels, Value::Durations(base.meters.storage(call).read()));
+        durations = durations.with(labels, Value::Durations(base.meters.storage(call).read()));
         errors = errors.with(labels, Value::Counter(base.meters.storage_errors(call) as f64));
     }
 
-    let grade = base.replica.grade();
-    let help = "1 for the state that the storage is in, 0 for the others.";
+    let current = base.replica.health_status();
+    let help = "1 for the current storage health, 0 for the other states.";
     let health = StorageHealth::ALL.iter().fold(Family::new("dynamomini_storage_health", help), |family, state| {
-        family.with([("state", state.as_str())], Value::Gauge(f64::from(u8::from(*state == grade))))
+        family.with([("state", state.as_str())], Value::Gauge(f64::from(u8::from(*state == current))))
     });
 
-    let help = "Always 0: the storage is mended record by record.";
+    let help = "Deprecated and always 0, because stores are repaired record by record.";
     let rebuilds = Family::counter("dynamomini_storage_rebuilds_total", help, 0);
-    let mut families = vec![took, errors, health, rebuilds];
+    let mut families = vec![durations, errors, health, rebuilds];
 
     if let Some(size) = base.replica.size(&base.env).await {
-        let help = "Records in the storage, with tombstones and hints; of many, an estimate.";
+        let help = "Records in the store, including tombstones and hints. An estimate for large stores.";
         families.push(Family::gauge("dynamomini_storage_keys", help, size.keys));
         families.push(Family::gauge(
             "dynamomini_storage_bytes",
-            "Bytes in the storage, as the engine counts them.",
+            "Size of the store, as reported by the storage engine.",
             size.bytes,
         ));
     }
     families
 }
 
-/// Who owns data: the layout that this node works by, and what a change still asks of it.
+/// Returns the metrics for the layout and any ownership change in progress.
 fn layout(core: &Core) -> Vec<Family> {
-    let told = status::layout(core);
-    let now = told.change.as_ref().map_or("settled", |change| change.stage.as_str());
-    let help = "1 for the stage of the change of owners, 0 for the others.";
+    let layout_status = status::layout(core);
+    let now = layout_status.change.as_ref().map_or("settled", |change| change.stage.as_str());
+    let help = "1 for the current stage of the ownership change, 0 for the other stages.";
     let stages = std::iter::once("settled").chain(LayoutStage::ALL.map(LayoutStage::as_str));
     let stages = stages.fold(Family::new("dynamomini_layout_stage", help), |family, stage| {
         family.with([("stage", stage)], Value::Gauge(f64::from(u8::from(stage == now))))
     });
 
-    let left = told.change.map_or(0, |change| change.copies_left);
-    let help = "Share of the time that background work may take: 1 is all.";
+    let left = layout_status.change.map_or(0, |change| change.copies_left);
+    let help = "Fraction of the time that background work may use.";
     let share = Family::new("dynamomini_background_share", help);
     let share = share.with([], Value::Gauge(f64::from(core.pace.share()) / 1000.0));
 
     vec![
         share,
-        Family::gauge("dynamomini_layout_version", "The version of the layout that the node works by.", told.version),
+        Family::gauge("dynamomini_layout_version", "Version of the layout that the node uses.", layout_status.version),
         stages,
-        Family::gauge("dynamomini_copies_left", "Partitions still to be fetched for a change of owners.", left),
+        Family::gauge("dynamomini_copies_left", "Partitions that this node still has to fetch in the ownership change.", left),
     ]
 }
 
-/// What goes on in the background.
+/// Returns the activity of the background jobs.
 fn jobs(env: &Env) -> [Family; 2] {
-    let mut works = Family::new("dynamomini_job_working", "1 while a background job works, 0 while it rests.");
-    let mut worked = Family::new("dynamomini_job_working_seconds_total", "Time that background jobs have worked.");
+    let mut running = Family::new("dynamomini_job_working", "1 while a background job is running, 0 while it is idle.");
+    let mut worked = Family::new("dynamomini_job_working_seconds_total", "Time that each background job has spent running.");
     for job in env.jobs() {
         let labels = [("job", job.name)];
-        works = works.with(labels, Value::Gauge(f64::from(u8::from(job.is_busy))));
+        running = running.with(labels, Value::Gauge(f64::from(u8::from(job.is_busy))));
         worked = worked.with(labels, Value::Counter(job.busy_time.as_secs_f64()));
     }
-    [works, worked]
+    [running, worked]
 }
 
-/// What waits, and how much may.
+/// Returns the lengths and capacities of the queues, and the hint totals.
 fn queues(core: &Core) -> Vec<Family> {
     let (hints, _) = core.replica.hint_budget().report(core.id, &core.view(), core.env.wall_ms());
     let hint_bytes = hints.iter().map(|hints| hints.bytes).sum();
     let oldest = hints.iter().map(|hints| hints.oldest_ms).max().unwrap_or(0);
 
-    let [writes, reads] = core.replica.waiting();
+    let [writes, reads] = core.replica.queue_lengths();
     let background =
         limits::BACKGROUND_MAX - core.coordinator.background.available_permits().min(limits::BACKGROUND_MAX);
     let queues = [
@@ -200,20 +200,20 @@ fn queues(core: &Core) -> Vec<Family> {
         ("node_work", core.nodes.working(), core.nodes.bounds().work),
     ];
 
-    let mut length = Family::new("dynamomini_queue_length", "Work that waits or is under way, by queue.");
-    let mut capacity = Family::new("dynamomini_queue_capacity", "Most work that a queue takes before callers wait.");
-    for (queue, waiting, most) in queues {
+    let mut length = Family::new("dynamomini_queue_length", "Work that is queued or in progress, by queue.");
+    let mut capacity = Family::new("dynamomini_queue_capacity", "Capacity of each queue.");
+    for (queue, waiting, max) in queues {
         length = length.with([("queue", queue)], Value::Gauge(total(waiting) as f64));
-        capacity = capacity.with([("queue", queue)], Value::Gauge(total(most) as f64));
+        capacity = capacity.with([("queue", queue)], Value::Gauge(total(max) as f64));
     }
 
-    let help = "Requests refused because of overload, by who asked and why.";
+    let help = "Requests rejected because of overload, by source and reason.";
     let mut shed = Family::new("dynamomini_requests_shed_total", help);
-    let mut bytes = Family::new("dynamomini_request_bytes", "Bytes of requests under way or waiting, by who asked.");
+    let mut bytes = Family::new("dynamomini_request_bytes", "Bytes of requests that are in progress or queued, by source.");
     for (from, admission) in [("clients", &core.clients), ("nodes", &core.nodes)] {
         bytes = bytes.with([("from", from)], Value::Gauge(total(admission.bytes()) as f64));
-        for why in Overload::ALL {
-            shed = shed.with([("from", from), ("reason", why.label())], Value::Counter(admission.refused(why) as f64));
+        for reason in Overload::ALL {
+            shed = shed.with([("from", from), ("reason", reason.label())], Value::Counter(admission.rejected(reason) as f64));
         }
     }
 
@@ -224,22 +224,22 @@ fn queues(core: &Core) -> Vec<Family> {
         bytes,
         Family::gauge(
             "dynamomini_requests_in_flight",
-            "Requests being worked on.",
+            "Requests in progress.",
             total(core.meters.requests_open.get()),
         ),
-        Family::gauge("dynamomini_hints", "Hints this node keeps for others.", core.replica.hint_budget().total()),
+        Family::gauge("dynamomini_hints", "Hints that this node stores for other nodes.", core.replica.hint_budget().total()),
         Family::gauge(
             "dynamomini_hints_marked",
-            "Buckets marked for a node that has too many hints.",
-            core.replica.hint_budget().marked(),
+            "Bucket hints, which replace individual hints for a node that has too many.",
+            core.replica.hint_budget().hinted_buckets(),
         ),
         Family::gauge(
             "dynamomini_repeated_write_names",
-            "Names kept against late copies of writes.",
-            total(core.replica.replaced().lock().sent_twice.len()),
+            "Request IDs stored for deduplication.",
+            total(core.replica.dedup().lock().persisted.len()),
         ),
-        Family::gauge("dynamomini_hints_bytes", "Bytes of these hints.", hint_bytes),
-        Family::new("dynamomini_hints_oldest_seconds", "Age of the oldest hint that this node keeps; 0 without any.")
+        Family::gauge("dynamomini_hints_bytes", "Size of the hints that this node stores.", hint_bytes),
+        Family::new("dynamomini_hints_oldest_seconds", "Age of the oldest hint on this node, or 0 if there is none.")
             .with([], Value::Gauge(oldest as f64 / 1e3)),
     ]
 }
@@ -261,7 +261,7 @@ fn tombstones(core: &Core) -> Vec<Family> {
     vec![Family::gauge("dynamomini_tombstones", help, status.tombstones), blocked]
 }
 
-/// The other members as this node reaches them.
+/// Returns the state of the connections to the other members.
 fn peers(base: &Base) -> Vec<Family> {
     let view = base.view();
     let mut up = Family::new("dynamomini_peer_up", "1 when this node has a connection to the peer.");
@@ -274,7 +274,7 @@ fn peers(base: &Base) -> Vec<Family> {
         }
     }
 
-    let help = "Requests to a peer that wait for their answer.";
+    let help = "Requests to a peer that are waiting for a response.";
     let mut pending = Family::new("dynamomini_peer_requests_pending", help);
     for (node, waiting) in base.peers.pending() {
         let name = base.views.name_of(node);
@@ -284,7 +284,7 @@ fn peers(base: &Base) -> Vec<Family> {
     [up, rtt, pending].into_iter().filter(|family| !family.samples.is_empty()).collect()
 }
 
-/// Membership as this node sees it. Nothing where gossip does not answer.
+/// Returns the membership metrics, or nothing if gossip does not respond.
 async fn gossip(gossip: &Gossip) -> Vec<Family> {
     const SENT_BYTES: &str = "datagrams_sent_bytes";
     let Ok(report) = gossip.report().await else { return Vec::new() };
@@ -296,14 +296,14 @@ async fn gossip(gossip: &Gossip) -> Vec<Family> {
         family.with([("state", state.as_str())], Value::Gauge(total(count) as f64))
     });
 
-    let help = "What gossip did and met, by kind; dropped forgeries, too.";
+    let help = "Gossip events by kind, including rejected forgeries.";
     let events = report.counters.iter().filter(|(name, _)| name != SENT_BYTES);
     let events = events.fold(Family::new("dynamomini_gossip_events_total", help), |family, (name, count)| {
         family.with([("event", name.as_str())], Value::Counter(*count as f64))
     });
 
     let sent = report.counters.iter().find(|(name, _)| name == SENT_BYTES).map_or(0, |(_, count)| *count);
-    let help = "How much slower this node probes than a healthy one.";
+    let help = "Factor by which this node has slowed its probes because of its own health.";
     vec![
         members,
         events,
@@ -312,7 +312,7 @@ async fn gossip(gossip: &Gossip) -> Vec<Family> {
     ]
 }
 
-/// The endpoint and all connections on it.
+/// Returns the metrics of the QUIC endpoint and its connections.
 fn network(peers: &Peers) -> Vec<Family> {
     let endpoint = peers.endpoint();
     let net = endpoint.counters();
@@ -324,16 +324,16 @@ fn network(peers: &Peers) -> Vec<Family> {
         });
 
     let mut families = vec![
-        Family::gauge("dynamomini_connections", "Connections, of both directions.", total(endpoint.open_connections())),
+        Family::gauge("dynamomini_connections", "Open connections, inbound and outbound.", total(endpoint.open_connections())),
         Family::gauge(
             "dynamomini_connections_served",
-            "Connections on which peers and clients ask.",
+            "Inbound connections from peers and clients.",
             total(net.served.get()),
         ),
         failed,
     ];
 
-    families.extend(parties(net));
+    families.extend(per_peer(net));
     let named = |(name, help, count): (&str, &'static str, &Counter)| {
         Family::counter(format!("dynamomini_net_{name}_total"), help, count.get())
     };
@@ -341,53 +341,54 @@ fn network(peers: &Peers) -> Vec<Family> {
     families
 }
 
-/// Connections and lanes by peer and by who asks: `in` are those that are served. All clients are one peer.
-fn parties(net: &NetCounters) -> impl Iterator<Item = Family> {
-    let mut connections = Family::new("dynamomini_peer_connections", "Connections with a peer, by who asks on them.");
-    let mut lanes = Family::new("dynamomini_lanes", "Lanes that are open with a peer, by who opened them.");
-    let help = "Bytes that wait to be written to the lanes with a peer.";
+/// Returns connections and lanes by peer and direction, where `in` means that this node serves the requests. All
+/// clients count as one peer.
+fn per_peer(net: &NetCounters) -> impl Iterator<Item = Family> {
+    let mut connections = Family::new("dynamomini_peer_connections", "Connections with a peer, by direction.");
+    let mut lanes = Family::new("dynamomini_lanes", "Open lanes with a peer, by direction.");
+    let help = "Bytes queued on the lanes to a peer.";
     let mut queued = Family::new("dynamomini_lane_queue_bytes", help);
 
-    for party in net.census.read() {
-        let labels = [("direction", party.direction.label()), ("peer", party.peer.as_str())];
-        connections = connections.with(labels, Value::Gauge(total(party.connections) as f64));
-        lanes = lanes.with(labels, Value::Gauge(total(party.lanes) as f64));
-        queued = queued.with(labels, Value::Gauge(total(party.queued_bytes) as f64));
+    for peer in net.census.read() {
+        let labels = [("direction", peer.direction.label()), ("peer", peer.peer.as_str())];
+        connections = connections.with(labels, Value::Gauge(total(peer.connections) as f64));
+        lanes = lanes.with(labels, Value::Gauge(total(peer.lanes) as f64));
+        queued = queued.with(labels, Value::Gauge(total(peer.queued_bytes) as f64));
     }
     [connections, lanes, queued].into_iter().filter(|family| !family.samples.is_empty())
 }
 
 fn net_counters(net: &NetCounters) -> [(&'static str, &'static str, &Counter); 15] {
     [
-        ("handshakes_ok", "Handshakes that succeeded, of both directions.", &net.handshakes_ok),
-        ("refusals_logged", "Refused peers that were logged.", &net.rejections_logged),
-        ("connections_over_limit", "Connections turned away since there were too many.", &net.connections_over_limit),
+        ("handshakes_ok", "Successful handshakes, inbound and outbound.", &net.handshakes_ok),
+        ("refusals_logged", "Rejected peers that were logged.", &net.rejections_logged),
+        ("connections_over_limit", "Connections rejected because of the connection limit.", &net.connections_over_limit),
         ("frames_sent", "Frames sent.", &net.frames_sent),
         ("frames_received", "Frames received.", &net.frames_received),
         ("sent_bytes", "Bytes of frames sent.", &net.bytes_sent),
         ("received_bytes", "Bytes of frames received.", &net.bytes_received),
-        ("batches_sent", "Writes into which sent frames were gathered.", &net.batches_sent),
+        ("batches_sent", "Batched writes of outgoing frames.", &net.batches_sent),
         ("lane_full_waits", "Times a sender waited because its lane was full.", &net.lane_full_waits),
         ("bulk_streams", "Streams for frames too large for a lane.", &net.bulk_streams),
-        ("packing_saved_bytes", "Bytes saved by packing what moves over far paths.", &net.compression_saved),
+        ("packing_saved_bytes", "Bytes saved by compression on high-latency links.", &net.compression_saved),
         ("requests_expired", "Requests whose deadline had passed before they could start.", &net.requests_expired),
-        ("replies_late", "Replies that came after their request was given up.", &net.replies_late),
-        ("peers_disconnected", "Peers disconnected for what they did.", &net.peers_disconnected),
-        ("reconnects", "Lost connections to peers made again.", &net.reconnects),
+        ("replies_late", "Responses that arrived after their request had been abandoned.", &net.replies_late),
+        ("peers_disconnected", "Peers disconnected for protocol violations.", &net.peers_disconnected),
+        ("reconnects", "Reconnections to peers.", &net.reconnects),
     ]
 }
 
-/// The process, by the names that all exporters use.
+/// Returns the standard Prometheus process metrics.
 fn process(usage: &ProcessUsage) -> Vec<Family> {
     let cpu = Family::new("process_cpu_seconds_total", "User and system CPU time.");
     vec![
         cpu.with([], Value::Counter(usage.cpu.as_secs_f64())),
         Family::gauge("process_resident_memory_bytes", "Resident memory.", usage.resident),
-        Family::gauge("process_virtual_memory_bytes", "Address space.", usage.virtual_bytes),
+        Family::gauge("process_virtual_memory_bytes", "Virtual memory size.", usage.virtual_bytes),
         Family::gauge("process_open_fds", "Open file descriptors.", usage.open_files),
-        Family::gauge("process_max_fds", "Most file descriptors that may be open.", usage.open_files_max),
+        Family::gauge("process_max_fds", "Maximum number of open file descriptors.", usage.open_files_max),
         Family::gauge("process_threads", "Threads of the process.", usage.threads),
-        Family::gauge("process_start_time_seconds", "When the process started.", usage.started_s),
+        Family::gauge("process_start_time_seconds", "Start time of the process, in Unix seconds.", usage.started_s),
     ]
 }
 

@@ -1,7 +1,9 @@
-//! A node: storage, the other members, and the services between them, started and shut down in order.
+//! A running node. It wires together the store, the network, membership and replication, and starts and stops them in
+//! order.
 //!
-//! `serve` is the door for requests; what they ask, and what goes on in the background, are the rooms `coordinate`,
-//! `repair` and `transfer`. Nothing here reads files of configuration or prints.
+//! Start with [`Node::start`]. `serve` is the entry point for requests, which it passes through `rights` and
+//! `admission` to [`crate::replication`]. `status`, `metrics` and `examine` report on the node, and `admin` serves
+//! those reports over HTTP. This module reads no configuration files and prints nothing.
 
 #[cfg(feature = "cli")]
 pub mod admin;
@@ -26,9 +28,9 @@ mod tasks;
 mod timeouts;
 mod watch;
 
-pub use admission::Bounds;
+pub use admission::AdmissionLimits;
 pub use examine::{Activity, Examination};
-pub use local::{Local, Party};
+pub use local::{Local, Principal};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
 
@@ -56,127 +58,126 @@ use crate::net::tls::TlsError;
 use crate::net::{Endpoint, Identity, TlsMaterial};
 use crate::node::admission::Admission;
 use crate::node::core::Core;
-use crate::node::examine::{Hour, Rounds};
+use crate::node::examine::{ActivityHistory, ReportCache};
 use crate::node::serve::Serve;
 use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
-use crate::node::timeouts::Budget;
+use crate::node::timeouts::TimeBudget;
 use crate::node::watch::Watchers;
 use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
 use crate::replication::base::Base;
-use crate::replication::coordinate::{Coordinator, Patience, Table};
+use crate::replication::coordinate::{Coordinator, ReplicaTimeouts, PutBatcher};
 use crate::replication::repair::{self, Repairer, recovery};
 use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
 use crate::replication::replica::pace::Pace;
-use crate::replication::replica::places::Places;
+use crate::replication::replica::places::KeyLocator;
 use crate::replication::replica::trees::{self, Trees};
 use crate::replication::stats::Meters;
-use crate::replication::transfer::{self, Joining, Mover, Ownership};
+use crate::replication::transfer::{self, JoinRole, Rebalancer, Ownership};
 use crate::storage::{Engine, StoreError};
 use crate::wire::gossip::MembersReport;
 use crate::wire::layout::Shown;
 use crate::wire::rpc::{ClusterInfo, ServeError};
 
-/// Longest time that is spent on telling the others how far the storage has come.
-const LAST_WORD: Duration = Duration::from_millis(500);
+/// The maximum time spent sending the final checkpoint to the peers at shutdown.
+const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a node is made of besides its own services: plain values and the two edges, open already.
+/// The inputs for starting a node: its settings, an open store and an open network endpoint.
 #[derive(Debug)]
 pub struct Parts {
-    /// The cluster, with this node among its members and its name in [`ClusterInfo::node`].
+    /// The cluster description. [`ClusterInfo::node`] names this node, which must be one of the members.
     pub cluster: ClusterInfo,
-    /// The open storage.
+    /// The open storage engine.
     pub engine: Engine,
-    /// The open network.
+    /// The open network endpoint.
     pub endpoint: Endpoint,
-    /// How it connects to the other members.
+    /// The settings for connections to other members.
     pub links: LinkSettings,
-    /// Limits of waiting.
+    /// The timeouts.
     pub timeouts: Timeouts,
-    /// How much clients may have it do at the same time.
-    pub bounds: Bounds,
-    /// Hints that it keeps one by one for each other node, at most [`limits::HINTS_PER_TARGET_MAX`]; beyond, partitions
-    /// are marked.
+    /// The admission limits for client requests.
+    pub bounds: AdmissionLimits,
+    /// The maximum number of individual hints per node, at most [`limits::HINTS_PER_TARGET_MAX`]. Further hints
+    /// collapse into one per bucket.
     pub hints_max: u64,
-    /// How far a stamp of another node may lead this one's wall clock before it is not followed.
+    /// How far another node's stamp may be ahead of the local wall clock and still advance this node's clock.
     pub clock_drift: Duration,
-    /// How it takes part in gossip.
+    /// The gossip settings.
     pub gossip: GossipParts,
-    /// How it takes part in who owns data.
+    /// The settings for ownership changes.
     pub ownership: OwnershipParts,
-    /// How it is watched.
+    /// The hooks into the enclosing process.
     pub oversight: ProcessHost,
-    /// The file in which the hash trees are kept while the node is down. Without one, the storage is read at each
-    /// start.
+    /// The file in which the hash trees are saved at shutdown. Without it, every start rebuilds them from the store.
     pub trees: Option<PathBuf>,
 }
 
-/// What a node's part in who owns data is made of.
+/// A node's settings for ownership changes.
 #[derive(Debug, Clone, Default)]
 pub struct OwnershipParts {
-    /// Where the layout and this node's votes are kept. `None` keeps nothing.
+    /// The directory for the layout and this node's votes. With `None`, they are not persisted.
     pub data_dir: Option<PathBuf>,
-    /// As what it asks for a share of its own when it has none; `None` waits to be given one.
-    pub joining: Option<Joining>,
+    /// The role to request if this node is not in the layout. With `None`, the node waits to be added.
+    pub joining: Option<JoinRole>,
 }
 
-/// Why a node did not start.
+/// An error from starting a node.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The cluster's description contradicts itself.
+    /// The cluster description is inconsistent.
     #[error(transparent)]
     View(#[from] ViewError),
-    /// Gossip cannot begin.
+    /// Gossip failed to start.
     #[error(transparent)]
     Gossip(#[from] GossipError),
     /// The layout cannot be read.
-    #[error("the layout in the data directory cannot be read: {0}; it must be readable for the node's user")]
+    #[error("failed to read the layout in the data directory: {0}; check that the node's user can read it")]
     Layout(io::Error),
-    /// The kept hash trees cannot be put out of use, so that a later start would believe them when they are old.
-    #[error("the kept hash trees in {path} can be neither emptied nor removed ({error}): remove them by hand", path = path.display())]
+    /// The saved hash trees cannot be invalidated, so a later start would use them although they are stale.
+    #[error("failed to truncate or remove the saved hash trees in {path}: {error}; remove the file manually", path = path.display())]
     Trees {
         path: PathBuf,
-        /// Why not.
+        /// The operating system's error.
         error: io::Error,
     },
-    /// Name, partitions or node differ, which are fixed for a node's life.
-    #[error("this is not the description of the running cluster, but of {0}")]
+    /// The cluster name, partition count or node name differs. None of them can change while a node runs.
+    #[error("the description of cluster {0} does not match the running node's cluster name, partition count or node name")]
     Another(ClusterName),
 }
 
-/// Why a node does not take other certificates. It goes on with those it has.
+/// An error from reloading a node's certificates. The node keeps using its current ones.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
-    /// They are somebody else's.
-    #[error("the certificate is that of {found}, and this is node {node}: issue one for this node")]
+    /// The certificate belongs to another identity.
+    #[error("the certificate belongs to {found}, but this is node {node}: issue a certificate for this node")]
     Another {
-        /// Whose it is.
+        /// The identity in the certificate.
         found: Identity,
-        /// Whose it should be.
+        /// This node's name.
         node: NodeName,
     },
-    /// No member would accept it.
-    #[error("the authority of tls.ca does not stand for the certificate now ({0}): renew it with that authority")]
+    /// The certificate is not trusted, so no member would accept it.
+    #[error("the certificate is not trusted by the CA in tls.ca ({0}): renew it with that CA")]
     Untrusted(String),
-    /// It cannot be used.
+    /// The certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The node is starting or ending.
-    #[error("gossip does not answer, so that members could not be told; it is tried again")]
+    /// The node is starting or shutting down.
+    #[error("failed to announce the certificate because gossip is not responding; will retry")]
     Busy,
 }
 
-/// The cluster as it is configured, by the later of its layout and the one that was known last.
-fn first_view(cluster: ClusterInfo, known: Option<Layout>) -> Result<ClusterView, StartError> {
-    let later = known.filter(|known| known.version > cluster.layout.version);
-    let view = ClusterView::new(later.map_or_else(|| cluster.clone(), |known| cluster.with_layout(known)))?;
+/// Returns the initial view, using the configured layout or the saved one, whichever is newer.
+fn initial_view(cluster: ClusterInfo, saved: Option<Layout>) -> Result<ClusterView, StartError> {
+    let newer = saved.filter(|saved| saved.version > cluster.layout.version);
+    let view = ClusterView::new(newer.map_or_else(|| cluster.clone(), |saved| cluster.with_layout(saved)))?;
     override_warnings(&view).into_iter().for_each(|text| tracing::warn!("{text}"));
     Ok(view)
 }
 
-/// Takes the hash trees that were kept while the node was down.
+/// Loads the hash trees that were saved at the last shutdown.
 async fn load_trees(path: PathBuf, hash: ClusterHash, trees: &Arc<Trees>, env: &Env) -> Result<(), StartError> {
     let loaded = env.blocking({
         let path = path.clone();
@@ -184,9 +185,9 @@ async fn load_trees(path: PathBuf, hash: ClusterHash, trees: &Arc<Trees>, env: &
         move || trees::file::load(&path, &hash, &trees)
     });
 
-    let broken = || Err(io::Error::other("reading them broke off"));
-    let known = loaded.await.unwrap_or_else(broken).map_err(|error| StartError::Trees { path, error })?;
-    tracing::debug!(known, "partitions whose hash trees were kept");
+    let interrupted = || Err(io::Error::other("loading was interrupted"));
+    let partitions = loaded.await.unwrap_or_else(interrupted).map_err(|error| StartError::Trees { path, error })?;
+    tracing::debug!(partitions, "loaded saved hash trees");
     Ok(())
 }
 
@@ -194,9 +195,9 @@ async fn load_trees(path: PathBuf, hash: ClusterHash, trees: &Arc<Trees>, env: &
 pub struct Node {
     core: Arc<Core>,
     endpoint: Endpoint,
-    /// The scope of the replica's loops, which outlive every service that may write.
+    /// The scope of the replica's loops, which must outlive every service that may write.
     storage: Env,
-    /// Where the trees are kept.
+    /// The file for saving the hash trees.
     trees: Option<PathBuf>,
 }
 
@@ -206,20 +207,20 @@ impl std::fmt::Debug for Node {
     }
 }
 
-/// Starts what works in the background.
-fn start_services(core: &Arc<Core>, joining: Option<Joining>) {
+/// Starts the background jobs.
+fn start_services(core: &Arc<Core>, joining: Option<JoinRole>) {
     let opening = core.clone();
     core.env.spawn("gate", async move { opening.gate.open_when_connected(&opening.base).await });
     repair::start(&core.repairer);
     core.env.job("activity", examine::record(core.clone()));
-    transfer::start(&core.mover, joining);
+    transfer::start(&core.rebalancer, joining);
 }
 
 impl Node {
-    /// Starts the services; requests are answered when this returns.
+    /// Starts the node. It serves requests once this returns.
     ///
     /// # Errors
-    /// [`StartError`] when the configuration makes no cluster with this node in it.
+    /// Returns a [`StartError`] if the cluster description is invalid, or if saved state cannot be loaded.
     pub fn start(parts: Parts, env: &Env) -> BoxFuture<'_, Result<Self, StartError>> {
         // Boxed, as the end is, so that a node is compiled with this crate, and not with each that starts one.
         Box::pin(Self::start_now(parts, env))
@@ -227,38 +228,38 @@ impl Node {
 
     async fn start_now(parts: Parts, env: &Env) -> Result<Self, StartError> {
         let Parts { cluster, engine, endpoint, links, timeouts, bounds, clock_drift, hints_max, .. } = parts;
-        let Parts { gossip, oversight, trees: kept, ownership: OwnershipParts { data_dir, joining }, .. } = parts;
-        let (ownership, known) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
+        let Parts { gossip, oversight, trees: trees_path, ownership: OwnershipParts { data_dir, joining }, .. } = parts;
+        let (ownership, saved) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
 
         let id = ClusterHash::node_id(&cluster.node);
-        let view = first_view(cluster, known)?;
+        let view = initial_view(cluster, saved)?;
         let hash = *view.hash();
-        let places = Places::new(hash, view.info().partitions);
+        let locator = KeyLocator::new(hash, view.info().partitions);
         let trees = Arc::new(Trees::new(&view, engine.epoch()));
         let peers = Peers::new(&endpoint, &links, id, env);
         let followed = trees.clone();
         let views = Arc::new(Views::new(view, peers.clone(), move |next| followed.follow(next)));
 
         let (gossip, prepared) = Gossip::prepare(&views, &peers, gossip, env)?;
-        if let Some(path) = kept.clone() {
+        if let Some(path) = trees_path.clone() {
             load_trees(path, hash, &trees, env).await?;
         }
 
         let storage = env.child();
         let background = env.child();
         let meters = Arc::new(Meters::default());
-        let replica = Replica::start(engine, (places, id), clock_drift, meters.clone(), trees, hints_max, &storage);
+        let replica = Replica::start(engine, (locator, id), clock_drift, meters.clone(), trees, hints_max, &storage);
         peers.reconcile(&views.latest());
 
         let base = Base {
             id,
-            places,
+            locator,
             views,
             replica,
             peers,
             gossip,
             in_flight: InFlight::default(),
-            by_layout: InFlight::default(),
+            layout_users: InFlight::default(),
             pace: Arc::new(Pace::new(timeouts.background)),
             meters,
             reap_after: timeouts.reap_after,
@@ -267,21 +268,21 @@ impl Node {
 
         let ownership = Arc::new(ownership);
         let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, env);
-        let patience = Patience { replica: timeouts.replica, hedge: timeouts.hedge };
-        let coordinator = Coordinator::new(base.clone(), patience);
+        let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
+        let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let core = Arc::new(Core {
-            puts: Table::new(coordinator.clone()),
+            puts: PutBatcher::new(coordinator.clone()),
             coordinator,
-            mover: Arc::new(Mover { repairer: repairer.clone(), ownership }),
+            rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
             repairer,
             base,
             gate: StartupGate::default(),
             clients: Admission::new(bounds),
-            nodes: Admission::new(Bounds::NODES),
+            nodes: Admission::new(AdmissionLimits::NODES),
             process: oversight,
             slow_log: SlowLog::default(),
-            hour: Hour::new(),
-            rounds: Rounds::default(),
+            activity: ActivityHistory::new(),
+            reports: ReportCache::default(),
             timeouts,
             started: tokio::time::Instant::now(),
             watchers: Watchers::default(),
@@ -290,24 +291,24 @@ impl Node {
         start_services(&core, joining);
         endpoint.serve(Serve(core.clone()));
         gossip::start(core.clone(), &core.gossip, prepared);
-        Ok(Self { core, endpoint, storage, trees: kept })
+        Ok(Self { core, endpoint, storage, trees: trees_path })
     }
 
-    /// Looks at the node from outside, also while it shuts down.
+    /// Returns a read-only handle to the node, which stays usable during shutdown.
     pub fn observer(&self) -> Observer {
         Observer(self.core.clone())
     }
 
-    /// Asks this node on behalf of clients that another listener of the process serves.
+    /// Returns the entry point for other listeners in this process.
     pub fn local(&self) -> Local {
         Local::new(self.core.clone())
     }
 
-    /// Goes on with another description of the cluster: connects to members that are new or have moved, and forgets
-    /// those that are gone. Requests under way end with the one they began with.
+    /// Switches to a new cluster description: connects to new or moved members, and forgets removed ones. Requests in
+    /// flight finish with the description that they started with.
     ///
     /// # Errors
-    /// When it contradicts itself, or is of another cluster than the node was started in; nothing has changed then.
+    /// Fails without any change if the description is inconsistent or belongs to another cluster.
     pub fn update(&self, cluster: ClusterInfo) -> Result<(), StartError> {
         let view = self.core.view();
         let old = view.info();
@@ -320,11 +321,11 @@ impl Node {
         Ok(())
     }
 
-    /// Shows other certificates from now on, and trusts what they trust: in new connections, in its record, in
-    /// credentials. Connections that exist stay as they are, so no request notices.
+    /// Switches to new certificates and CAs, for new connections, this node's gossip record and credentials. Existing
+    /// connections are kept, so no request is interrupted.
     ///
     /// # Errors
-    /// [`RenewError`] when they are not this node's or nobody would accept them; the old ones then stay in use.
+    /// Returns a [`RenewError`] if the certificate is not this node's or is not trusted. The old one then stays in use.
     pub async fn renew(&self, material: &TlsMaterial) -> Result<(), RenewError> {
         let node = self.core.view().info().node.clone();
         if *material.identity() != Identity::Node(node.clone()) {
@@ -337,67 +338,68 @@ impl Node {
         material.verify_chain(material.chain(), provider, wall_ms).map_err(untrusted)?;
 
         self.endpoint.reload(material)?;
-        let told = self.core.gossip.call(|reply| DriverCommand::Renew(Box::new(material.clone()), reply)).await;
-        Ok(told.ok_or(RenewError::Busy)??)
+        let announced = self.core.gossip.call(|reply| DriverCommand::Renew(Box::new(material.clone()), reply)).await;
+        Ok(announced.ok_or(RenewError::Busy)??)
     }
 
-    /// The layout by which this node works, and how far it has come with it.
+    /// Returns this node's layout and its progress in any ownership change.
     pub fn layout(&self) -> Shown {
-        self.core.mover.show()
+        self.core.rebalancer.show()
     }
 
-    /// The members as this node sees them.
+    /// Returns the members as this node sees them.
     ///
     /// # Errors
-    /// When the node is ending.
+    /// Fails if the node is shutting down.
     pub async fn members(&self) -> Result<MembersReport, ServeError> {
         status::members(&self.core).await
     }
 
-    /// Waits until it turns out that another process runs under this node's name and was there first: this one should
-    /// end. Never, in health.
+    /// Waits until an older process is found to be running under this node's name, in which case this process should
+    /// exit. Normally never completes.
     pub async fn yielded(&self) {
         self.core.gossip.yielded.cancelled().await;
     }
 
-    /// Ends in order: the others are told, then no new requests, those in flight answered, what they left behind
-    /// finished or kept as hints, the storage closed cleanly.
+    /// Shuts down gracefully: notifies the other members, stops accepting requests, completes those in flight, finishes
+    /// their replication or stores hints, and closes the store.
     ///
     /// # Errors
-    /// [`StoreError`] when the storage could not be closed cleanly: nothing acknowledged is lost, but it will have a
-    /// new epoch at the next start.
+    /// Returns a [`StoreError`] if the store was not closed cleanly. No acknowledged write is lost, but the store gets
+    /// a new epoch at the next start.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), StoreError>> {
         Box::pin(self.shutdown_now())
     }
 
     async fn shutdown_now(self) -> Result<(), StoreError> {
-        let budget = Budget::new(self.core.timeouts.shutdown);
-        recovery::send_final_checkpoint(&self.core.repairer, (budget.left() / 8).min(LAST_WORD)).await;
+        let budget = TimeBudget::new(self.core.timeouts.shutdown);
+        recovery::send_final_checkpoint(&self.core.repairer, (budget.remaining() / 8).min(FINAL_CHECKPOINT_TIMEOUT)).await;
 
         let gossip = &self.core.gossip;
         if !gossip.yielded.is_cancelled() {
-            // Most who hear it ask others from then on, so it is worth half of the time.
-            gossip.leave(budget.left() / 2).await;
+            // Once members know that this node is leaving, they stop sending it requests. That is worth half of the
+            // budget.
+            gossip.leave(budget.remaining() / 2).await;
         }
 
-        let mut dropped = gossip.env.shutdown(budget.left() / 4).await;
+        let mut dropped = gossip.env.shutdown(budget.remaining() / 4).await;
         self.core.env.stop();
-        self.endpoint.close(budget.left() / 2).await;
-        dropped += self.core.env.shutdown(budget.left() / 2).await;
-        dropped += self.storage.shutdown(budget.left() / 2).await;
+        self.endpoint.close(budget.remaining() / 2).await;
+        dropped += self.core.env.shutdown(budget.remaining() / 2).await;
+        dropped += self.storage.shutdown(budget.remaining() / 2).await;
         if dropped > 0 {
-            tracing::warn!(dropped, "tasks did not end in time and were dropped");
+            tracing::warn!(dropped, "dropped tasks that did not finish before the shutdown timeout");
         }
 
         if let Some(path) = self.trees {
-            let hash = *self.core.places.hash();
+            let hash = *self.core.locator.hash();
             let replica = self.core.replica.clone();
-            // Nothing is written any more. Without the file the storage is read at the next start, and that is all.
+            // All writes have finished. If saving fails, the next start only has to rebuild the trees.
             let saving = self.core.env.blocking(move || trees::file::save(&path, &hash, replica.trees()));
-            match tokio::time::timeout(budget.left(), saving).await {
-                Ok(Some(Err(error))) => tracing::warn!(%error, "the hash trees could not be kept"),
+            match tokio::time::timeout(budget.remaining(), saving).await {
+                Ok(Some(Err(error))) => tracing::warn!(%error, "failed to save the hash trees; the next start will rebuild them"),
                 Ok(_) => {}
-                Err(_) => tracing::warn!("no time to keep the hash trees"),
+                Err(_) => tracing::warn!("timed out saving the hash trees; the next start will rebuild them"),
             }
         }
 

@@ -1,4 +1,4 @@
-//! A view on a running node from outside its requests: for the admin listener.
+//! A read-only handle to a running node, for the admin listener.
 
 use std::sync::Arc;
 
@@ -10,34 +10,34 @@ use crate::node::{examine, metrics, readiness, status};
 use crate::wire::gossip::MembersReport;
 use crate::wire::status::NodeStatus;
 
-/// Looks at a node. It changes nothing, and may outlive the node's shutdown.
+/// A read-only handle to a node. It may outlive the node's shutdown.
 #[derive(Clone)]
 pub struct Observer(pub(crate) Arc<Core>);
 
-/// The cluster as a node sees it, for people.
+/// A summary of the cluster as one node sees it.
 #[derive(Debug)]
 pub struct Overview {
     /// The cluster's name.
     pub cluster: String,
-    /// Partitions there are now; at the founding there may have been fewer.
+    /// The current number of partitions, which may have grown since the cluster was created.
     pub partitions: u32,
-    /// The members, as gossip has them.
+    /// The members, according to gossip.
     pub members: MembersReport,
-    /// What each of those who own data owns of it.
+    /// The share of each member that owns data.
     pub shares: Vec<Share>,
-    /// What all of them say of themselves, and what is wrong.
+    /// The members' health reports and the findings.
     pub examination: Arc<Examination>,
-    /// What clients had them do in the last hour.
+    /// The client activity of the last hour.
     pub activity: Arc<Activity>,
 }
 
-/// What a member owns.
+/// A member's share of the data.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Share {
     pub node: NodeName,
-    /// Partitions that it owns a copy of.
+    /// The number of partitions that the member owns a replica of.
     pub partitions: u32,
-    /// The same as a part of what it ought to own; 1.0 where that is nothing, and it owns nothing.
+    /// The ratio of that number to the member's fair share. It is 1.0 if both are zero.
     pub ratio: f64,
 }
 
@@ -48,36 +48,36 @@ impl std::fmt::Debug for Observer {
 }
 
 impl Observer {
-    /// Why the node is not ready to serve; empty when it is.
-    pub fn obstacles(&self) -> Vec<String> {
-        readiness::obstacles(&self.0)
+    /// Returns the reasons why the node is not ready, or nothing if it is ready.
+    pub fn not_ready_reasons(&self) -> Vec<String> {
+        readiness::not_ready_reasons(&self.0)
     }
 
     pub async fn status(&self) -> NodeStatus {
         status::status(&self.0).await
     }
 
-    /// Everything that the node counts and times.
+    /// Returns all metrics.
     pub async fn metrics(&self) -> Vec<Family> {
         metrics::read(&self.0).await
     }
 
-    /// What all members say of themselves, now or a moment ago, and what is wrong by that.
+    /// Returns recent health reports of all members, with the findings.
     pub async fn examination(&self) -> Arc<Examination> {
         examine::examination(&self.0).await
     }
 
-    /// The cluster.
+    /// Returns a summary of the cluster.
     ///
     /// # Errors
-    /// While the node cannot tell who the members are; the text says why.
+    /// Returns an error message if the member list is unavailable.
     pub async fn overview(&self) -> Result<Overview, String> {
         let core = &self.0;
         let (examination, activity, members) =
             tokio::join!(examine::examination(core), examine::activity(core), status::members(core));
 
         let view = core.view();
-        // Where namespaces have different numbers of copies, the ring with most of them says most.
+        // If namespaces have different replica counts, the ring with the most replicas is the most informative.
         let balance = view.rings().last().map(crate::placement::ring::Ring::balance);
         let shares = balance.iter().flat_map(|balance| &balance.nodes).map(|load| Share {
             node: view.name_of(load.node),
@@ -95,10 +95,10 @@ impl Observer {
         })
     }
 
-    /// The filters of the node's log that are in force.
+    /// Returns the current log filters.
     ///
     /// # Errors
-    /// When there is no log to be changed; the text says so.
+    /// Returns an error message if the process has no configurable log.
     pub fn log_filters(&self) -> Result<String, String> {
         self.0.process.host.log_filters()
     }

@@ -1,4 +1,4 @@
-//! What gossip tells the other members of this node.
+//! Supplies the state that gossip publishes about this node.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::storage::StoreError;
 
 impl LocalState for Core {
     fn ownership_phase(&self) -> ClusterState {
-        self.mover.part()
+        self.rebalancer.cluster_state()
     }
 
     fn storage(&self) -> StorageHealth {
-        self.replica.grade()
+        self.replica.health_status()
     }
 
     fn uptime(&self) -> Duration {
@@ -26,7 +26,7 @@ impl LocalState for Core {
     }
 
     fn wait_for_storage_check(&self, deadline: Instant) -> BoxFuture<'_, ()> {
-        Box::pin(async move { drop(self.replica.decided(deadline).await) })
+        Box::pin(async move { drop(self.replica.wait_for_startup_check(deadline).await) })
     }
 
     fn check_storage(&self) -> BoxFuture<'_, StorageHealth> {
@@ -34,22 +34,22 @@ impl LocalState for Core {
     }
 }
 
-/// Writes something and reads it back, which an idle node's other work would not.
+/// Tests the store with a write and a read, which detects failures on an otherwise idle node.
 async fn try_storage(core: &Core) -> StorageHealth {
     let value = Bytes::copy_from_slice(&core.started.elapsed().as_nanos().to_be_bytes());
-    match timeout(limits::STORE_STALLED, core.replica.try_out(value)).await {
+    match timeout(limits::STORE_STALLED, core.replica.self_test(value)).await {
         Ok(Ok(())) => StorageHealth::Ok,
         Ok(Err(StoreError::EpochChanged)) => StorageHealth::Ok,
         Ok(Err(error @ (StoreError::Full(_) | StoreError::ReadOnly(_)))) => {
-            tracing::warn!(%error, "the check of the storage could not write");
+            tracing::warn!(%error, "storage self-test failed to write");
             StorageHealth::ReadOnly
         }
         Ok(Err(error)) => {
-            tracing::warn!(%error, "the check of the storage failed");
+            tracing::warn!(%error, "storage self-test failed");
             StorageHealth::Down
         }
         Err(_) => {
-            tracing::warn!("the check of the storage did not end in time");
+            tracing::warn!("storage self-test timed out");
             StorageHealth::Down
         }
     }

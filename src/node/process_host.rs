@@ -1,4 +1,4 @@
-//! The process around a node: what it tells the node of itself, and which requests it wants logged.
+//! The hooks through which a node reads resource usage from its process and controls its log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,30 +6,30 @@ use std::time::Duration;
 use crate::wire::examine::DiskSpace;
 use crate::wire::status::ProcessUsage;
 
-/// What only the process around a node knows and can change; the program implements it.
+/// The services that the enclosing process provides to a node.
 pub trait Host: Send + Sync + 'static {
-    /// What the process takes of its machine. `None` where the system does not say.
+    /// Returns the resource usage of the process, if it is available.
     fn usage(&self) -> Option<ProcessUsage>;
 
-    /// Room on the disk with the node's data. `None` where the system does not say.
+    /// Returns the space on the disk that holds the data directory, if it is available.
     fn disk(&self) -> Option<DiskSpace> {
         None
     }
 
-    /// The filters of the log that are in force.
+    /// Returns the current log filters.
     ///
     /// # Errors
-    /// When there is no log to be changed; the text is for the asker.
+    /// Returns a message for the caller if the process has no configurable log.
     fn log_filters(&self) -> Result<String, String>;
 
-    /// Sets the filters of the log.
+    /// Sets the log filters.
     ///
     /// # Errors
-    /// When they are malformed, or there is no log to be changed; the text is for the asker.
+    /// Returns a message for the caller if the filters are malformed or the process has no configurable log.
     fn set_log_filters(&self, filters: &str) -> Result<(), String>;
 }
 
-/// A process that tells nothing of itself, as in tests and simulations.
+/// A host that provides nothing, for tests and simulations.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NoHost;
 
@@ -47,12 +47,12 @@ impl Host for NoHost {
     }
 }
 
-/// The process around a node, and what it wants to hear of.
+/// The enclosing process and its logging preferences.
 #[derive(Clone)]
 pub struct ProcessHost {
-    /// What it tells and can change.
+    /// The services that the process provides.
     pub host: Arc<dyn Host>,
-    /// Requests that take longer are logged; `None` logs none.
+    /// The threshold above which a request is logged as slow. `None` disables the slow log.
     pub slow: Option<Duration>,
 }
 

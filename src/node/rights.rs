@@ -1,5 +1,4 @@
-//! What a peer may ask, by its certificate. Who it is, the network has found out; what it asks for is not carried out
-//! here.
+//! Authorizes requests by the caller's certificate. The network layer has already authenticated the caller.
 
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Namespace, NodeName};
@@ -9,26 +8,26 @@ use crate::wire::consensus::Submission;
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Request, ServeError};
 
-/// Refuses what the certificate does not allow.
+/// Rejects a request that the caller's certificate does not allow.
 pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(), ServeError> {
     if matches!(request, Request::Log(_)) && !matches!(from, Identity::Admin(_)) {
         let text =
-            format!("the log is changed with an administrator's certificate, and {} is a {}", from.name(), from.role());
+            format!("changing the log requires an administrator certificate, but {} is a {}", from.name(), from.role());
         return Err(ServeError::Forbidden(text));
     }
 
     let (name, grants) = match from {
-        // Whoever gossips, or asks what the cluster is, need not be known as a member yet; its cluster is looked at
-        // there.
+        // A node that gossips or requests the cluster view may not be a known member yet. The handler checks its
+        // cluster.
         Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View) => return Ok(()),
         Identity::Node(name) => return check_member(base, name),
         Identity::Admin(name) => (name, None),
         Identity::Client { name, grants } => (name, Some(grants)),
     };
 
-    let allow = |verb: Permission, namespace: &Namespace, key: &[u8]| match grants {
-        Some(grants) if !grants.allows(verb, namespace, key) => {
-            Err(ServeError::Forbidden(grants.denial_message(name, verb, namespace)))
+    let allow = |permission: Permission, namespace: &Namespace, key: &[u8]| match grants {
+        Some(grants) if !grants.allows(permission, namespace, key) => {
+            Err(ServeError::Forbidden(grants.denial_message(name, permission, namespace)))
         }
         _ => Ok(()),
     };
@@ -38,12 +37,12 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
         }
         _ => Ok(()),
     };
-    let refused = |what: &str| Err(ServeError::Forbidden(format!("{name} is not {what}")));
+    let forbidden = |role: &str| Err(ServeError::Forbidden(format!("{name} is not {role}")));
 
     if let Some(put) = request.as_write() {
         return put.items.iter().try_for_each(|item| {
-            let verb = if item.value.is_some() { Permission::Put } else { Permission::Delete };
-            allow(verb, &put.namespace, &item.key)
+            let permission = if item.value.is_some() { Permission::Put } else { Permission::Delete };
+            allow(permission, &put.namespace, &item.key)
         });
     }
     match (request.properties().callers, request) {
@@ -54,13 +53,13 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
         (Callers::Granted, Request::Scan(scan)) => allow_scan(&scan.namespace, &scan.prefix),
         (Callers::Granted, Request::Changes(changes)) => allow_scan(&changes.namespace, &changes.prefix),
         (Callers::Granted | Callers::Admins, _) if grants.is_none() => Ok(()),
-        (Callers::Granted | Callers::Admins, _) => refused("an administrator"),
-        (Callers::Members, _) => refused("a node of the cluster"),
+        (Callers::Granted | Callers::Admins, _) => forbidden("an administrator"),
+        (Callers::Members, _) => forbidden("a node of the cluster"),
     }
 }
 
-/// Refuses a command of a listener's client that may not read the key. The interpreter checks the grants that depend on
-/// the command's effect, which is why clients cannot submit commands over the network.
+/// Rejects a command from a listener's client that may not read the key. The interpreter checks the grants that depend
+/// on the command's effect, which is why clients cannot submit commands over the network.
 pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<(), ServeError> {
     match from {
         Identity::Client { name, grants }
@@ -72,9 +71,9 @@ pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<
     }
 }
 
-/// Refuses a node that is no member: it may ask for nothing that members ask each other for.
+/// Rejects a node that is not a member.
 ///
-/// Members come and go, and not everybody hears of it at once: whoever asked such a node is to ask another one.
+/// The error is retryable, because membership changes take time to spread and another node may accept the request.
 fn check_member(base: &Base, name: &NodeName) -> Result<(), ServeError> {
     let node = ClusterHash::node_id(name);
     if base.peers.knows(node) || base.view().members().contains_key(&node) {

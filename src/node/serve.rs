@@ -13,11 +13,11 @@ use crate::membership::members::peers::encode;
 use crate::net::{Handler, Identity, Incoming, Responder};
 use crate::node::admission::Admitted;
 use crate::node::core::Core;
-use crate::node::examine::{self, Explaining};
-use crate::node::served::{Asker, Served};
+use crate::node::examine::{self, ExplainGuard};
+use crate::node::served::{Caller, RequestTracker};
 use crate::node::{backup, merge, rights, status, tasks};
-use crate::replication::coordinate::scope::{RequestScope, Stages};
-use crate::replication::coordinate::{self, Fetch, Outcomes, Put, Reader, consensus};
+use crate::replication::coordinate::scope::{RequestScope, StageTimings};
+use crate::replication::coordinate::{self, FetchOptions, PutOutcomes, ClientPut, ClientKind, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
@@ -33,7 +33,7 @@ pub(crate) struct Serve(pub(crate) Arc<Core>);
 
 impl Handler for Serve {
     async fn handle(&self, incoming: Incoming) -> Bytes {
-        encoded(&self.answer(Asker::of(&incoming), blob::decode::<Traced>(&incoming.body)).await)
+        encoded(&self.answer(Caller::of(&incoming), blob::decode::<Traced>(&incoming.body)).await)
     }
 
     fn dispatch(&self, incoming: Incoming, responder: Responder) {
@@ -44,7 +44,7 @@ impl Handler for Serve {
             (Ok(traced), Some(admitted)) => self.begin(incoming, traced, admitted, responder),
             (decoded, _) => {
                 let serve = self.clone();
-                responder.run(async move { encoded(&serve.answer(Asker::of(&incoming), decoded).await) });
+                responder.run(async move { encoded(&serve.answer(Caller::of(&incoming), decoded).await) });
             }
         }
     }
@@ -67,13 +67,13 @@ impl Serve {
 
     /// Hands such a request to the coordinator, with what is to be done when it ends.
     fn begin(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
-        let asker = Asker::of(&incoming);
-        let (served, scope) = Served::begin(&self.0, &asker, Some(&traced));
+        let asker = Caller::of(&incoming);
+        let (served, scope) = RequestTracker::begin(&self.0, &asker, Some(&traced));
         let _entered = asker.span(&traced).entered();
 
         let resolves_duplicates = asker.resolves_duplicates();
         let peer = incoming.peer;
-        let answer = move |reply: Result<Reply, ServeError>, stages: &Stages| {
+        let answer = move |reply: Result<Reply, ServeError>, stages: &StageTimings| {
             drop(admitted);
             let reply = reply.unwrap_or_else(Reply::Error);
             served.end(peer.label(), &reply, stages);
@@ -82,12 +82,12 @@ impl Serve {
 
         match traced.request.normalize() {
             Normalized::Write(ClientWrite { put: request, mode, age }) => {
-                let put = Put { request, mode, is_forwarded: false, age, resolves_duplicates, reader: Reader::Native };
-                let answer = move |outcomes: Outcomes, stages: &Stages| answer(outcomes.map(Reply::Put), stages);
+                let put = ClientPut { request, mode, is_forwarded: false, age, resolves_duplicates, client_kind: ClientKind::Native };
+                let answer = move |outcomes: PutOutcomes, stages: &StageTimings| answer(outcomes.map(Reply::Put), stages);
                 coordinate::begin_put(&self.0.puts, put, scope, Box::new(answer));
             }
             Normalized::Other(Request::Get(get)) => {
-                let answer = move |outcomes: Result<_, _>, stages: &Stages| answer(outcomes.map(Reply::Get), stages);
+                let answer = move |outcomes: Result<_, _>, stages: &StageTimings| answer(outcomes.map(Reply::Get), stages);
                 coordinate::begin_get(&self.0.coordinator, get, scope, answer);
             }
             // No other is let in here.
@@ -96,20 +96,20 @@ impl Serve {
     }
 
     /// Answers a request, if it could be read.
-    pub(crate) async fn answer(&self, asker: Asker<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
+    pub(crate) async fn answer(&self, asker: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
-        let (decoded, explained) = examine::unwrapped(asker.identity, decoded);
-        let (served, scope) = Served::begin(core, &asker, decoded.as_ref().ok());
-        let explaining = explained.then(|| Explaining::begin(core, scope.trace, asker.arrived));
+        let (decoded, explained) = examine::unwrap_explain(asker.identity, decoded);
+        let (served, scope) = RequestTracker::begin(core, &asker, decoded.as_ref().ok());
+        let explaining = explained.then(|| ExplainGuard::begin(core, scope.trace, asker.arrived));
 
         let reply = match decoded {
             Ok(traced) => {
                 if traced.layout.is_some_and(|theirs| theirs > scope.layout) {
-                    core.mover.ownership.hear_of_newer();
+                    core.rebalancer.ownership.notify_newer_layout();
                 }
 
                 let span = asker.span(&traced);
-                match core.mover.ownership.check(traced.layout) {
+                match core.rebalancer.ownership.check(traced.layout) {
                     Ok(()) => self.admit(asker, traced.request, scope.borrow()).instrument(span).await,
                     Err(error) => Err(error),
                 }
@@ -128,7 +128,7 @@ impl Serve {
     }
 
     /// Answers a request once it has its turn.
-    async fn admit(&self, asker: Asker<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn admit(&self, asker: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
         let about = request.properties();
         let door = match asker.identity {
@@ -154,7 +154,7 @@ impl Serve {
     }
 
     /// What is rare is boxed here: each request is moved with the room for all that it could be.
-    async fn reply(&self, asker: Asker<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn reply(&self, asker: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
         let from = asker.identity;
         let request = match request.normalize() {
@@ -168,13 +168,13 @@ impl Serve {
                 });
             }
             Normalized::Fetch { keys, digest_only, confirmed } => {
-                return self.fetch(keys, Fetch { digest_only, confirmed }, scope.deadline).await;
+                return self.fetch(keys, FetchOptions { digest_only, confirmed }, scope.deadline).await;
             }
             Normalized::Other(request) => request,
         };
 
         match request {
-            Request::Get(get) => self.get(get, asker.reader(), scope).await,
+            Request::Get(get) => self.get(get, asker.client_kind(), scope).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
             Request::View => Ok(Reply::View(core.view().info().clone())),
             Request::Watch { known } => match asker.peer {
@@ -184,7 +184,7 @@ impl Serve {
             Request::Changes(changes) => Box::pin(self.changes(asker, changes, scope)).await,
             Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status(core)).await))),
             Request::WasReplaced { slot: storage_key, request } => {
-                core.replica.was_replaced(&core.places.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
+                core.replica.was_replaced(&core.locator.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
             Request::Submit(submission) => {
                 let is_forwarded = asker.peer.is_some();
@@ -201,7 +201,7 @@ impl Serve {
             Request::Release { .. } => Ok(Reply::Done),
             Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
             Request::FetchLivePage(request) => {
-                core.places.check_partition(request.page.partition)?;
+                core.locator.check_partition(request.page.partition)?;
                 Box::pin(coordinate::live_page(&core.coordinator, &request, scope.deadline)).await.map(Reply::LivePage)
             }
             Request::Gossip(request) => match from {
@@ -222,7 +222,7 @@ impl Serve {
             Request::Gc(request) => Box::pin(gc::serve(&core.repairer, request)).await.map(Reply::Gc),
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
-            Request::Layout(order) => Box::pin(core.mover.serve(order, scope.deadline)).await.map(Reply::Layout),
+            Request::Layout(order) => Box::pin(core.rebalancer.serve(order, scope.deadline)).await.map(Reply::Layout),
             Request::Checkpoint(now) => {
                 Box::pin(recovery::serve_checkpoint(&core.repairer, from, now)).await.map(Reply::Checkpoint)
             }
@@ -232,7 +232,7 @@ impl Serve {
             Request::Tasks(request) => {
                 Box::pin(tasks::serve(core, request, scope.deadline)).await.map(|report| Reply::Tasks(Box::new(report)))
             }
-            Request::Examine(request) => Box::pin(examine::answer(core, request)).await.map(Reply::Examined),
+            Request::Examine(request) => Box::pin(examine::serve(core, request)).await.map(Reply::Examined),
             Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             Request::Backup(request) => Box::pin(backup::serve(core, request, scope)).await.map(Reply::Backup),
             other => Err(ServeError::Internal(format!("no handler for a {} request", other.label()))),
@@ -242,19 +242,19 @@ impl Serve {
     // The next three are boxed, so that the many small requests of other coordinators need not have room for all their
     // state.
 
-    async fn put(&self, asker: Asker<'_>, write: ClientWrite, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
-        let put = Put {
+    async fn put(&self, asker: Caller<'_>, write: ClientWrite, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+        let put = ClientPut {
             request: write.put,
             mode: write.mode,
             is_forwarded: matches!(asker.identity, Identity::Node(_)),
             age: write.age,
             resolves_duplicates: asker.resolves_duplicates(),
-            reader: asker.reader(),
+            reader: asker.client_kind(),
         };
         Box::pin(coordinate::put(&self.0.puts, put, scope)).await.map(Reply::Put)
     }
 
-    async fn get(&self, get: GetRequest, reader: Reader, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn get(&self, get: GetRequest, reader: ClientKind, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let span = coordinate::get_span(&get);
         Box::pin(coordinate::get(&self.0.coordinator, get, reader, scope).instrument(span)).await.map(Reply::Get)
     }
@@ -266,7 +266,7 @@ impl Serve {
 
     async fn changes(
         &self,
-        asker: Asker<'_>,
+        asker: Caller<'_>,
         request: ChangesRequest,
         scope: RequestScope<'_>,
     ) -> Result<Reply, ServeError> {
@@ -280,7 +280,7 @@ impl Serve {
     async fn fetch(
         &self,
         storage_keys: Vec<StorageKeyRef>,
-        wanted: Fetch,
+        wanted: FetchOptions,
         until: Instant,
     ) -> Result<Reply, ServeError> {
         let core = &self.0;
@@ -290,16 +290,16 @@ impl Serve {
 
         let storage_keys = storage_keys
             .into_iter()
-            .map(|storage_key| core.places.storage_key_of(storage_key))
+            .map(|storage_key| core.locator.storage_key_of(storage_key))
             .collect::<Result<Vec<_>, _>>()?;
         let epoch = core.replica.wait_until_readable(until).await?;
         let fetched = coordinate::fetch(&core.coordinator, storage_keys, wanted, until).await;
-        core.replica.still_reads(epoch).map(|()| Reply::Fetch(fetched))
+        core.replica.check_still_readable(epoch).map(|()| Reply::Fetch(fetched))
     }
 
     async fn page(&self, page: PageRequest, until: Instant) -> Result<Reply, ServeError> {
         let core = &self.0;
-        core.places.check_partition(page.partition)?;
+        core.locator.check_partition(page.partition)?;
         let (items, more) = coordinate::page(&core.coordinator, &page, until).await?;
         let items = items.into_iter().map(|(key, record)| (key.into(), record.into())).collect();
         Ok(Reply::FetchPage { items, more })

@@ -1,5 +1,4 @@
-//! What is kept of every request from its arrival to its answer, whatever it asks: for metrics, the log, and those who
-//! wait until earlier work has ended.
+//! The bookkeeping for every request from arrival to response: metrics, logging and in-flight tracking.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,33 +10,33 @@ use crate::common::env::millis;
 use crate::model::types::TraceId;
 use crate::net::{FIRST_PROTOCOL, Identity, Incoming, Peer};
 use crate::node::core::Core;
-use crate::replication::coordinate::Reader;
-use crate::replication::coordinate::scope::{Numbers, OwnedScope, Stages};
-use crate::replication::replica::in_flight::{InFlight, Work};
-use crate::replication::stats::Outcome;
+use crate::replication::coordinate::ClientKind;
+use crate::replication::coordinate::scope::{TraceIds, OwnedScope, StageTimings};
+use crate::replication::replica::in_flight::{InFlight, WorkGuard};
+use crate::replication::stats::RequestOutcome;
 use crate::wire::properties::{AwaitedBy, RequestKind};
 use crate::wire::rpc::{Reply, Traced};
 
-/// Most time before the asker's deadline at which a coordinator stops waiting for replicas.
-const ANSWER_MARGIN: Duration = Duration::from_millis(100);
+/// A coordinator stops waiting for replicas up to this long before the caller's deadline.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
-/// Who asks, since when, until when, and with how much.
+/// The caller of a request, with the request's timing and size.
 #[derive(Clone, Copy)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct Caller<'a> {
     pub(crate) identity: &'a Identity,
-    /// Who it is and where, for the log.
+    /// The caller's name and address, for the log.
     pub(crate) label: &'a str,
-    /// Its connection, unless it came through a listener of another protocol.
+    /// The caller's QUIC connection. `None` for a client of another listener.
     pub(crate) peer: Option<&'a Peer>,
     pub(crate) arrived: Instant,
-    /// When it was sent. `None` where no other node can have it as well.
+    /// The time at which the request was sent. `None` if no other node can have received it as well.
     pub(crate) sent: Option<Instant>,
     pub(crate) deadline: Instant,
-    /// Bytes of the request.
+    /// The size of the request.
     pub(crate) bytes: usize,
 }
 
-impl<'a> Asker<'a> {
+impl<'a> Caller<'a> {
     pub(super) fn of(incoming: &'a Incoming) -> Self {
         let Incoming { peer, arrived, late, deadline, body, .. } = incoming;
         Self {
@@ -52,8 +51,8 @@ impl<'a> Asker<'a> {
     }
 
     /// Returns the kind of client. Clients of a listener have no QUIC connection.
-    pub(super) fn reader(&self) -> Reader {
-        if self.peer.is_some() { Reader::Native } else { Reader::SingleValue }
+    pub(super) fn client_kind(&self) -> ClientKind {
+        if self.peer.is_some() { ClientKind::Native } else { ClientKind::SingleValue }
     }
 
     /// Checks whether the client waits for the result of a retry before it reports success.
@@ -61,13 +60,14 @@ impl<'a> Asker<'a> {
         self.peer.is_none_or(|peer| peer.protocol() > FIRST_PROTOCOL)
     }
 
-    /// When to answer with whatever there is: an error that says who did not answer must arrive while it is waited for.
-    fn answer_by(&self) -> Instant {
-        let patience = self.deadline.saturating_duration_since(self.arrived);
-        self.deadline - (patience / 10).min(ANSWER_MARGIN)
+    /// Returns the internal deadline. It is slightly early, so that an error naming the unresponsive replicas still
+    /// reaches the caller.
+    fn respond_by(&self) -> Instant {
+        let timeout = self.deadline.saturating_duration_since(self.arrived);
+        self.deadline - (timeout / 10).min(RESPONSE_MARGIN)
     }
 
-    /// The root of a request's trace at this node.
+    /// Returns the root span of the request on this node.
     pub(super) fn span(&self, Traced { trace, request, .. }: &Traced) -> Span {
         tracing::debug_span!(
             "request", request = %trace, label = request.label(), namespace = request.namespace().map(display),
@@ -76,28 +76,28 @@ impl<'a> Asker<'a> {
     }
 }
 
-/// A request that is not answered yet.
-pub(super) struct Served {
+/// Tracks a request that has no response yet.
+pub(super) struct RequestTracker {
     core: Arc<Core>,
     kind: RequestKind,
-    numbers: Numbers,
+    trace_ids: TraceIds,
     arrived: Instant,
-    /// Whether it is meant to wait.
-    waits: bool,
-    /// A change of owners waits for it.
-    _by_layout: Option<Work>,
+    /// Whether the request is a long poll.
+    is_long_poll: bool,
+    /// Makes an ownership change wait for this request.
+    _layout_guard: Option<WorkGuard>,
 }
 
-impl Served {
-    /// Of a request, if it could be read.
-    pub(super) fn begin(core: &Arc<Core>, asker: &Asker<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
+impl RequestTracker {
+    /// Starts tracking a request. `traced` is `None` if the request could not be decoded.
+    pub(super) fn begin(core: &Arc<Core>, caller: &Caller<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
         let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
-        // To wait for news is no work.
+        // A waiting watch does not count as in flight.
         if kind != RequestKind::Watch {
             core.meters.requests_open.hold().keep();
         }
 
-        // These go to and fro in a cluster at rest, too.
+        // These requests also occur in an idle cluster, so they do not count as activity.
         if !matches!(
             kind,
             RequestKind::Watch
@@ -111,58 +111,58 @@ impl Served {
         }
 
         let awaited = traced.map_or(AwaitedBy::GarbageCollection, |traced| traced.request.properties().awaited_by);
-        let waits = awaited == AwaitedBy::Nobody;
-        let work = if waits { InFlight::default().begin() } else { core.in_flight.begin() };
-        let served = Self {
+        let is_long_poll = awaited == AwaitedBy::Nobody;
+        let work = if is_long_poll { InFlight::default().begin() } else { core.in_flight.begin() };
+        let tracker = Self {
             core: core.clone(),
             kind,
-            numbers: traced.map_or(Numbers::NONE, Numbers::of),
-            arrived: asker.arrived,
-            waits,
-            _by_layout: (awaited == AwaitedBy::OwnershipChanges).then(|| core.by_layout.begin()),
+            trace_ids: traced.map_or(TraceIds::NONE, TraceIds::batched),
+            arrived: caller.arrived,
+            is_long_poll,
+            _layout_guard: (awaited == AwaitedBy::OwnershipChanges).then(|| core.layout_users.begin()),
         };
 
         let scope = OwnedScope {
             trace: traced.map_or(TraceId::NONE, |traced| traced.trace),
-            arrived: asker.arrived,
-            sent: asker.sent,
-            deadline: asker.answer_by(),
-            // Read after the work has begun, so that whoever waits for work by an earlier layout waits for this.
+            arrived: caller.arrived,
+            sent: caller.sent,
+            deadline: caller.respond_by(),
+            // Read the version after registering the work, so that a drain of an earlier layout includes this request.
             layout: core.view().version(),
-            stages: Stages::default(),
+            stages: StageTimings::default(),
             work,
         };
-        (served, scope)
+        (tracker, scope)
     }
 
-    /// Counts and logs the answer.
-    pub(super) fn end(self, from: &str, reply: &Reply, stages: &Stages) {
-        let Self { core, kind, numbers, .. } = &self;
-        let outcome = Outcome::of(reply);
+    /// Records and logs the response.
+    pub(super) fn end(self, from: &str, reply: &Reply, stages: &StageTimings) {
+        let Self { core, kind, trace_ids, .. } = &self;
+        let outcome = RequestOutcome::of(reply);
         let took = self.arrived.elapsed();
-        core.meters.answered(*kind, outcome, took);
+        core.meters.record_request(*kind, outcome, took);
         tracing::debug!(
-            request = %numbers, kind = kind.label(), %from, outcome = outcome.label(), ?took, "request answered"
+            request = %trace_ids, kind = kind.label(), %from, outcome = outcome.label(), ?took, "request completed"
         );
 
-        // What is asked for a backup rests as long as others need.
-        let is_timed = !self.waits && *kind != RequestKind::Backup;
+        // Backup requests are throttled on purpose, so they never count as slow.
+        let is_timed = !self.is_long_poll && *kind != RequestKind::Backup;
         if !is_timed || core.process.slow.is_none_or(|slow| took <= slow) {
             return;
         }
 
         core.meters.slow_requests.increment();
-        if let Some(left_out) = core.slow_log.may_log() {
+        if let Some(suppressed) = core.slow_log.may_log() {
             let took_ms = millis(took);
             tracing::warn!(
-                request = %numbers, kind = kind.label(), from, outcome = outcome.label(), took_ms, %stages, left_out,
+                request = %trace_ids, kind = kind.label(), from, outcome = outcome.label(), took_ms, %stages, suppressed,
                 "slow request"
             );
         }
     }
 }
 
-impl Drop for Served {
+impl Drop for RequestTracker {
     fn drop(&mut self) {
         if self.kind != RequestKind::Watch {
             self.core.meters.requests_open.release(1);

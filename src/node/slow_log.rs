@@ -1,4 +1,4 @@
-//! Bounds the lines that slow requests write to the log.
+//! Rate-limits the log lines for slow requests.
 
 use std::time::Duration;
 
@@ -7,33 +7,33 @@ use tokio::time::Instant;
 
 use crate::common::limits;
 
-/// Lets so many lines of one kind through in each second.
+/// A per-second rate limiter for log lines.
 #[derive(Debug, Default)]
-pub(crate) struct SlowLog(Mutex<Second>);
+pub(crate) struct SlowLog(Mutex<Window>);
 
 #[derive(Debug, Default)]
-struct Second {
-    began: Option<Instant>,
+struct Window {
+    started: Option<Instant>,
     lines: u32,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl SlowLog {
-    /// Whether one more line may be written; then also how many were left out before it.
+    /// Returns `None` if the line must be suppressed, and otherwise the number of lines suppressed since the last one.
     pub(crate) fn may_log(&self) -> Option<u64> {
-        let mut second = self.0.lock();
-        if second.began.is_none_or(|began| began.elapsed() >= Duration::from_secs(1)) {
-            second.began = Some(Instant::now());
-            second.lines = 0;
+        let mut window = self.0.lock();
+        if window.started.is_none_or(|started| started.elapsed() >= Duration::from_secs(1)) {
+            window.started = Some(Instant::now());
+            window.lines = 0;
         }
 
-        if second.lines >= limits::SLOW_LOGGED_PER_SECOND {
-            second.left_out += 1;
+        if window.lines >= limits::SLOW_LOGGED_PER_SECOND {
+            window.suppressed += 1;
             return None;
         }
 
-        second.lines += 1;
-        Some(std::mem::take(&mut second.left_out))
+        window.lines += 1;
+        Some(std::mem::take(&mut window.suppressed))
     }
 }
 
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn so_many_slow_requests_are_logged_in_a_second_and_the_others_counted() {
+    async fn lines_above_the_rate_are_counted() {
         let log = SlowLog::default();
         let admitted = (0..25).filter(|_| log.may_log().is_some()).count();
         assert_eq!(admitted, usize::try_from(limits::SLOW_LOGGED_PER_SECOND).unwrap());

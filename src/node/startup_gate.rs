@@ -1,6 +1,6 @@
-//! Keeps clients waiting for a moment when a node has just started: until it is connected to the others, it can meet no
-//! quorum, and whoever asks it would wait longer. Other nodes are served at once, or those that start together would
-//! wait for each other.
+//! Holds client requests briefly after startup. A node cannot reach a quorum until it is connected to its peers, and a
+//! failed request would delay the client for longer. Requests from other nodes are not held, because nodes that start
+//! together would wait for each other.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,12 +10,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::replication::base::Base;
 
-/// Longest wait for the others, of which some may be down.
-const PATIENCE: Duration = Duration::from_millis(300);
-/// How often they are looked at.
-const LOOK: Duration = Duration::from_millis(2);
+/// The maximum wait for the peers, some of which may be down.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// The interval at which the connections are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Shut at first, then open for ever.
+/// A gate that starts closed and opens once.
 #[derive(Debug, Default)]
 pub(crate) struct StartupGate {
     open: AtomicBool,
@@ -27,22 +27,22 @@ impl StartupGate {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Waits until it is open.
+    /// Waits until the gate is open.
     pub(crate) async fn pass(&self) {
-        // One load for all requests but the first.
+        // Once the gate is open, a request pays for only one atomic load.
         if !self.is_open() {
             self.opened.cancelled().await;
         }
     }
 
-    /// Opens once each peer was reached, or was not.
+    /// Opens the gate once the first connection attempt to every peer has finished.
     pub(crate) async fn open_when_connected(&self, base: &Base) {
-        let began = Instant::now();
-        while base.peers.is_connecting() && began.elapsed() < PATIENCE && !base.env.is_stopping() {
-            sleep(LOOK).await;
+        let started = Instant::now();
+        while base.peers.is_connecting() && started.elapsed() < CONNECT_TIMEOUT && !base.env.is_stopping() {
+            sleep(POLL_INTERVAL).await;
         }
         self.open();
-        tracing::debug!(waited = ?began.elapsed(), "clients are served");
+        tracing::debug!(waited = ?started.elapsed(), "accepting client requests");
     }
 
     fn open(&self) {
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_comes_before_it_opens_waits_and_who_comes_later_does_not() {
+    async fn requests_wait_until_the_gate_opens() {
         let gate = StartupGate::default();
         let mut early = std::pin::pin!(gate.pass());
         assert!(futures_util::poll!(early.as_mut()).is_pending());

@@ -1,4 +1,4 @@
-//! What a node reports: how it is, and who the members are as it sees them.
+//! A node's status report and its view of the members.
 
 use crate::common::meter::Distribution;
 use crate::membership::members::views::override_warnings;
@@ -8,8 +8,8 @@ use crate::node::readiness;
 use crate::placement::layout::Change;
 use crate::replication::base::Base;
 use crate::replication::repair::sync;
-use crate::replication::replica::grade;
-use crate::replication::stats::Call;
+use crate::replication::replica::health_status;
+use crate::replication::stats::StorageCall;
 use crate::replication::transfer::tasks;
 use crate::storage::Health;
 use crate::wire::gossip::MembersReport;
@@ -17,7 +17,7 @@ use crate::wire::properties::RequestKind;
 use crate::wire::rpc::ServeError;
 use crate::wire::status::{ChangeStatus, LayoutStatus, NodeStatus};
 
-/// How this node is, now.
+/// Returns this node's current status.
 pub(crate) async fn status(core: &Core) -> NodeStatus {
     let size = core.replica.size(&core.env).await.unwrap_or_default();
     let view = core.view();
@@ -38,10 +38,10 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         process: core.process.host.usage(),
         connections: u64::try_from(core.peers.endpoint().open_connections()).unwrap_or(u64::MAX),
         in_flight: core.meters.requests_open.get() as u64,
-        not_ready: readiness::obstacles(core),
+        not_ready: readiness::not_ready_reasons(core),
         requests: used(RequestKind::ALL.map(|kind| (kind.label(), core.meters.requests(counted_as(kind)).read()))),
         gossip: core.gossip.summary().await,
-        storage: used(Call::ALL.map(|call| (call.label(), core.meters.storage(call).read()))),
+        storage: used(StorageCall::ALL.map(|call| (call.label(), core.meters.storage(call).read()))),
         sync: sync::status(&core.repairer),
         hints_for,
         hints_counted,
@@ -49,19 +49,19 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
     }
 }
 
-/// The members as this node sees them.
+/// Returns the members as this node sees them.
 pub(crate) async fn members(base: &Base) -> Result<MembersReport, ServeError> {
     base.gossip.report().await
 }
 
-/// Which layout this node works by, and what the change under way still asks of it.
+/// Returns this node's layout version, and its remaining work in any ownership change.
 pub(crate) fn layout(core: &Core) -> LayoutStatus {
     let view = core.view();
     let change = view.layout().next.as_ref().map(|next| ChangeStatus {
         since: next.since,
         stage: next.stage,
         what: view.layout().differences().iter().map(Change::describe).collect(),
-        copies_left: tasks::copies_left(&core.mover),
+        copies_left: tasks::copies_left(&core.rebalancer),
     });
     LayoutStatus { version: view.version(), change, overruled: override_warnings(&view) }
 }
@@ -72,25 +72,25 @@ fn counted_as(kind: RequestKind) -> RequestKind {
     if kind == RequestKind::Reserve { RequestKind::Apply } else { kind }
 }
 
-/// Those that hold anything.
+/// Returns the distributions that have samples.
 fn used<const N: usize>(distributions: [(&str, Distribution); N]) -> Vec<(String, Distribution)> {
-    let used = distributions.into_iter().filter(|(_, held)| held.count() > 0);
-    used.map(|(name, held)| (name.to_owned(), held)).collect()
+    let used = distributions.into_iter().filter(|(_, distribution)| distribution.count() > 0);
+    used.map(|(name, distribution)| (name.to_owned(), distribution)).collect()
 }
 
-/// The storage's health in a word, with the reason when it is not `ok`.
+/// Returns the storage health as one word, followed by the reason unless it is `ok`.
 pub(crate) fn health(base: &Base) -> String {
     let health = &base.replica.health();
-    if let (StorageHealth::CatchingUp, Some(reason)) = (base.replica.grade(), base.replica.gate().catching_up()) {
+    if let (StorageHealth::CatchingUp, Some(reason)) = (base.replica.health_status(), base.replica.gate().catching_up()) {
         return format!("{}: {reason}", StorageHealth::CatchingUp.as_str());
     }
 
-    let grade = grade(health).as_str();
+    let state = health_status(health).as_str();
     match health {
-        Health::Ok => grade.to_owned(),
-        Health::Slow { average } => format!("{grade}: {} ms a call", average.as_millis()),
+        Health::Ok => state.to_owned(),
+        Health::Slow { average } => format!("{state}: {} ms per call", average.as_millis()),
         Health::ReadOnly { reason } | Health::LosingData { reason } | Health::Down { reason } => {
-            format!("{grade}: {reason}")
+            format!("{state}: {reason}")
         }
     }
 }

@@ -1,5 +1,4 @@
-//! What this node works on for a while, for administrators: told, held, resumed; and their orders passed on to the
-//! others.
+//! Lists, pauses and resumes long-running tasks for administrators, and forwards those requests to the other members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,51 +17,51 @@ use crate::replication::transfer::tasks;
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::tasks::{Task, TaskOrder, TasksReport, TasksRequest};
 
-/// Longest wait for one other member.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for one other member.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers a question or order about tasks. Who may ask what is checked before.
-pub(crate) async fn serve(core: &Arc<Core>, request: TasksRequest, until: Instant) -> Result<TasksReport, ServeError> {
+/// Serves a task request. The caller must already have authorized it.
+pub(crate) async fn serve(core: &Arc<Core>, request: TasksRequest, deadline: Instant) -> Result<TasksReport, ServeError> {
     let TasksRequest { order, everywhere } = request;
     if let TaskOrder::Pause(id) | TaskOrder::Resume(id) = &order
         && id.len() > limits::TASK_ID_MAX
     {
-        return Err(ServeError::Limit(format!("names of tasks have up to {} bytes", limits::TASK_ID_MAX)));
+        return Err(ServeError::Limit(format!("task IDs are limited to {} bytes", limits::TASK_ID_MAX)));
     }
 
     let found = match &order {
         TaskOrder::List => true,
-        TaskOrder::Pause(id) => tasks::hold(&core.mover, id, true).await?,
-        TaskOrder::Resume(id) => tasks::hold(&core.mover, id, false).await?,
+        TaskOrder::Pause(id) => tasks::set_paused(&core.rebalancer, id, true).await?,
+        TaskOrder::Resume(id) => tasks::set_paused(&core.rebalancer, id, false).await?,
     };
-    let own: Vec<Task> = tasks::list(&core.mover).into_iter().chain(sync::repair_task(&core.repairer)).collect();
+    let own: Vec<Task> = tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).collect();
 
     let mut report = TasksReport { tasks: own, found, silent: Vec::new() };
     if everywhere {
-        let patience = PATIENCE.min(until.saturating_duration_since(Instant::now()));
-        forward_order(core, order, patience, &mut report).await;
+        let timeout = MEMBER_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        forward_order(core, order, timeout, &mut report).await;
     }
     Ok(report)
 }
 
-/// Asks all others that are connected the same.
-async fn forward_order(base: &Base, order: TaskOrder, patience: Duration, report: &mut TasksReport) {
+/// Sends the same request to all other members, and merges their reports.
+async fn forward_order(base: &Base, order: TaskOrder, timeout: Duration, report: &mut TasksReport) {
     let view = base.view();
     let mut others: BTreeSet<NodeId> = base.peers.linked().into_iter().collect();
     others.extend(view.others());
 
-    let one = async |node: NodeId| {
+    let query = async |node: NodeId| {
         let request = Request::Tasks(TasksRequest { order: order.clone(), everywhere: false });
-        let answer = match base.peers.request(node, request, CallOptions::internal(patience)).await {
+        let result = match base.peers.request(node, request, CallOptions::internal(timeout)).await {
             Ok(Reply::Tasks(theirs)) => Ok(*theirs),
             Ok(other) => Err(unexpected(other)),
             Err(error) => Err(error),
         };
-        (base.views.name_of(node), answer)
+        (base.views.name_of(node), result)
     };
 
-    for (name, answer) in join_all(others.into_iter().map(one)).await {
-        match answer {
+    for (name, result) in join_all(others.into_iter().map(query)).await {
+        match result {
             Ok(theirs) => {
                 report.found |= theirs.found;
                 report.tasks.extend(theirs.tasks);

@@ -1,4 +1,4 @@
-//! How long a node waits for what.
+//! A node's timeouts.
 
 use std::time::Duration;
 
@@ -7,20 +7,21 @@ use tokio::time::Instant;
 #[cfg(doc)]
 use crate::common::limits;
 
-/// Limits of waiting.
+/// The timeouts of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
-    /// The answer of one replica.
+    /// The timeout for one replica's response.
     pub replica: Duration,
-    /// The answer of a replica to a read before another one is asked beside it, at most: it is asked when that takes
-    /// longer than answers do of late, after a fifth of this at the earliest.
+    /// The longest wait before a read is hedged to another replica. The actual delay follows recent latencies, and is
+    /// at least a fifth of this.
     pub hedge: Duration,
-    /// Age at which it is tried to drop a deleted or expired record, at least [`limits::REAP_AFTER_MIN`]; `None` keeps
-    /// them.
+    /// The age at which deleted and expired records become eligible for garbage collection, at least
+    /// [`limits::REAP_AFTER_MIN`]. `None` keeps them forever.
     pub reap_after: Option<Duration>,
-    /// Towards which 99th percentile of puts and gets work in the background is slowed down.
+    /// The target for the 99th percentile latency of puts and gets. Background work is throttled to meet it.
     pub background: Duration,
-    /// All of shutdown, except for what is short by itself: the last packets to peers, and closing the storage's files.
+    /// The timeout for shutdown, excluding its short final steps: sending the last packets and closing the store's
+    /// files.
     pub shutdown: Duration,
 }
 
@@ -36,19 +37,18 @@ impl Default for Timeouts {
     }
 }
 
-/// What is left of a time that several parts share, one after the other: each gets a share of what those before it
-/// left.
+/// A time limit shared by consecutive steps. Each step takes a fraction of the time that remains.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Budget(Instant);
+pub(crate) struct TimeBudget(Instant);
 
-impl Budget {
-    /// The whole, from now on.
-    pub(crate) fn new(whole: Duration) -> Self {
-        Self(Instant::now() + whole)
+impl TimeBudget {
+    /// Starts a budget of this length.
+    pub(crate) fn new(total: Duration) -> Self {
+        Self(Instant::now() + total)
     }
 
-    /// All that is left.
-    pub(crate) fn left(self) -> Duration {
+    /// Returns the remaining time.
+    pub(crate) fn remaining(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 }
@@ -58,14 +58,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn parts_that_each_take_their_share_stay_within_the_whole() {
-        let whole = Duration::from_secs(10);
+    async fn steps_stay_within_the_total() {
+        let total = Duration::from_secs(10);
         let began = Instant::now();
-        let budget = Budget::new(whole);
+        let budget = TimeBudget::new(total);
         for share in [2, 4, 2, 2, 1, 1] {
-            tokio::time::sleep(budget.left() / share).await;
+            tokio::time::sleep(budget.remaining() / share).await;
         }
-        assert!(began.elapsed() <= whole + Duration::from_millis(2), "{:?}", began.elapsed());
-        assert_eq!(budget.left(), Duration::ZERO);
+        assert!(began.elapsed() <= total + Duration::from_millis(2), "{:?}", began.elapsed());
+        assert_eq!(budget.remaining(), Duration::ZERO);
     }
 }

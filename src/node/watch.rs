@@ -1,5 +1,4 @@
-//! Telling clients that the cluster has changed: a request that is answered when there is news. It sends nothing
-//! unasked, and says nothing of who is up.
+//! Long polls through which clients learn of changes to the cluster view. The view does not include which nodes are up.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +11,19 @@ use crate::net::{ConnectionNumber, Peer};
 use crate::replication::base::Base;
 use crate::wire::rpc::{Reply, ServeError};
 
-/// Who waits for news: one request of each connection, so that no client takes the places of the others.
+/// The waiting long polls. Each connection has at most one, so that no client can take up all slots.
 #[derive(Debug, Default)]
-pub(crate) struct Watchers(Mutex<Places>);
+pub(crate) struct Watchers(Mutex<Slots>);
 
 #[derive(Debug, Default)]
-struct Places {
-    /// The request that waits, and what ends its wait.
+struct Slots {
+    /// The number and cancellation token of each connection's waiting request.
     taken: BTreeMap<ConnectionNumber, (u64, CancellationToken)>,
-    given: u64,
+    last_number: u64,
 }
 
-/// The place of one waiting request, given back when dropped.
-struct Ticket<'a> {
+/// The slot of one waiting request, which is released on drop.
+struct SlotGuard<'a> {
     watchers: &'a Watchers,
     connection: ConnectionNumber,
     number: u64,
@@ -32,8 +31,8 @@ struct Ticket<'a> {
 }
 
 impl Watchers {
-    /// Waits for another cluster than the one the asker knows, until the deadline, the end of the connection or of this
-    /// node, or the next such request of the same connection.
+    /// Waits for a view whose digest differs from `known`. The wait also ends at the deadline, when the connection
+    /// closes or the node stops, or when the same connection polls again.
     pub(crate) async fn watch(
         &self,
         base: &Base,
@@ -41,8 +40,8 @@ impl Watchers {
         known: u64,
         deadline: Instant,
     ) -> Result<Reply, ServeError> {
-        let Some(place) = self.enter(peer.number()) else {
-            let text = format!("{} clients wait for news of the cluster here already", limits::WATCHERS_MAX);
+        let Some(slot) = self.enter(peer.number()) else {
+            let text = format!("{} clients are already watching the cluster view on this node", limits::WATCHERS_MAX);
             return Err(ServeError::Unavailable(text));
         };
 
@@ -50,38 +49,38 @@ impl Watchers {
             biased;
             () = base.env.stopped() => Ok(Reply::Unchanged),
             () = peer.closed() => Ok(Reply::Unchanged),
-            () = place.replaced.cancelled() => Ok(Reply::Unchanged),
+            () = slot.replaced.cancelled() => Ok(Reply::Unchanged),
             view = base.views.wait_for_change(known) => Ok(Reply::View(view.info().clone())),
             () = sleep_until(deadline.min(Instant::now() + limits::WATCH_MAX)) => Ok(Reply::Unchanged),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Places> {
+    fn lock(&self) -> MutexGuard<'_, Slots> {
         self.0.lock()
     }
 
-    /// Takes the place of this connection; the request that had it waits no more. `None` when too many wait.
-    fn enter(&self, connection: ConnectionNumber) -> Option<Ticket<'_>> {
-        let mut places = self.lock();
-        if places.taken.len() >= limits::WATCHERS_MAX && !places.taken.contains_key(&connection) {
+    /// Takes this connection's slot, and cancels the request that held it. Returns `None` if all slots are taken.
+    fn enter(&self, connection: ConnectionNumber) -> Option<SlotGuard<'_>> {
+        let mut slots = self.lock();
+        if slots.taken.len() >= limits::WATCHERS_MAX && !slots.taken.contains_key(&connection) {
             return None;
         }
 
-        places.given += 1;
-        let number = places.given;
+        slots.last_number += 1;
+        let number = slots.last_number;
         let replaced = CancellationToken::new();
-        if let Some((_, before)) = places.taken.insert(connection, (number, replaced.clone())) {
+        if let Some((_, before)) = slots.taken.insert(connection, (number, replaced.clone())) {
             before.cancel();
         }
-        Some(Ticket { watchers: self, connection, number, replaced })
+        Some(SlotGuard { watchers: self, connection, number, replaced })
     }
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        let mut places = self.watchers.lock();
-        if places.taken.get(&self.connection).is_some_and(|(number, _)| *number == self.number) {
-            places.taken.remove(&self.connection);
+        let mut slots = self.watchers.lock();
+        if slots.taken.get(&self.connection).is_some_and(|(number, _)| *number == self.number) {
+            slots.taken.remove(&self.connection);
         }
     }
 }
@@ -91,25 +90,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_connection_has_one_place_and_its_last_request_has_it() {
+    fn new_request_replaces_the_previous_one() {
         let watchers = Watchers::default();
         let (one, other) = (ConnectionNumber(1), ConnectionNumber(2));
         let first = watchers.enter(one).unwrap();
-        let beside = watchers.enter(other).unwrap();
+        let unrelated = watchers.enter(other).unwrap();
         let second = watchers.enter(one).unwrap();
-        assert!(first.replaced.is_cancelled() && !second.replaced.is_cancelled() && !beside.replaced.is_cancelled());
+        assert!(first.replaced.is_cancelled() && !second.replaced.is_cancelled() && !unrelated.replaced.is_cancelled());
         drop(first);
-        assert_eq!(watchers.lock().taken.len(), 2, "who was replaced took the place away from its successor");
-        drop((second, beside));
+        assert_eq!(watchers.lock().taken.len(), 2, "the replaced request released its successor's slot");
+        drop((second, unrelated));
         assert!(watchers.lock().taken.is_empty());
     }
 
     #[test]
-    fn there_is_room_for_so_many_connections_and_those_that_wait_may_ask_again() {
+    fn limit_applies_only_to_new_connections() {
         let watchers = Watchers::default();
-        let places: Vec<Ticket<'_>> =
+        let slots: Vec<SlotGuard<'_>> =
             (0..limits::WATCHERS_MAX).map(|number| watchers.enter(ConnectionNumber(number)).unwrap()).collect();
-        assert!(watchers.enter(ConnectionNumber(places.len())).is_none());
+        assert!(watchers.enter(ConnectionNumber(slots.len())).is_none());
         assert!(watchers.enter(ConnectionNumber(0)).is_some());
     }
 }

@@ -15,7 +15,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::net::grants::{Grant, Verbs};
 use crate::net::{Grants, Identity, TlsFiles};
-use crate::node::{Local, Party};
+use crate::node::{Local, Principal};
 use crate::resp::interpreter::interpret;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
@@ -183,7 +183,7 @@ fn loopback_identity(server: &Server) -> Option<Identity> {
 }
 
 fn session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Option<Identity>) -> Session {
-    let principal = identity.map(|identity| Party::new(identity, address));
+    let principal = identity.map(|identity| Principal::new(identity, address));
     let state = ConnectionState {
         principal: principal.clone(),
         resp3: false,

@@ -18,7 +18,7 @@ use crate::common::limits;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::model::types::{Condition, Namespace};
 use crate::net::{Identity, Permission};
-use crate::node::Party;
+use crate::node::Principal;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::envelope;
 use crate::resp::envelope::Caller;
@@ -68,7 +68,7 @@ impl CommandScope {
         self.server.env.wall_ms()
     }
 
-    pub(super) fn principal(&self) -> Result<&Party, CommandError> {
+    pub(super) fn principal(&self) -> Result<&Principal, CommandError> {
         self.state.principal.as_ref().ok_or(CommandError::from_static("NOAUTH Authentication required."))
     }
 
@@ -278,7 +278,7 @@ impl CommandScope {
     /// that replicas can recognize a duplicate. [`may_have_applied`] holds for the error unless no item was written.
     async fn put(
         &self,
-        principal: &Party,
+        principal: &Principal,
         namespace: &Namespace,
         mut pending: Vec<PutItem>,
         expiry: Expiry,

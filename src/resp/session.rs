@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::common::limits;
 use crate::model::types::Consistency;
-use crate::node::Party;
+use crate::node::Principal;
 use crate::resp::args::{glob_matches, integer, is};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -25,7 +25,7 @@ pub(super) struct Session {
     /// Copied on write, so that in-flight commands keep the state with which they started.
     pub(super) state: Arc<ConnectionState>,
     /// The principal that the connection had before any `AUTH`, from its address or certificate. `RESET` restores it.
-    pub(super) initial_principal: Option<Party>,
+    pub(super) initial_principal: Option<Principal>,
     /// Whether to close the connection after the pending replies.
     pub(super) closing: bool,
 }
@@ -46,7 +46,7 @@ impl Session {
         let identity = std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)).cloned();
         let identity = identity
             .ok_or(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."))?;
-        let principal = Party::new(identity, self.state.address);
+        let principal = Principal::new(identity, self.state.address);
         self.state_mut().principal = Some(principal);
         Ok(())
     }

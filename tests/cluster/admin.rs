@@ -177,7 +177,7 @@ async fn logs_carry_request_ids_and_filter_changes_at_runtime() {
         assert!(put.status.success(), "{}", stderr(&put));
     };
     put("before").await;
-    assert!(!log(&cluster, 0).contains("request answered"));
+    assert!(!log(&cluster, 0).contains("request completed"));
     let filters = "info,dynamomini::node=debug";
     let set = run(&["log-level", "--config", &config, "--json", filters]).await;
     assert!(set.status.success(), "{}", stderr(&set));
@@ -185,7 +185,7 @@ async fn logs_carry_request_ids_and_filter_changes_at_runtime() {
     assert_eq!(response["nodes"].as_array().unwrap().len(), 3, "{response}");
     assert!(get(cluster.field(2, "admin"), "/log").await.1.contains("dynamomini::node=debug"));
     put("while").await;
-    let line = wait_for_log(&cluster, 0, &["request answered", "kind=\"put\""]).await;
+    let line = wait_for_log(&cluster, 0, &["request completed", "kind=\"put\""]).await;
     let request_id = &line.split("request=").nth(1).unwrap()[..16];
     for replica in [1, 2] {
         wait_for_log(&cluster, replica, &[request_id, "kind=\"apply\""]).await;
@@ -197,8 +197,8 @@ async fn logs_carry_request_ids_and_filter_changes_at_runtime() {
     assert!(set.status.success(), "{}", stderr(&set));
     let read = run(&["get", "--config", &config, "--node", "n1", "after"]).await;
     assert!(read.status.success(), "{}", stderr(&read));
-    wait_for_log(&cluster, 0, &["request answered", "kind=\"get\""]).await;
-    let puts = log(&cluster, 0).lines().filter(|line| line.contains("answered") && line.contains("\"put\"")).count();
+    wait_for_log(&cluster, 0, &["request completed", "kind=\"get\""]).await;
+    let puts = log(&cluster, 0).lines().filter(|line| line.contains("completed") && line.contains("\"put\"")).count();
     assert_eq!(puts, 1, "n1 logged a put while debug logging was off");
     let invalid = run(&["log-level", "--config", &config, "loud"]).await;
     assert_eq!(invalid.status.code(), Some(2), "{}", stderr(&invalid));
@@ -228,7 +228,7 @@ async fn only_admin_can_change_log_filter() {
     let uris = ["dynamomini://client/app", "dynamomini://grant/*/*/"];
     let app = cluster.builder(&uris).connect().await.unwrap();
     let error = app.log_filters(&cluster.name(0), Some("trace".to_owned())).await.unwrap_err();
-    assert!(error.to_string().contains("administrator's certificate"), "{error}");
+    assert!(error.to_string().contains("administrator certificate"), "{error}");
     let admin = cluster.client().await;
     // In-process nodes have no reloadable log filter. Only an administrator gets this error.
     let error = admin.log_filters(&cluster.name(0), None).await.unwrap_err();

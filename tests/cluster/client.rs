@@ -368,6 +368,6 @@ async fn nodes_follow_membership_changes() {
     assert_eq!(client.get("k").await.unwrap().single(), Some(&bytes("with three")));
     assert_eq!(client.put("l", "with two", PutOptions::default()).await.unwrap().acks, 2);
     let rejected = client.put("l", "with three", all).await.unwrap_err();
-    assert!(rejected.to_string().contains("W asks for 3 replicas, and the cluster has 2 nodes"), "{rejected}");
+    assert!(rejected.to_string().contains("W requires 3 replicas, but the cluster has 2 nodes"), "{rejected}");
     assert!(!rejected.may_have_applied() && !rejected.is_retryable(), "{rejected:?}");
 }

@@ -19,7 +19,7 @@ use dynamomini::net::{
     BindConfig, Endpoint, EndpointKeys, Expect, Link, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
     tls,
 };
-use dynamomini::node::{Bounds, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::placement::layout::Layout;
 use dynamomini::storage::{Durability, Engine, RedisConfig, StoreConfig, StoreIdentity};
 use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, TraceId, Zone};
@@ -243,7 +243,7 @@ impl Cluster {
             endpoint: Endpoint::bind(bind, &env).unwrap(),
             links: links(),
             timeouts: Timeouts { reap_after: self.reap_after, replica: self.replica_timeout, ..Timeouts::default() },
-            bounds: Bounds::CLIENTS,
+            bounds: AdmissionLimits::CLIENTS,
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
             ownership: OwnershipParts::default(),

@@ -88,7 +88,7 @@ async fn node_rejects_oversized_input() {
     let text = rejection(link, get((0..many).map(|index| Blob::copy(&index.to_be_bytes())).collect())).await;
     assert_eq!(text, "1001 keys in one request, the limit is 1000");
     let text = rejection(link, put((0..3).map(|index| item(b"b", limits::VALUE_MAX, index)).collect())).await;
-    assert_eq!(text, "the keys and values of one request hold 25165827 bytes, the limit is 16777216: send fewer");
+    assert_eq!(text, "the keys and values of this request total 25165827 bytes, the limit is 16777216: send fewer keys");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,7 +103,7 @@ async fn siblings_are_limited_in_count_and_size() {
         matches!(error, ClientError::Rejected(ServeError::Limit(_)) | ClientError::Uncertain(ServeError::Limit(_)))
     };
     assert!(limit(&error), "{error}");
-    assert!(error.to_string().contains("the key has 32 siblings, the most there may be: read it"), "{error}");
+    assert!(error.to_string().contains("the key has reached the limit of 32 siblings: read the key"), "{error}");
     let found = client.get("many").await.unwrap();
     assert_eq!(found.siblings.len(), limits::SIBLINGS_MAX);
     client.put("many", "resolved", PutOptions::after(&found.context)).await.unwrap();
@@ -115,7 +115,7 @@ async fn siblings_are_limited_in_count_and_size() {
     }
     let error = client.put("heavy", "x", long_timeout()).await.unwrap_err();
     // On a busy machine, an earlier attempt may have timed out, which the error mentions first.
-    assert!(error.to_string().contains("the key's siblings would hold 16777217 bytes"), "{error}");
+    assert!(error.to_string().contains("the key's siblings would total 16777217 bytes"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +157,7 @@ async fn quorums_above_n_are_rejected() {
 async fn unknown_namespace_error_lists_existing_ones() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await.in_namespace(namespace("nowhere"));
-    let text = "there is no namespace nowhere: this cluster has default; more are added in every node's configuration";
+    let text = "there is no namespace nowhere: this cluster has default; to add one, list it in every node's configuration";
     assert_eq!(client.put("k", "v", PutOptions::default()).await.unwrap_err().to_string(), text);
     assert_eq!(client.get("k").await.unwrap_err().to_string(), text);
     assert_eq!(client.scan("", ScanOptions::default()).next().await.unwrap_err().to_string(), text);

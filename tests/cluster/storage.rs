@@ -38,7 +38,7 @@ async fn reports_health(cluster: &Cluster, client: &Client, health: &str, ready:
     let status = client.status(&cluster.name(VICTIM)).await;
     let in_status = status.is_ok_and(|status| status.health.starts_with(health));
     let (code, text) = admin::get(cluster.field(VICTIM, "admin"), "/health/ready").await;
-    in_gossip && in_status && (code == 200) == ready && (ready || text.contains("storage takes no writes"))
+    in_gossip && in_status && (code == 200) == ready && (ready || text.contains("storage is read-only"))
 }
 
 /// Writes until the embedded engine has used up its preallocated files.

@@ -16,9 +16,9 @@ use dynamomini::membership::members::gossip::GossipParts;
 use dynamomini::membership::swim::Config;
 use dynamomini::net::link::{Link, LinkSettings};
 use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings};
-use dynamomini::node::{Bounds, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::placement::layout::{Change, Layout};
-use dynamomini::replication::transfer::Joining;
+use dynamomini::replication::transfer::JoinRole;
 use dynamomini::storage::{Disk, Durability, Engine, Memory, MemoryCopy, StoreConfig, StoreIdentity};
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
 use dynamomini::wire::blob;
@@ -57,9 +57,9 @@ pub(crate) struct Setup {
     /// The size of the value cache of nodes on simulated disks.
     pub(crate) cache_bytes: usize,
     /// Overrides the admission limits of all nodes.
-    pub(crate) bounds: Option<Bounds>,
+    pub(crate) bounds: Option<AdmissionLimits>,
     /// Overrides the admission limits of individual nodes.
-    pub(crate) node_bounds: BTreeMap<usize, Bounds>,
+    pub(crate) node_bounds: BTreeMap<usize, AdmissionLimits>,
     /// Overrides the maximum number of individual hints per target node.
     pub(crate) hints_max: Option<u64>,
     /// Whether a node's memory engine, layout and votes survive a crash.
@@ -264,7 +264,7 @@ impl Cluster {
         let (surviving, data_dir) =
             surviving.map(|surviving| (surviving.engine.clone(), surviving.directory.path().to_owned())).unzip();
         let zone = "default".parse().unwrap();
-        let joining = joins.then(|| Joining { quic: address(number).to_string(), zone, weight: 100 });
+        let joining = joins.then(|| JoinRole { quic: address(number).to_string(), zone, weight: 100 });
         let name = format!("n{name_number}");
         let world = self.simulation.world(&name, self.incarnations);
         let endpoint = self.endpoint(&world.env(), &format!("dynamomini://node/{name}"), address(number));
@@ -292,7 +292,7 @@ impl Cluster {
                 reap_after: self.setup.reap_after,
                 ..Timeouts::default()
             },
-            bounds: self.setup.node_bounds.get(&number).copied().or(self.setup.bounds).unwrap_or(Bounds::CLIENTS),
+            bounds: self.setup.node_bounds.get(&number).copied().or(self.setup.bounds).unwrap_or(AdmissionLimits::CLIENTS),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
             clock_drift: Duration::from_secs(60),
             oversight: ProcessHost::default(),
@@ -473,7 +473,7 @@ impl Cluster {
 
     /// Checks whether a node is running and reports that it is ready, which implies that it has caught up.
     pub(crate) fn is_ready(&self, number: usize) -> bool {
-        self.running.get(&number).is_some_and(|running| running.node.observer().obstacles().is_empty())
+        self.running.get(&number).is_some_and(|running| running.node.observer().not_ready_reasons().is_empty())
     }
 
     /// Returns one of the counters in a node's status.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{ClientError, GetOptions, PutOptions};
-use dynamomini::node::Bounds;
+use dynamomini::node::AdmissionLimits;
 use dynamomini::types::Consistency;
 use dynamomini::wire::rpc::ServeError;
 use futures_util::future::join_all;
@@ -14,7 +14,7 @@ use crate::network::Conditions;
 use crate::world::{Simulation, simulate};
 
 /// With a round trip of 40 ms to the replicas, these limits allow 400 gets per second.
-const BOUNDS: Bounds = Bounds { work: 16, waiting: 64, bytes: 1 << 20 };
+const BOUNDS: AdmissionLimits = AdmissionLimits { work: 16, waiting: 64, bytes: 1 << 20 };
 /// Three times the node's capacity.
 const PER_SECOND: u32 = 1_200;
 const SECONDS: u32 = 3;
@@ -86,7 +86,7 @@ fn overloaded_node_keeps_throughput_and_sheds_excess() {
 fn client_avoids_overloaded_node() {
     simulate(6, 0.1, |simulation: Simulation| async move {
         // One node admits nothing.
-        let node_bounds = [(2, Bounds { work: 1, waiting: 0, bytes: 0 })].into();
+        let node_bounds = [(2, AdmissionLimits { work: 1, waiting: 0, bytes: 0 })].into();
         let setup = Setup { nodes: 3, node_bounds, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let client = cluster.client(1).await;

@@ -59,7 +59,7 @@ const CACHE_MIB: (u64, u64) = (64, 512);
 
 /// Returns the available memory, or 0 if the system does not report it.
 fn available_mib() -> u64 {
-    let kib = admin::said("/proc/meminfo", "MemAvailable:").and_then(|kib| kib.parse::<u64>().ok());
+    let kib = admin::read_system_value("/proc/meminfo", "MemAvailable:").and_then(|kib| kib.parse::<u64>().ok());
     kib.unwrap_or(0) >> 10
 }
 

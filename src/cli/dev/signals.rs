@@ -38,6 +38,6 @@ impl Signals {
 
 /// Returns whether this process was started with SIGHUP ignored. Returns false if the system does not report it.
 fn ignores_hangup() -> bool {
-    let ignored = admin::said("/proc/self/status", "SigIgn:");
+    let ignored = admin::read_system_value("/proc/self/status", "SigIgn:");
     ignored.is_some_and(|bits| u64::from_str_radix(&bits, 16).is_ok_and(|bits| bits & 1 != 0))
 }

@@ -8,24 +8,24 @@ use crate::node::Observer;
 
 /// A handle to the state of the admin listener. It has no node until startup completes.
 #[derive(Debug, Clone, Default)]
-pub struct Desk(Arc<State>);
+pub struct AdminState(Arc<Inner>);
 
 #[derive(Debug, Default)]
-struct State {
+struct Inner {
     node: OnceLock<Observer>,
     /// The condition that startup is waiting for, if any.
-    waits_for: Mutex<Option<String>>,
+    waiting_for: Mutex<Option<String>>,
 }
 
-impl Desk {
+impl AdminState {
     /// Attaches the running node. Only the first call has an effect.
-    pub fn open(&self, node: Observer) {
+    pub fn set_node(&self, node: Observer) {
         drop(self.0.node.set(node));
     }
 
     /// Sets or clears the condition that startup is waiting for.
-    pub fn waits_for(&self, what: Option<String>) {
-        *self.0.waits_for.lock() = what;
+    pub fn set_waiting_for(&self, condition: Option<String>) {
+        *self.0.waiting_for.lock() = condition;
     }
 
     pub(crate) fn node(&self) -> Option<&Observer> {
@@ -33,8 +33,8 @@ impl Desk {
     }
 
     /// Returns the reasons why the node is not available yet.
-    pub(crate) fn start(&self) -> Vec<String> {
-        let waits_for = self.0.waits_for.lock().clone();
-        std::iter::once("the node is starting".to_owned()).chain(waits_for).collect()
+    pub(crate) fn startup_status(&self) -> Vec<String> {
+        let waiting_for = self.0.waiting_for.lock().clone();
+        std::iter::once("the node is starting".to_owned()).chain(waiting_for).collect()
     }
 }

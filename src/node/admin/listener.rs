@@ -19,16 +19,16 @@ use tokio::time::{sleep, timeout};
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::node::admin::answer;
-use crate::node::admin::desk::Desk;
+use crate::node::admin::desk::AdminState;
 
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.
-const REFUSED_PAUSE: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// An error from binding the admin listener.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     /// The address is already in use.
-    #[error("TCP port {0} is in use: stop what listens there, or set listen.admin to another address")]
+    #[error("TCP port {0} is in use: stop the process that listens on it, or change listen.admin")]
     InUse(SocketAddr),
     /// Binding failed for another reason.
     #[error("listen.admin {address}: {source}")]
@@ -66,21 +66,21 @@ impl Admin {
         self.listener.local_addr()
     }
 
-    /// Serves requests until `env` is stopped. Until `Desk::open` is called, the node is reported as live but not
-    /// ready.
-    pub fn serve(self, env: &Env) -> Desk {
-        let desk = Desk::default();
-        env.spawn("admin/accept", accept(self.listener, desk.clone(), env.clone()));
-        desk
+    /// Serves requests until `env` is stopped. Until [`AdminState::set_node`] is called, the node is reported as live
+    /// but not ready.
+    pub fn serve(self, env: &Env) -> AdminState {
+        let state = AdminState::default();
+        env.spawn("admin/accept", accept(self.listener, state.clone(), env.clone()));
+        state
     }
 }
 
 /// Runs the accept loop, limiting the number of concurrent connections.
-async fn accept(listener: TcpListener, desk: Desk, env: Env) {
-    let room = Arc::new(Semaphore::new(limits::ADMIN_CONNECTIONS_MAX));
+async fn accept(listener: TcpListener, state: AdminState, env: Env) {
+    let permits = Arc::new(Semaphore::new(limits::ADMIN_CONNECTIONS_MAX));
     loop {
         let next = async {
-            let permit = room.clone().acquire_owned().await;
+            let permit = permits.clone().acquire_owned().await;
             (permit, listener.accept().await)
         };
         let (permit, accepted) = tokio::select! {
@@ -90,25 +90,25 @@ async fn accept(listener: TcpListener, desk: Desk, env: Env) {
         };
         match accepted {
             Ok((stream, _)) => {
-                let desk = desk.clone();
+                let state = state.clone();
                 env.spawn("admin/connection", async move {
                     // The timeout keeps a slow client from holding a connection slot indefinitely.
-                    if timeout(limits::ADMIN_CONNECTION_TIMEOUT, serve(stream, desk)).await.is_err() {
-                        tracing::debug!("a connection to the admin listener took too long");
+                    if timeout(limits::ADMIN_CONNECTION_TIMEOUT, serve(stream, state)).await.is_err() {
+                        tracing::debug!("admin connection timed out");
                     }
                     drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "the admin listener cannot accept a connection");
-                sleep(REFUSED_PAUSE).await;
+                tracing::warn!(%error, "failed to accept an admin connection; will retry");
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 /// Serves a single request on a connection.
-async fn serve(stream: TcpStream, desk: Desk) {
+async fn serve(stream: TcpStream, state: AdminState) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(limits::ADMIN_HEADERS_TIMEOUT)
@@ -117,15 +117,15 @@ async fn serve(stream: TcpStream, desk: Desk) {
         // Scrapes are infrequent, so idle connections are not worth the limited connection slots.
         .keep_alive(false);
     let service = service_fn(|request: Request<Incoming>| {
-        let desk = desk.clone();
+        let state = state.clone();
         async move {
-            let shows_pages = answer::shows_pages(request.headers());
-            let answer = answer::answer(request.method(), request.uri().path(), shows_pages, &desk).await;
-            Ok::<_, Infallible>(answer.map(body))
+            let accepts_html = answer::accepts_html(request.headers());
+            let response = answer::handle(request.method(), request.uri().path(), accepts_html, &state).await;
+            Ok::<_, Infallible>(response.map(body))
         }
     });
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "a connection to the admin listener ended early");
+        tracing::debug!(%error, "admin connection closed early");
     }
 }
 

@@ -11,8 +11,8 @@ mod process;
 mod render;
 mod report;
 
-pub use desk::Desk;
+pub use desk::AdminState;
 pub use listener::{Admin, AdminError};
-pub use process::{disk, said, usage};
+pub use process::{disk, read_system_value, usage};
 pub use render::text;
 pub use report::{findings, hints_for, report, sync};

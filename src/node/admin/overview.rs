@@ -14,12 +14,12 @@ use crate::wire::tasks::{Task, TaskKind};
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
     let Overview { cluster, partitions, members, shares, examination, activity } = overview;
-    let answers: BTreeMap<&str, &QueryResult> =
-        examination.answers.iter().map(|answer| (answer.node.as_str(), answer)).collect();
+    let reports: BTreeMap<&str, &QueryResult> =
+        examination.reports.iter().map(|node_report| (node_report.node.as_str(), node_report)).collect();
     let owned: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
     let member = |member: &MemberStatus| {
         let name = member.name.as_str();
-        self::member(member, answers.get(name).copied(), owned.get(name).copied())
+        self::member(member, reports.get(name).copied(), owned.get(name).copied())
     };
     json!({
         "cluster": cluster,
@@ -28,12 +28,12 @@ pub(crate) fn object(overview: &Overview) -> Value {
         "gossip": members.gossip,
         "findings": report::findings(&examination.findings),
         "members": members.members.iter().map(member).collect::<Vec<_>>(),
-        "tasks": tasks(&examination.answers),
-        "hour": activity.parts.iter().map(spell).collect::<Vec<_>>(),
+        "tasks": tasks(&examination.reports),
+        "hour": activity.intervals.iter().map(interval).collect::<Vec<_>>(),
     })
 }
 
-fn member(member: &MemberStatus, answer: Option<&QueryResult>, share: Option<&Share>) -> Value {
+fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Option<&Share>) -> Value {
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),
@@ -48,15 +48,15 @@ fn member(member: &MemberStatus, answer: Option<&QueryResult>, share: Option<&Sh
         "partitions": share.map(|share| share.partitions),
         "share": share.map(|share| share.ratio),
     });
-    let said = answer.and_then(|answer| answer.checkup.as_ref().ok());
-    if let (Some(checkup), Some(fields)) = (said, object.as_object_mut()) {
-        fields.extend(told(checkup));
+    let checkup_result = node_report.and_then(|node_report| node_report.checkup.as_ref().ok());
+    if let (Some(checkup), Some(fields)) = (checkup_result, object.as_object_mut()) {
+        fields.extend(checkup_fields(checkup));
     }
     object
 }
 
 /// Returns the fields that come from the member's own health report.
-fn told(checkup: &NodeReport) -> [(String, Value); 8] {
+fn checkup_fields(checkup: &NodeReport) -> [(String, Value); 8] {
     [
         ("ready", json!(checkup.not_ready.is_empty())),
         ("uptime_s", json!(checkup.uptime_s)),
@@ -71,18 +71,18 @@ fn told(checkup: &NodeReport) -> [(String, Value); 8] {
 }
 
 /// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.
-fn tasks(answers: &[QueryResult]) -> Vec<Value> {
-    let mut together: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
-    let all = answers.iter().filter_map(|answer| answer.checkup.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
+fn tasks(reports: &[QueryResult]) -> Vec<Value> {
+    let mut merged: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
+    let all = reports.iter().filter_map(|node_report| node_report.checkup.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
     // Copy tasks are skipped because they show up as the progress of their ownership change.
     for task in all.filter(|task| task.kind != TaskKind::Copy) {
-        match together.get_mut(task.id.as_str()) {
-            Some((whole, nodes)) => {
-                whole.done = whole.done.saturating_add(task.done);
-                whole.total = whole.total.saturating_add(task.total);
+        match merged.get_mut(task.id.as_str()) {
+            Some((total, nodes)) => {
+                total.done = total.done.saturating_add(task.done);
+                total.total = total.total.saturating_add(task.total);
                 nodes.push(task.node.as_str());
             }
-            None => drop(together.insert(&task.id, (task.clone(), vec![task.node.as_str()]))),
+            None => drop(merged.insert(&task.id, (task.clone(), vec![task.node.as_str()]))),
         }
     }
     let object = |(task, nodes): (Task, Vec<&str>)| {
@@ -91,18 +91,18 @@ fn tasks(answers: &[QueryResult]) -> Vec<Value> {
             "done": task.done, "total": task.total, "began_ms": task.began_ms, "waits_for": task.waits_for,
         })
     };
-    together.into_values().map(object).collect()
+    merged.into_values().map(object).collect()
 }
 
-fn spell(spell: &TrafficInterval) -> Value {
-    let rate = |count: u64| count as f64 * 1e3 / spell.length_ms.max(1) as f64;
+fn interval(interval: &TrafficInterval) -> Value {
+    let rate = |count: u64| count as f64 * 1e3 / interval.length_ms.max(1) as f64;
     json!({
-        "ago_s": spell.ago_ms / 1_000,
-        "puts_per_s": rate(spell.puts),
-        "gets_per_s": rate(spell.gets),
-        "scans_per_s": rate(spell.scans),
-        "failures_per_s": rate(spell.failures),
-        "put": report::latency(&spell.put),
-        "get": report::latency(&spell.get),
+        "ago_s": interval.ago_ms / 1_000,
+        "puts_per_s": rate(interval.puts),
+        "gets_per_s": rate(interval.gets),
+        "scans_per_s": rate(interval.scans),
+        "failures_per_s": rate(interval.failures),
+        "put": report::latency(&interval.put),
+        "get": report::latency(&interval.get),
     })
 }

@@ -14,23 +14,23 @@ pub fn usage() -> Option<ProcessUsage> {
     match read() {
         Ok(usage) => Some(usage),
         Err(error) => {
-            tracing::debug!(error, "the process cannot be measured");
+            tracing::debug!(error, "failed to read the resource usage of the process");
             None
         }
     }
 }
 
-/// Returns the free and total space of the file system that contains `folder`.
-pub fn disk(folder: &Path) -> Option<DiskSpace> {
-    match rustix::fs::statvfs(folder) {
-        Ok(found) => {
-            let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+/// Returns the free and total space of the file system that contains `dir`.
+pub fn disk(dir: &Path) -> Option<DiskSpace> {
+    match rustix::fs::statvfs(dir) {
+        Ok(stats) => {
+            let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
             // Blocks reserved for root are not available to the node, so they count as neither free nor total space.
-            let used = found.f_blocks.saturating_sub(found.f_bfree);
-            Some(DiskSpace { free: bytes(found.f_bavail), total: bytes(used.saturating_add(found.f_bavail)) })
+            let used = stats.f_blocks.saturating_sub(stats.f_bfree);
+            Some(DiskSpace { free: bytes(stats.f_bavail), total: bytes(used.saturating_add(stats.f_bavail)) })
         }
         Err(error) => {
-            tracing::debug!(%error, folder = %folder.display(), "the disk's size is not known");
+            tracing::debug!(%error, dir = %dir.display(), "failed to read the disk size");
             None
         }
     }
@@ -42,12 +42,12 @@ fn read() -> Result<ProcessUsage, String> {
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     // Fields are numbered as in proc(5): the first one after the name is field 3.
     let number = |field: usize| {
-        let text = fields.get(field - 3).ok_or("/proc/self/stat is short")?;
+        let text = fields.get(field - 3).ok_or("/proc/self/stat has too few fields")?;
         text.parse::<u64>().map_err(|error| format!("field {field} of /proc/self/stat: {error}"))
     };
     let per_second = rustix::param::clock_ticks_per_second().max(1);
     let span = |ticks: u64| Duration::from_millis(ticks.saturating_mul(1_000) / per_second);
-    let boot = said("/proc/stat", "btime").and_then(|seconds| seconds.parse::<u64>().ok());
+    let boot = read_system_value("/proc/stat", "btime").and_then(|seconds| seconds.parse::<u64>().ok());
     let open_files = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?.count();
     Ok(ProcessUsage {
         pid: std::process::id(),
@@ -63,7 +63,7 @@ fn read() -> Result<ProcessUsage, String> {
 
 /// Returns the first word after `name` on a line that starts with `name`, in a system file such as `/proc/meminfo`.
 /// Returns `None` if the file is unreadable or has no such line.
-pub fn said(file: &str, name: &str) -> Option<String> {
+pub fn read_system_value(file: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next().map(str::to_owned))
 }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_has_no_more_room_than_it_is_large() {
+    fn free_space_does_not_exceed_total() {
         let space = disk(Path::new(".")).unwrap();
         assert!(space.total > 0 && space.free <= space.total, "{space:?}");
         assert_eq!(disk(Path::new("nowhere")), None);

@@ -56,7 +56,7 @@ mod tests {
     use crate::common::meter::Histogram;
 
     #[test]
-    fn each_kind_is_written_as_prometheus_reads_it() {
+    fn renders_each_metric_type() {
         let durations = Histogram::default();
         durations.record(Duration::from_micros(40));
         durations.record(Duration::from_secs(60));

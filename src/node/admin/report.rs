@@ -103,12 +103,12 @@ pub fn sync(sync: &SyncStatus) -> Value {
 
 /// Maps the name of each distribution to its count and latency percentiles.
 fn latencies(distributions: &[(String, Distribution)]) -> Map<String, Value> {
-    distributions.iter().map(|(name, held)| (name.clone(), latency(held))).collect()
+    distributions.iter().map(|(name, distribution)| (name.clone(), latency(distribution))).collect()
 }
 
 /// Returns the count and latency percentiles of one distribution, in microseconds.
-pub(crate) fn latency(held: &Distribution) -> Value {
-    let micros = |took: Duration| u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-    let share = |per_mille| held.per_mille(per_mille).map(micros);
-    json!({"count": held.count(), "p50_us": share(500), "p99_us": share(990), "p999_us": share(999)})
+pub(crate) fn latency(distribution: &Distribution) -> Value {
+    let micros = |latency: Duration| u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+    let share = |per_mille| distribution.per_mille(per_mille).map(micros);
+    json!({"count": distribution.count(), "p50_us": share(500), "p99_us": share(990), "p999_us": share(999)})
 }

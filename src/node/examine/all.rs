@@ -1,5 +1,4 @@
-//! What this node finds when it asks all members how they are and what they did: for metrics, health checks and the
-//! page.
+//! Collects health and activity reports from all members, for metrics, health checks and the web page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,112 +17,111 @@ use crate::node::examine::rounds::{Activity, Examination};
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
 
-/// How long the answers of one round are told.
-const FRESH: Duration = Duration::from_secs(4);
-/// The same of the last hour, which changes by half minutes.
-const HOUR_FRESH: Duration = Duration::from_secs(15);
-/// How old findings are when metrics have them looked for again: of a hundred nodes, each is scraped and asks all
-/// others.
-const SCRAPED_FRESH: Duration = Duration::from_secs(30);
-/// Longest wait for one member: more than it waits for its own storage.
-const PATIENCE: Duration = Duration::from_millis(2_500);
-/// The parts into which the last hour is cut.
-const PART_MS: u64 = 30_000;
+/// How long health reports are cached.
+const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
+/// How long activity reports are cached. They change only every 30 seconds.
+const ACTIVITY_MAX_AGE: Duration = Duration::from_secs(15);
+/// The age at which a metrics scrape refreshes the findings. It is long because every node is scraped, and each refresh
+/// queries all other nodes.
+const SCRAPE_MAX_AGE: Duration = Duration::from_secs(30);
+/// The timeout for one member. It exceeds the time that the member waits for its own store.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The length of the intervals into which the last hour is divided.
+const INTERVAL_MS: u64 = 30_000;
 
-/// What all members say now, or said a moment ago.
+/// Returns recent health reports of all members, with the findings.
 pub(crate) async fn examination(core: &Arc<Core>) -> Arc<Examination> {
-    core.rounds.examined.within(FRESH, Box::pin(examine(core))).await
+    core.reports.examined.get_or_refresh(HEALTH_MAX_AGE, Box::pin(examine(core))).await
 }
 
-/// The same for metrics, which must not wait for a member that is silent: what was found last. When that is old, it is
-/// looked for again behind them.
+/// Returns the cached findings, and refreshes them in the background if they are old. A metrics scrape must not wait
+/// for an unresponsive member.
 pub(crate) async fn last_examination(core: &Arc<Core>) -> Arc<Examination> {
-    let Some((at, found)) = core.rounds.examined.last() else { return examination(core).await };
-    if at.elapsed() >= SCRAPED_FRESH {
-        let again = core.clone();
-        core.env.spawn("doctor", async move { drop(examination(&again).await) });
+    let Some((at, cached)) = core.reports.examined.last() else { return examination(core).await };
+    if at.elapsed() >= SCRAPE_MAX_AGE {
+        let task_core = core.clone();
+        core.env.spawn("doctor", async move { drop(examination(&task_core).await) });
     }
-    found
+    cached
 }
 
 async fn examine(core: &Core) -> Examination {
     let view = core.view();
     let others: Vec<(NodeId, NodeName)> = view.others().map(|node| (node, view.name_of(node))).collect();
-    let asked = others.into_iter().map(|(node, name)| async move {
+    let requests = others.into_iter().map(|(node, name)| async move {
         let began = Instant::now();
         let sent_ms = core.env.wall_ms();
-        let mut said = match ask_member(&core.peers, node, ExamineRequest::Node).await {
+        let mut result = match query_member(&core.peers, node, ExamineRequest::Node).await {
             Ok(ExamineReply::Node(checkup)) => Ok::<NodeReport, String>(*checkup),
-            Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
-            Err(why) => Err(why),
+            Ok(_) => Err("sent an unexpected response".to_owned()),
+            Err(reason) => Err(reason),
         };
         let within_ms = millis(began.elapsed()) / 2;
         // A node of an older release cannot report its tombstones.
-        if let Ok(checkup) = &mut said
-            && let Ok(ExamineReply::Tombstones(report)) =
-                ask_member(&core.peers, node, ExamineRequest::Tombstones).await
+        if let Ok(checkup) = &mut result
+            && let Ok(ExamineReply::Tombstones(report)) = query_member(&core.peers, node, ExamineRequest::Tombstones).await
         {
             checkup.gc = report;
         }
-        QueryResult { node: name, checkup: said, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
+        QueryResult { node: name, checkup: said: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
     });
 
-    let (mut answers, own) = tokio::join!(join_all(asked), own::checkup(core));
-    answers.push(QueryResult { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, checkup: Ok(own) });
-    answers.sort_by(|one, other| one.node.cmp(&other.node));
-    let findings = doctor::examine(&answers);
-    Examination { answers, findings }
+    let (mut reports, own) = tokio::join!(join_all(requests), own::checkup(core));
+    reports.push(QueryResult { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, checkup: Ok(own) });
+    reports.sort_by(|one, other| one.node.cmp(&other.node));
+    let findings = doctor::examine(&reports);
+    Examination { reports, findings }
 }
 
-/// Asks a member, without holding it against it when it does not answer in time.
-async fn ask_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<ExamineReply, String> {
-    match peers.request_in_bulk(node, Request::Examine(request), Instant::now() + PATIENCE).await {
+/// Sends a request to a member. A timeout does not mark the member as unresponsive.
+async fn query_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<ExamineReply, String> {
+    match peers.request_in_bulk(node, Request::Examine(request), Instant::now() + MEMBER_TIMEOUT).await {
         Ok((Reply::Examined(examined), _)) => Ok(examined),
         Ok((other, _)) => Err(unexpected(other).reason),
         Err(error) => Err(error.reason),
     }
 }
 
-/// What all members did in the last hour, as far as they say.
+/// Returns the combined activity of the last hour, from the members that respond.
 pub(crate) async fn activity(core: &Arc<Core>) -> Arc<Activity> {
-    core.rounds.activity.within(HOUR_FRESH, Box::pin(add_up(core))).await
+    core.reports.activity.get_or_refresh(ACTIVITY_MAX_AGE, Box::pin(collect_activity(core))).await
 }
 
-async fn add_up(core: &Core) -> Activity {
+async fn collect_activity(core: &Core) -> Activity {
     let others: Vec<NodeId> = core.view().others().collect();
-    let asked = others.into_iter().map(|node| async move {
-        match ask_member(&core.peers, node, ExamineRequest::Hour).await {
-            Ok(ExamineReply::Hour(spells)) => spells,
+    let requests = others.into_iter().map(|node| async move {
+        match query_member(&core.peers, node, ExamineRequest::Hour).await {
+            Ok(ExamineReply::Hour(intervals)) => intervals,
             Ok(_) => Vec::new(),
-            Err(why) => {
-                tracing::debug!(%node, why, "a member does not say what it did");
+            Err(reason) => {
+                tracing::debug!(%node, error = reason, "failed to get a member's activity report");
                 Vec::new()
             }
         }
     });
 
-    let mut hours = join_all(asked).await;
-    hours.push(core.hour.spells());
-    Activity { parts: together(hours) }
+    let mut histories = join_all(requests).await;
+    histories.push(core.activity.intervals());
+    Activity { intervals: sum_intervals(histories) }
 }
 
-/// Adds up what nodes did at about the same time. Each counts from moments of its own, and all their spells are as
-/// long.
-fn together(hours: Vec<Vec<TrafficInterval>>) -> Vec<TrafficInterval> {
+/// Sums the intervals that cover about the same time. The nodes' intervals have the same length but different start
+/// times.
+fn sum_intervals(histories: Vec<Vec<TrafficInterval>>) -> Vec<TrafficInterval> {
     let mut parts: BTreeMap<u64, TrafficInterval> = BTreeMap::new();
-    for hour in hours {
-        let Some(newest) = hour.last().map(|spell| spell.ago_ms) else { continue };
-        for spell in hour {
-            let place = newest / PART_MS + (spell.ago_ms.saturating_sub(newest) + PART_MS / 2) / PART_MS;
-            let part = parts.entry(place).or_default();
-            (part.ago_ms, part.length_ms) = (place * PART_MS, PART_MS);
+    for history in histories {
+        let Some(newest) = history.last().map(|interval| interval.ago_ms) else { continue };
+        for interval in history {
+            let index = newest / INTERVAL_MS + (interval.ago_ms.saturating_sub(newest) + INTERVAL_MS / 2) / INTERVAL_MS;
+            let part = parts.entry(index).or_default();
+            (part.ago_ms, part.length_ms) = (index * INTERVAL_MS, INTERVAL_MS);
 
-            part.puts = part.puts.saturating_add(spell.puts);
-            part.gets = part.gets.saturating_add(spell.gets);
-            part.scans = part.scans.saturating_add(spell.scans);
-            part.failures = part.failures.saturating_add(spell.failures);
-            part.put.merge(&spell.put);
-            part.get.merge(&spell.get);
+            part.puts = part.puts.saturating_add(interval.puts);
+            part.gets = part.gets.saturating_add(interval.gets);
+            part.scans = part.scans.saturating_add(interval.scans);
+            part.failures = part.failures.saturating_add(interval.failures);
+            part.put.merge(&interval.put);
+            part.get.merge(&interval.get);
         }
     }
     parts.into_values().rev().collect()
@@ -134,13 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nodes_did_at_the_same_time_is_added_though_each_counts_from_its_own_moments() {
-        let spell = |ago_ms, puts| TrafficInterval { ago_ms, length_ms: PART_MS, puts, ..TrafficInterval::default() };
-        // Timers are late by some milliseconds, now more and now less.
-        let first = vec![spell(60_010, 1), spell(29_990, 2), spell(3, 4)];
-        let second = vec![spell(59_000, 10), spell(29_001, 20)];
-        let parts = together(vec![first, second, Vec::new()]);
-        let told: Vec<(u64, u64)> = parts.iter().map(|part| (part.ago_ms, part.puts)).collect();
-        assert_eq!(told, [(60_000, 1), (30_000, 12), (0, 24)]);
+    fn unaligned_intervals_are_summed() {
+        let interval = |ago_ms, puts| TrafficInterval { ago_ms, length_ms: INTERVAL_MS, puts, ..TrafficInterval::default() };
+        // Timers fire a few milliseconds late, by varying amounts.
+        let first = vec![interval(60_010, 1), interval(29_990, 2), interval(3, 4)];
+        let second = vec![interval(59_000, 10), interval(29_001, 20)];
+        let parts = sum_intervals(vec![first, second, Vec::new()]);
+        let totals: Vec<(u64, u64)> = parts.iter().map(|part| (part.ago_ms, part.puts)).collect();
+        assert_eq!(totals, [(60_000, 1), (30_000, 12), (0, 24)]);
     }
 }

@@ -1,5 +1,5 @@
-//! How a request goes: who is asked for it, who answers and when. Only for requests whose asker wants to know; to the
-//! others it costs one look at a number.
+//! Records the path of a request for `explain`: the peers that were queried, and when they responded. For all other
+//! requests the cost is one comparison.
 
 use tokio::time::Instant;
 
@@ -8,20 +8,20 @@ use crate::membership::members::RecordedCall;
 use crate::model::types::TraceId;
 use crate::net::Identity;
 use crate::node::core::Core;
-use crate::replication::coordinate::scope::Stages;
+use crate::replication::coordinate::scope::StageTimings;
 use crate::wire::examine::{ExamineReply, ExamineRequest, Explained, PeerCall};
 use crate::wire::rpc::{Reply, Request, Traced};
 
-/// A request that is being explained; forgotten when this is dropped.
-pub(crate) struct Explaining<'a> {
+/// Records the peer calls of one request until it is dropped.
+pub(crate) struct ExplainGuard<'a> {
     core: &'a Core,
     trace: TraceId,
     arrived: Instant,
 }
 
-/// The request that is meant, and whether it is to be explained. That is for administrators: what others wrap is left
-/// as it is, and refused where all requests are checked.
-pub(crate) fn unwrapped<E>(from: &Identity, decoded: Result<Traced, E>) -> (Result<Traced, E>, bool) {
+/// Unwraps an `Explain` request from an administrator, and returns whether it did. Such a request from anyone else is
+/// left wrapped, and is rejected by the permission check.
+pub(crate) fn unwrap_explain<E>(from: &Identity, decoded: Result<Traced, E>) -> (Result<Traced, E>, bool) {
     match decoded {
         Ok(Traced { request: Request::Examine(ExamineRequest::Explain(work)), trace, layout })
             if matches!(from, Identity::Admin(_)) =>
@@ -32,19 +32,19 @@ pub(crate) fn unwrapped<E>(from: &Identity, decoded: Result<Traced, E>) -> (Resu
     }
 }
 
-impl<'a> Explaining<'a> {
-    /// From now on it is noted who is asked for this request.
+impl<'a> ExplainGuard<'a> {
+    /// Starts recording the peer calls of this request.
     pub(crate) fn begin(core: &'a Core, trace: TraceId, arrived: Instant) -> Self {
         core.peers.call_recorder().begin(trace);
-        Explaining { core, trace, arrived }
+        ExplainGuard { core, trace, arrived }
     }
 }
 
-impl Explaining<'_> {
-    /// The answer, with how it came about.
-    pub(crate) fn end(self, reply: Reply, stages: &Stages) -> Reply {
+impl ExplainGuard<'_> {
+    /// Wraps the reply together with the recorded calls and stage timings.
+    pub(crate) fn end(self, reply: Reply, stages: &StageTimings) -> Reply {
         let since = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
-        let told = |note: RecordedCall| PeerCall {
+        let to_peer_call = |note: RecordedCall| PeerCall {
             node: self.core.views.name_of(note.node),
             verb: note.verb.to_owned(),
             asked_us: since(note.started),
@@ -58,12 +58,12 @@ impl Explaining<'_> {
             coordinator: self.core.own_name(),
             took_us: since(Instant::now()),
             stages: stages.to_string(),
-            asked: notes.into_iter().map(told).collect(),
+            asked: notes.into_iter().map(to_peer_call).collect(),
         })))
     }
 }
 
-impl Drop for Explaining<'_> {
+impl Drop for ExplainGuard<'_> {
     fn drop(&mut self) {
         self.core.peers.call_recorder().end(self.trace);
     }
@@ -77,15 +77,15 @@ mod tests {
     use crate::wire::rpc::GetRequest;
 
     #[test]
-    fn only_administrators_have_requests_explained() {
+    fn only_administrators_can_explain() {
         let get = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
         let wrapped = || {
             Ok::<_, ()>(Traced::untraced(Request::Examine(ExamineRequest::Explain(ExplainableRequest::Get(
                 get.clone(),
             )))))
         };
-        let (plain, explained) = unwrapped(&Identity::admin("a").unwrap(), wrapped());
+        let (plain, explained) = unwrap_explain(&Identity::admin("a").unwrap(), wrapped());
         assert_eq!((plain.unwrap().request, explained), (Request::Get(get.clone()), true));
-        assert_eq!(unwrapped(&Identity::Node("n1".parse().unwrap()), wrapped()), (wrapped(), false));
+        assert_eq!(unwrap_explain(&Identity::Node("n1".parse().unwrap()), wrapped()), (wrapped(), false));
     }
 }

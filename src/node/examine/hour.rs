@@ -1,4 +1,4 @@
-//! What clients had this node do in the last hour, in spells of half a minute.
+//! This node's client activity over the last hour, in intervals of 30 seconds.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,97 +12,96 @@ use crate::replication::stats::Meters;
 use crate::wire::examine::TrafficInterval;
 use crate::wire::properties::RequestKind;
 
-/// The length of a spell.
-pub(super) const LENGTH: Duration = Duration::from_secs(30);
-/// Those that are kept: an hour.
-const KEPT: usize = 120;
+/// The length of an interval.
+pub(super) const INTERVAL: Duration = Duration::from_secs(30);
+/// The number of intervals that make up one hour.
+const INTERVALS_KEPT: usize = 120;
 
-/// The last hour.
+/// The activity of the last hour.
 #[derive(Debug)]
-pub(crate) struct Hour(Mutex<State>);
+pub(crate) struct ActivityHistory(Mutex<HistoryState>);
 
 #[derive(Debug)]
-struct State {
-    /// With the moment at which each ended, and how many records had been found damaged by its beginning.
-    spells: VecDeque<(Instant, u64, TrafficInterval)>,
-    /// What had been counted when the last one ended, and when that was.
-    counted: Counted,
+struct HistoryState {
+    /// The intervals, each with its end time and the number of corrupt records found before it started.
+    intervals: VecDeque<(Instant, u64, TrafficInterval)>,
+    /// The totals at the end of the last interval. `at` is that time.
+    totals: Totals,
     at: Instant,
 }
 
-/// Everything that was counted since the start.
+/// The totals since the node started.
 #[derive(Debug, Clone, Default)]
-struct Counted {
+struct Totals {
     puts: u64,
     gets: u64,
     scans: u64,
     failures: u64,
-    damaged: u64,
+    corrupt_records: u64,
     put: Distribution,
     get: Distribution,
 }
 
-impl Counted {
+impl Totals {
     fn now(meters: &Meters) -> Self {
         Self {
             puts: meters.puts.get(),
             gets: meters.gets.get(),
             scans: meters.scans.get(),
             failures: meters.quorum_failures.get(),
-            damaged: meters.records_damaged.get(),
+            corrupt_records: meters.records_damaged.get(),
             put: meters.requests(RequestKind::Put).read(),
             get: meters.requests(RequestKind::Get).read(),
         }
     }
 }
 
-impl Hour {
-    /// It begins now.
+impl ActivityHistory {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(State { spells: VecDeque::new(), counted: Counted::default(), at: Instant::now() }))
+        Self(Mutex::new(HistoryState { intervals: VecDeque::new(), totals: Totals::default(), at: Instant::now() }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HistoryState> {
         self.0.lock()
     }
 
-    pub(super) fn end_spell(&self, meters: &Meters) {
+    pub(super) fn end_interval(&self, meters: &Meters) {
         let now = Instant::now();
-        let counted = Counted::now(meters);
+        let totals = Totals::now(meters);
         let mut state = self.state();
-        let before = std::mem::replace(&mut state.counted, counted.clone());
+        let before = std::mem::replace(&mut state.totals, totals.clone());
         let began = std::mem::replace(&mut state.at, now);
 
-        let spell = TrafficInterval {
+        let interval = TrafficInterval {
             ago_ms: 0,
             length_ms: millis(now - began),
-            puts: counted.puts - before.puts,
-            gets: counted.gets - before.gets,
-            scans: counted.scans - before.scans,
-            failures: counted.failures - before.failures,
-            put: counted.put.since(&before.put),
-            get: counted.get.since(&before.get),
+            puts: totals.puts - before.puts,
+            gets: totals.gets - before.gets,
+            scans: totals.scans - before.scans,
+            failures: totals.failures - before.failures,
+            put: totals.put.since(&before.put),
+            get: totals.get.since(&before.get),
         };
 
-        state.spells.push_back((now, before.damaged, spell));
-        if state.spells.len() > KEPT {
-            state.spells.pop_front();
+        state.intervals.push_back((now, before.corrupt_records, interval));
+        if state.intervals.len() > INTERVALS_KEPT {
+            state.intervals.pop_front();
         }
     }
 
-    /// All of it, oldest first.
-    pub(crate) fn spells(&self) -> Vec<TrafficInterval> {
+    /// Returns all intervals, oldest first.
+    pub(crate) fn intervals(&self) -> Vec<TrafficInterval> {
         let state = self.state();
-        let aged = |(at, _, spell): &(Instant, u64, TrafficInterval)| TrafficInterval {
+        let aged = |(at, _, interval): &(Instant, u64, TrafficInterval)| TrafficInterval {
             ago_ms: millis(at.elapsed()),
-            ..spell.clone()
+            ..interval.clone()
         };
-        state.spells.iter().map(aged).collect()
+        state.intervals.iter().map(aged).collect()
     }
 
-    /// Records that were found damaged in it.
-    pub(crate) fn damaged(&self, meters: &Meters) -> u64 {
-        let before = self.state().spells.front().map_or(0, |(_, before, _)| *before);
+    /// Returns the number of corrupt records found in the last hour.
+    pub(crate) fn corrupt_records(&self, meters: &Meters) -> u64 {
+        let before = self.state().intervals.front().map_or(0, |(_, before, _)| *before);
         meters.records_damaged.get().saturating_sub(before)
     }
 }
@@ -110,25 +109,25 @@ impl Hour {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::stats::Outcome;
+    use crate::replication::stats::RequestOutcome;
 
     #[tokio::test(start_paused = true)]
-    async fn an_hour_of_spells_is_kept_and_damage_is_forgotten_with_it() {
-        let hour = Hour::new();
+    async fn keeps_one_hour_of_intervals() {
+        let history = ActivityHistory::new();
         let meters = Meters::default();
         meters.records_damaged.increment();
-        for number in 0..KEPT {
+        for number in 0..INTERVALS_KEPT {
             meters.puts.count(number);
-            meters.answered(RequestKind::Put, Outcome::Ok, Duration::from_millis(1));
-            tokio::time::advance(LENGTH).await;
-            hour.end_spell(&meters);
+            meters.record_request(RequestKind::Put, RequestOutcome::Ok, Duration::from_millis(1));
+            tokio::time::advance(INTERVAL).await;
+            history.end_interval(&meters);
         }
-        let spells = hour.spells();
-        let last = spells.last().unwrap();
-        assert_eq!((spells.len(), last.puts, last.put.count(), last.ago_ms), (KEPT, 119, 1, 0));
-        assert_eq!((last.length_ms, spells[0].ago_ms), (30_000, 119 * 30_000));
-        assert_eq!(hour.damaged(&meters), 1);
-        hour.end_spell(&meters);
-        assert_eq!((hour.spells().len(), hour.damaged(&meters)), (KEPT, 0));
+        let intervals = history.intervals();
+        let last = intervals.last().unwrap();
+        assert_eq!((intervals.len(), last.puts, last.put.count(), last.ago_ms), (INTERVALS_KEPT, 119, 1, 0));
+        assert_eq!((last.length_ms, intervals[0].ago_ms), (30_000, 119 * 30_000));
+        assert_eq!(history.corrupt_records(&meters), 1);
+        history.end_interval(&meters);
+        assert_eq!((history.intervals().len(), history.corrupt_records(&meters)), (INTERVALS_KEPT, 0));
     }
 }

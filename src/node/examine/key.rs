@@ -1,30 +1,30 @@
-//! What this node holds of one key.
+//! Reports this node's local state of one key.
 
 use crate::model::record;
 use crate::model::types::Namespace;
 use crate::model::version::Version;
 use crate::replication::base::Base;
 use crate::replication::replica::hint_record;
-use crate::replication::replica::places::{Owners, Places};
+use crate::replication::replica::places::{Owners, KeyLocator};
 use crate::storage::StorageKey;
 use crate::wire::examine::{KeyContent, KeyState, StoredVersion};
 use crate::wire::rpc::{self, ServeError};
 use crate::wire::sync::TreeId;
 
-/// Reads it, and looks whether somebody else lacks it as far as this node knows.
+/// Returns the key's local record, and the owners for which this node holds a hint.
 pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Result<KeyState, ServeError> {
     rpc::check_key(key)?;
     let view = base.view();
     let copies =
         view.copies(namespace).ok_or_else(|| ServeError::Invalid(format!("there is no namespace {namespace}")))?;
-    let storage_key = base.places.of(namespace, key).storage_key;
+    let storage_key = base.locator.locate(namespace, key).storage_key;
     let (_, partition) = view.place(namespace, key);
     let owners = Owners::of(&view, TreeId { partition, copies }).all();
 
-    // A hint is for this key, or stands for all that its bucket holds.
+    // For each owner, check both the key's hint and the bucket hint.
     let mut storage_keys = vec![storage_key.clone()];
     for owner in &owners {
-        storage_keys.extend(hint_record::either(*owner, &storage_key));
+        storage_keys.extend(hint_record::hint_and_bucket_hint_keys(*owner, &storage_key));
     }
     let mut stored = base.replica.fetch(storage_keys).await?.into_iter();
 
@@ -33,16 +33,16 @@ pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Res
     let hinted = owners.iter().zip(hints.chunks(2)).filter(|(_, hints)| hints.contains(&true));
     let hints = match record {
         Some(_) => hinted.map(|(owner, _)| view.name_of(*owner)).collect(),
-        // A bucket hint says nothing of what is not here.
+        // A bucket hint covers only the records that are stored here.
         None => Vec::new(),
     };
 
-    Ok(KeyState { held: held(&base.places, &storage_key, record), hints, wall_ms: base.env.wall_ms() })
+    Ok(KeyState { held: content(&base.locator, &storage_key, record), hints, wall_ms: base.env.wall_ms() })
 }
 
-fn held(places: &Places, storage_key: &StorageKey, record: Option<bytes::Bytes>) -> KeyContent {
+fn content(locator: &KeyLocator, storage_key: &StorageKey, record: Option<bytes::Bytes>) -> KeyContent {
     let Some(record) = record else { return KeyContent::Nothing };
-    match record::decode(places.hash(), &storage_key.key, &record) {
+    match record::decode(locator.hash(), &storage_key.key, &record) {
         Err(error) => KeyContent::Unreadable(error.to_string()),
         Ok(state) => KeyContent::Record {
             digest: record::digest(&record).unwrap_or(0),

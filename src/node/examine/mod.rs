@@ -1,6 +1,6 @@
-//! What a node says to whoever looks for what is wrong, and what it finds itself when it asks all others.
+//! Diagnostics: the reports that a node gives about itself, and the collection of those reports from all members.
 //!
-//! Findings are made by [`crate::doctor`]; nothing here judges.
+//! This module only gathers facts. [`crate::doctor`] turns them into findings.
 
 mod all;
 mod explain;
@@ -12,9 +12,9 @@ mod rounds;
 use std::sync::Arc;
 
 pub(crate) use all::{activity, examination, last_examination};
-pub(crate) use explain::{Explaining, unwrapped};
-pub(crate) use hour::Hour;
-pub(crate) use rounds::Rounds;
+pub(crate) use explain::{ExplainGuard, unwrap_explain};
+pub(crate) use hour::ActivityHistory;
+pub(crate) use rounds::ReportCache;
 pub use rounds::{Activity, Examination};
 
 use crate::node::core::Core;
@@ -22,25 +22,25 @@ use crate::replication::repair::gc;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::rpc::{Request, ServeError};
 
-/// Answers what somebody wants to know. Who may ask what is checked before.
-pub(crate) async fn answer(core: &Arc<Core>, request: ExamineRequest) -> Result<ExamineReply, ServeError> {
+/// Serves a diagnostic request. The caller must already have authorized it.
+pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<ExamineReply, ServeError> {
     match request {
         ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(own::checkup(core).await))),
         ExamineRequest::Tombstones => Ok(ExamineReply::Tombstones(gc::status(&core.repairer).into())),
-        ExamineRequest::Hour => Ok(ExamineReply::Hour(core.hour.spells())),
+        ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
-        // The door unwraps those of administrators, so that they pass it as what they are.
+        // An administrator's request is unwrapped on arrival, so that it is admitted as the request that it wraps.
         ExamineRequest::Explain(work) => {
             let verb = Request::from(work).label();
-            Err(ServeError::Invalid(format!("a {verb} cannot be explained here")))
+            Err(ServeError::Invalid(format!("a {verb} request cannot be explained here")))
         }
     }
 }
 
-/// Keeps count of the last hour, over and over.
+/// Runs the job that records the activity history.
 pub(crate) async fn record(core: Arc<Core>) {
     loop {
-        core.env.tick(hour::LENGTH).await;
-        core.hour.end_spell(&core.meters);
+        core.env.tick(hour::INTERVAL).await;
+        core.activity.end_interval(&core.meters);
     }
 }

@@ -1,4 +1,4 @@
-//! How this node is, and how it sees the others.
+//! This node's health report, including its view of the other members.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ use crate::wire::examine::{CertificateExpiry, NodeReport, OpenFiles, PeerReport,
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
-/// Probes in turn that a member answered by detours only, from which on it is told of.
-const DETOURS: u32 = 3;
+/// A member is reported once this many consecutive probes reached it only indirectly.
+const INDIRECT_PROBES_MIN: u32 = 3;
 
-/// Looks at everything.
+/// Builds this node's health report.
 pub(super) async fn checkup(core: &Core) -> NodeReport {
     let usage = core.process.host.usage();
-    let working = |task: &Task| !task.state.has_ended();
+    let is_active = |task: &Task| !task.state.has_ended();
     let GossipSummary { quic, gossip, others } = core.gossip.peer_summaries().await.unwrap_or_default();
     let view = core.view();
 
@@ -35,7 +35,7 @@ pub(super) async fn checkup(core: &Core) -> NodeReport {
         gossip,
         uptime_s: core.started.elapsed().as_secs(),
         wall_ms: core.env.wall_ms(),
-        not_ready: crate::node::readiness::obstacles(core),
+        not_ready: crate::node::readiness::not_ready_reasons(core),
         storage: storage(core).await,
         disk: core.process.host.disk(),
         files: usage.map(|usage| OpenFiles { open: usage.open_files, most: usage.open_files_max }),
@@ -45,59 +45,59 @@ pub(super) async fn checkup(core: &Core) -> NodeReport {
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
         gc: gc::status(&core.repairer).into(),
-        siblings: core.meters.crowds.read(),
+        siblings: core.meters.sibling_peak.read(),
         hints: core.replica.hint_budget().total(),
-        tasks: tasks::list(&core.mover).into_iter().chain(sync::repair_task(&core.repairer)).filter(working).collect(),
+        tasks: tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).filter(is_active).collect(),
     }
 }
 
 async fn storage(core: &Core) -> StorageState {
     let size = core.replica.size(&core.env).await.unwrap_or_default();
     let health = status::health(core);
-    let (health, why) = health.split_once(": ").unwrap_or((&health, ""));
+    let (health, reason) = health.split_once(": ").unwrap_or((&health, ""));
     let risks = core.replica.risks().await;
 
     StorageState {
         engine: core.replica.engine_name().to_owned(),
         health: health.to_owned(),
-        why: why.to_owned(),
+        why: reason.to_owned(),
         keys: size.keys.saturating_sub(core.replica.hint_budget().total()),
         bytes: size.bytes,
-        damaged: core.hour.damaged(&core.meters),
+        damaged: core.activity.corrupt_records(&core.meters),
         risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).collect(),
     }
 }
 
-/// Certificates that should have been renewed.
+/// Returns the certificates that are overdue for renewal.
 fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
-    let is_late = |link: &&ChainLink| now_s > renewal_deadline(link.not_before_s, link.not_after_s);
-    let told = |link: &ChainLink| CertificateExpiry {
+    let is_overdue = |link: &&ChainLink| now_s > renewal_deadline(link.not_before_s, link.not_after_s);
+    let to_report = |link: &ChainLink| CertificateExpiry {
         subject: link.subject.clone(),
         own: link.is_leaf,
         ends_s: link.not_after_s,
     };
-    chain.iter().filter(is_late).map(told).collect()
+    chain.iter().filter(is_overdue).map(to_report).collect()
 }
 
-/// The settings that must be the same on all nodes, as they are written.
+/// Returns the settings that must be the same on all nodes, in configuration syntax.
 fn settings(base: &Base) -> Vec<(String, String)> {
     let view = base.view();
     let mut settings = vec![("cluster.partitions".to_owned(), view.info().partitions.count().to_string())];
     for (name, policy) in views::shared_policies(&view).into_iter().take(limits::REPORTED_NAMESPACES_MAX) {
-        let told = [
+        let values = [
             ("r", policy.r.to_string()),
             ("w", policy.w.to_string()),
             ("conflict", policy.conflict.to_string()),
             ("ttl", policy.ttl.map_or_else(|| "none".to_owned(), quantity::span)),
             ("sloppy", policy.sloppy.to_string()),
         ];
-        settings.extend(told.map(|(setting, value)| (format!("namespaces.{name}.{setting}"), value)));
+        settings.extend(values.map(|(setting, value)| (format!("namespaces.{name}.{setting}"), value)));
     }
     settings
 }
 
-/// The others that are not simply well. Without gossip, connections say how they are.
+/// Returns the peers that have a problem. Without gossip, their state is derived from the connections.
 fn peers(base: &Base, sights: Vec<PeerSummary>) -> Vec<PeerReport> {
     let view = base.view();
     let sights: BTreeMap<NodeId, PeerSummary> = sights.into_iter().map(|sight| (sight.node, sight)).collect();
@@ -114,12 +114,12 @@ fn peers(base: &Base, sights: Vec<PeerSummary>) -> Vec<PeerReport> {
         let PeerSummary { state, since_ms, detours, silent_ms, .. } =
             sights.get(&node).cloned().unwrap_or_else(by_connection);
         let losses = base.peers.recent_failures(node);
-        let well = state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < DETOURS;
+        let is_healthy = state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < INDIRECT_PROBES_MIN;
         let name = view.name_of(node);
-        (!well).then_some(PeerReport { name, state, since_ms, unreached, losses, detours, silent_ms })
+        (!is_healthy).then_some(PeerReport { name, state, since_ms, unreached, losses, detours, silent_ms })
     };
 
-    // Who owns nothing is missed by nobody when it is gone.
+    // Only members of the layout are reported, because a node that owns no data is not missed.
     view.others().filter_map(sight).collect()
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_lives_for_a_day_is_told_of_when_it_should_have_been_renewed() {
+    fn overdue_certificates_are_reported() {
         const HOUR: i64 = 3_600;
         let link = |subject: &str, begins_s, ends_s| ChainLink {
             subject: subject.to_owned(),
@@ -137,12 +137,12 @@ mod tests {
             not_after_s: ends_s,
         };
         let chain = [link("a day", 0, 24 * HOUR), link("ten years", -87_000 * HOUR, 600 * HOUR)];
-        let told = |hour: u64| {
+        let overdue = |hour: u64| {
             let all = certificates(&chain, hour * 3_600_000);
             all.into_iter().map(|certificate| certificate.subject).collect::<Vec<_>>()
         };
-        assert_eq!(told(18), [""; 0]);
-        assert_eq!(told(19), ["a day"]);
-        assert_eq!(told(265), ["a day", "ten years"], "two weeks before its end");
+        assert_eq!(overdue(18), [""; 0]);
+        assert_eq!(overdue(19), ["a day"]);
+        assert_eq!(overdue(265), ["a day", "ten years"], "two weeks before it expires");
     }
 }

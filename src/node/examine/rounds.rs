@@ -1,4 +1,4 @@
-//! What all members said when they were asked last. Many who look at once share one round of questions.
+//! Caches the reports collected from all members. Concurrent callers share one round of requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,57 +9,57 @@ use tokio::time::Instant;
 use crate::doctor::{Finding, QueryResult};
 use crate::wire::examine::TrafficInterval;
 
-/// What the members said of themselves, and what is wrong by that.
+/// The health reports of all members, and the findings derived from them.
 #[derive(Debug, Default)]
 pub struct Examination {
-    /// One answer for each member.
-    pub answers: Vec<QueryResult>,
-    /// Worst first.
+    /// One report per member.
+    pub reports: Vec<QueryResult>,
+    /// The findings, most severe first.
     pub findings: Vec<Finding>,
 }
 
-/// What clients had all members do in the last hour.
+/// The client activity of all members in the last hour.
 #[derive(Debug, Default)]
 pub struct Activity {
-    /// Half a minute each, of all members together, oldest first.
-    pub parts: Vec<TrafficInterval>,
+    /// The totals for each 30-second interval, oldest first.
+    pub intervals: Vec<TrafficInterval>,
 }
 
-/// The last round of each kind.
+/// The cached reports of each kind.
 #[derive(Debug, Default)]
-pub(crate) struct Rounds {
-    pub(super) examined: Round<Examination>,
-    pub(super) activity: Round<Activity>,
+pub(crate) struct ReportCache {
+    pub(super) examined: Cached<Examination>,
+    pub(super) activity: Cached<Activity>,
 }
 
-/// What was learnt last, and the turn of whoever asks again.
+/// A cached value that one caller at a time refreshes.
 #[derive(Debug, Default)]
-pub(super) struct Round<T> {
+pub(super) struct Cached<T> {
     last: Mutex<Option<(Instant, Arc<T>)>>,
-    turn: tokio::sync::Mutex<()>,
+    refresh_lock: tokio::sync::Mutex<()>,
 }
 
-impl<T> Round<T> {
+impl<T> Cached<T> {
     pub(super) fn last(&self) -> Option<(Instant, Arc<T>)> {
         self.last.lock().clone()
     }
 
-    /// What was learnt at most so long ago, or else is now.
-    pub(super) async fn within(&self, age: Duration, ask: impl Future<Output = T>) -> Arc<T> {
-        let fresh = || self.last().filter(|(at, _)| at.elapsed() < age).map(|(_, learnt)| learnt);
-        if let Some(learnt) = fresh() {
-            return learnt;
+    /// Returns the cached value if it is younger than `max_age`, and otherwise refreshes it.
+    pub(super) async fn get_or_refresh(&self, max_age: Duration, refresh: impl Future<Output = T>) -> Arc<T> {
+        let fresh = || self.last().filter(|(at, _)| at.elapsed() < max_age).map(|(_, value)| value);
+        if let Some(value) = fresh() {
+            return value;
         }
 
-        let _turn = self.turn.lock().await;
-        // Whoever had the turn before may have asked just now.
-        if let Some(learnt) = fresh() {
-            return learnt;
+        let _guard = self.refresh_lock.lock().await;
+        // The previous holder of the lock may have just refreshed the value.
+        if let Some(value) = fresh() {
+            return value;
         }
 
-        let learnt = Arc::new(ask.await);
-        *self.last.lock() = Some((Instant::now(), learnt.clone()));
-        learnt
+        let value = Arc::new(refresh.await);
+        *self.last.lock() = Some((Instant::now(), value.clone()));
+        value
     }
 }
 
@@ -67,20 +67,20 @@ impl<T> Round<T> {
 mod tests {
     use super::*;
 
-    const FRESH: Duration = Duration::from_secs(4);
+    const MAX_AGE: Duration = Duration::from_secs(4);
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_looks_soon_after_another_is_told_the_same() {
-        let round = Round::default();
-        let asked = std::sync::atomic::AtomicU32::new(0);
-        let ask = || async {
+    async fn concurrent_callers_share_one_refresh() {
+        let cache = Cached::default();
+        let calls = std::sync::atomic::AtomicU32::new(0);
+        let refresh = || async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
+            calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
         };
-        let (one, other) = tokio::join!(round.within(FRESH, ask()), round.within(FRESH, ask()));
+        let (one, other) = tokio::join!(cache.get_or_refresh(MAX_AGE, refresh()), cache.get_or_refresh(MAX_AGE, refresh()));
         assert_eq!((*one, *other), (1, 1));
-        tokio::time::advance(FRESH).await;
-        assert_eq!(round.last().map(|(_, learnt)| *learnt), Some(1));
-        assert_eq!(*round.within(FRESH, ask()).await, 2);
+        tokio::time::advance(MAX_AGE).await;
+        assert_eq!(cache.last().map(|(_, value)| *value), Some(1));
+        assert_eq!(*cache.get_or_refresh(MAX_AGE, refresh()).await, 2);
     }
 }

@@ -1,16 +1,18 @@
-//! Telling what has changed here, for those who watch keys.
+//! Serves watches: reports the keys that have changed on this node.
 //!
-//! A client asks every node, and each tells what is new in its own storage: so a change is told by whichever owner has
-//! it first, and by the others should that one fail before. What is new is decided by what the client knows of the
-//! writes of each coordinator, not by when a record came here. So copies that arrive late, by hints, by anti-entropy or
-//! because owners change, are told if they were never told; and a node that does not remember its latest changes any
-//! more reads its records instead, whatever the time that has passed. An answer has the state of a key, not the write
-//! that was noticed: whoever comes late is told the last one only.
+//! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by
+//! whichever owner has it first, or by the others if that owner goes down.
 //!
-//! A node that was away may tell a value that somebody else has told to be replaced. So whatever replaces anything here
-//! is told, known or not, and the last that is told of a key is what all owners come to hold. A node that reads its
-//! records cannot see what was there before: it asks a majority of the owners for their state, and tells the last
-//! minute again.
+//! Whether a version is new depends on the client's watermark for the node that coordinated it, not on when it arrived
+//! here. So a version that arrives late (by a hint, anti-entropy or an ownership change) is still reported if the
+//! client has not seen it. If the client's offset is no longer in the journal, the node scans its records instead, so a
+//! resume token never expires. A response carries the current state of a key rather than each write, so a slow client
+//! sees only the latest state.
+//!
+//! A node that was down may report a value that another node has already reported as replaced. To correct that, every
+//! write that replaces a local record is reported even if the client knows it, so the last report of a key is the state
+//! that the owners converge to. A scan cannot see what a record replaced, so it reads each changed key from a majority
+//! of the owners and reports the last minute again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,10 +29,10 @@ use crate::model::types::{Bucket, NodeId};
 use crate::model::version::Siblings;
 use crate::net::Peer;
 use crate::replication::base::Base;
-use crate::replication::coordinate::get::{self, Level, Mode};
+use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, policy, records, ring};
-use crate::replication::replica::journal::Since;
+use crate::replication::replica::journal::JournalPage;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
@@ -39,50 +41,50 @@ use crate::wire::changes::{
 };
 use crate::wire::rpc::{KeyRead, ScanCursor, ServeError};
 
-/// Wait after a change for those that come with it: under load, answers are then few and long.
-const GATHERING: Duration = Duration::from_millis(10);
-/// Milliseconds before a node last told anything for which it tells all again, when it has to read its records.
-const AGAIN_MS: u64 = 60_000;
-/// Time after which an answer from records ends, with whatever there is.
-const PIECE: Duration = Duration::from_millis(200);
-/// Keys that are read at the same time.
-const AT_ONCE: usize = 16;
+/// The delay after a change, which lets further changes join the response and keeps responses few under load.
+const COALESCE_DELAY: Duration = Duration::from_millis(10);
+/// A scan reports again the changes from this many milliseconds before the node's last watermark.
+const REPLAY_MS: u64 = 60_000;
+/// The time after which a scan returns the results that it has so far.
+const SCAN_SLICE: Duration = Duration::from_millis(200);
+/// The number of keys that are read concurrently.
+const CONCURRENCY: usize = 16;
 
-/// How a record came to be looked at.
+/// The reason why a record is examined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cause {
-    /// It was written where there was nothing.
-    Made,
-    /// It was written in place of another state, which may have been told.
+enum ChangeSource {
+    /// The journal shows that the record was created.
+    Created,
+    /// The journal shows that the record replaced another state, which may have been reported.
     Replaced,
-    /// It is there.
-    Found,
+    /// A scan found the record.
+    Scanned,
 }
 
-/// Tells what has changed, as soon as there is something.
+/// Waits for changes and returns them.
 pub(crate) async fn changes(
     coordinator: &Arc<Coordinator>,
     peer: &Peer,
     request: ChangesRequest,
     scope: RequestScope<'_>,
 ) -> Result<ChangesReply, ServeError> {
-    let Ok(_room) = coordinator.replica.journal().room.try_acquire() else {
-        let most = limits::KEY_WATCHERS_MAX;
+    let Ok(_permit) = coordinator.replica.journal().watcher_permits.try_acquire() else {
+        let max = limits::KEY_WATCHERS_MAX;
         return Err(ServeError::Limit(format!(
-            "{most} watches of keys are served here already, the most there may be"
+            "this node already serves {max} key watches, which is the limit"
         )));
     };
 
-    let ended = |why: &str| Err(ServeError::Unavailable(why.to_owned()));
+    let unavailable = |reason: &str| Err(ServeError::Unavailable(reason.to_owned()));
     tokio::select! {
         biased;
-        () = coordinator.env.stopped() => ended("the node is shutting down"),
-        () = peer.closed() => ended("the connection is gone"),
-        done = tell(coordinator, request, scope) => done,
+        () = coordinator.env.stopped() => unavailable("the node is shutting down"),
+        () = peer.closed() => unavailable("the connection was closed"),
+        done = poll_changes(coordinator, request, scope) => done,
     }
 }
 
-async fn tell(
+async fn poll_changes(
     coordinator: &Arc<Coordinator>,
     request: ChangesRequest,
     scope: RequestScope<'_>,
@@ -90,11 +92,11 @@ async fn tell(
     let until = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
     policy(&coordinator.view(), &request.namespace)?;
     let epoch = coordinator.replica.wait_until_readable(until).await?;
-    let told = tell_until(coordinator, request, scope, until).await?;
-    coordinator.replica.still_reads(epoch).map(|()| told)
+    let response = wait_for_changes(coordinator, request, scope, until).await?;
+    coordinator.replica.check_still_readable(epoch).map(|()| response)
 }
 
-async fn tell_until(
+async fn wait_for_changes(
     coordinator: &Arc<Coordinator>,
     request: ChangesRequest,
     scope: RequestScope<'_>,
@@ -104,107 +106,107 @@ async fn tell_until(
     let Some(known) = known else {
         return Ok(ChangesReply {
             items: Vec::new(),
-            onward: Continuation::Told(now(coordinator)),
+            onward: Continuation::Told(current_cursor(coordinator)),
             lacks_deletes: false,
         });
     };
     if !known.is_valid() {
-        return Err(ServeError::Invalid("what is known is not in order".to_owned()));
+        return Err(ServeError::Invalid("the resume token is malformed".to_owned()));
     }
 
     let prefix = record::namespaced_key(&request.namespace, &request.prefix);
-    let teller = Teller { coordinator, request: &request, prefix, known, keys_only: *keys_only, scope };
+    let poll = WatchPoll { coordinator, request: &request, prefix, known, keys_only: *keys_only, scope };
     if let Some(reading) = reading {
-        return teller.read(reading.clone()).await;
+        return poll.scan(reading.clone()).await;
     }
 
     let node_cursor = known.cursor(coordinator.id);
-    let mut place = node_cursor.filter(|node_cursor| !node_cursor.unread).map(|node_cursor| node_cursor.place);
+    let mut offset = node_cursor.filter(|node_cursor| !node_cursor.unread).map(|node_cursor| node_cursor.place);
     loop {
-        let mut news = std::pin::pin!(coordinator.replica.journal().news());
-        // From here on no change is missed.
-        news.as_mut().enable();
-        let since = place.and_then(|place| coordinator.replica.changes_since(place, &teller.prefix));
-        let Some(since) = since else {
-            return Ok(teller.begin_reading(node_cursor));
+        let mut changed = std::pin::pin!(coordinator.replica.journal().changed());
+        // Register before polling the journal, so that no change is missed.
+        changed.as_mut().enable();
+        let page = offset.and_then(|offset| coordinator.replica.changes_since(offset, &poll.prefix));
+        let Some(page) = page else {
+            return Ok(poll.begin_scan(node_cursor));
         };
 
-        let more = since.more;
-        let (items, node_cursor) = teller.remembered(since).await?;
+        let more = page.more;
+        let (items, node_cursor) = poll.read_journal(page).await?;
         if !items.is_empty() || Instant::now() >= until {
             return Ok(ChangesReply { items, onward: Continuation::Told(node_cursor), lacks_deletes: false });
         }
-        place = Some(node_cursor.place);
+        offset = Some(node_cursor.place);
         if more {
             continue;
         }
         tokio::select! {
             biased;
             () = sleep_until(until) => {}
-            () = news => sleep(GATHERING).await,
+            () = changed => sleep(COALESCE_DELAY).await,
         }
     }
 }
 
-/// How far this node has come.
-fn now(base: &Base) -> NodeCursor {
-    let (place, reach) = base.replica.changes_now();
-    NodeCursor { node: base.id, reach: Some(reach), place, unread: false }
+/// Returns this node's current cursor.
+fn current_cursor(base: &Base) -> NodeCursor {
+    let (offset, reach) = base.replica.changes_now();
+    NodeCursor { node: base.id, reach: Some(reach), place: offset, unread: false }
 }
 
-/// One request, and what is needed to answer it.
-struct Teller<'a> {
+/// One watch request that is being served.
+struct WatchPoll<'a> {
     coordinator: &'a Arc<Coordinator>,
     request: &'a ChangesRequest,
-    /// Of namespaced keys.
+    /// The prefix of the namespaced keys.
     prefix: Bytes,
     known: &'a WatchPosition,
     keys_only: bool,
     scope: RequestScope<'a>,
 }
 
-/// Keys with what is under them.
+/// Changed keys with their current values.
 type Items = Vec<(Blob, KeyRead)>;
 
 fn size(items: &Items) -> usize {
-    let one = |(key, found): &(Blob, KeyRead)| {
+    let item_size = |(key, found): &(Blob, KeyRead)| {
         key.len() + found.siblings.iter().map(|sibling| sibling.value.len()).sum::<usize>()
     };
-    items.iter().map(one).sum()
+    items.iter().map(item_size).sum()
 }
 
-impl Teller<'_> {
-    /// What is news among changes that this node remembers, and how far that goes.
-    async fn remembered(&self, since: Since) -> Result<(Items, NodeCursor), ServeError> {
+impl WatchPoll<'_> {
+    /// Returns the journal entries that are new to the client, and the cursor after them.
+    async fn read_journal(&self, page: JournalPage) -> Result<(Items, NodeCursor), ServeError> {
         let mut items = Items::new();
         let mut seen = BTreeSet::new();
 
-        for some in since.entries.chunks(AT_ONCE) {
-            if let Some((place, entry)) = some.first()
+        for chunk in page.entries.chunks(CONCURRENCY) {
+            if let Some((offset, entry)) = chunk.first()
                 && size(&items) >= limits::SCAN_PAGE_BYTES
             {
-                let reach = entry.before.min(since.reach);
-                return Ok((items, self.node_cursor(reach, *place)));
+                let reach = entry.before.min(page.reach);
+                return Ok((items, self.node_cursor(reach, *offset)));
             }
 
-            let new = some.iter().filter(|(_, entry)| seen.insert(&entry.storage_key));
-            let cause = |replaces| if replaces { Cause::Replaced } else { Cause::Made };
-            let storage_keys = new.map(|(_, entry)| (entry.storage_key.clone(), cause(entry.replaces)));
-            items.extend(self.news(storage_keys.collect()).await?);
+            let new = chunk.iter().filter(|(_, entry)| seen.insert(&entry.storage_key));
+            let source = |replaces| if replaces { ChangeSource::Replaced } else { ChangeSource::Created };
+            let storage_keys = new.map(|(_, entry)| (entry.storage_key.clone(), source(entry.replaces)));
+            items.extend(self.changed_items(storage_keys.collect()).await?);
         }
-        Ok((items, self.node_cursor(since.reach, since.next)))
+        Ok((items, self.node_cursor(page.reach, page.next)))
     }
 
-    fn node_cursor(&self, reach: Watermark, place: JournalOffset) -> NodeCursor {
-        NodeCursor { node: self.coordinator.id, reach: Some(reach), place, unread: false }
+    fn node_cursor(&self, reach: Watermark, offset: JournalOffset) -> NodeCursor {
+        NodeCursor { node: self.coordinator.id, reach: Some(reach), place: offset, unread: false }
     }
 
-    /// Has the asker note where this begins before anything is told: what replaces a record after it was read, and
-    /// told, is then told also if the asker is interrupted, and the record read again.
-    fn begin_reading(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
-        let then = now(self.coordinator);
+    /// Tells the client to start a scan. The client records the journal offset before any record is reported, so a
+    /// write that replaces a scanned record is reported even if the scan is interrupted and restarted.
+    fn begin_scan(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
+        let then = current_cursor(self.coordinator);
         let begun = node_cursor.filter(|node_cursor| node_cursor.unread).map(|node_cursor| node_cursor.place);
-        let begun = begun.filter(|place| self.coordinator.replica.changes_since(*place, b"").is_some());
+        let begun = begun.filter(|offset| self.coordinator.replica.changes_since(*offset, b"").is_some());
         let then = NodeCursor { place: begun.unwrap_or(then.place), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
         ChangesReply {
@@ -214,83 +216,83 @@ impl Teller<'_> {
         }
     }
 
-    /// Checks whether the asker knows this state. Siblings may have been reported one by one, so they never count as
+    /// Checks whether the client knows this state. Siblings may have been reported one by one, so they never count as
     /// known.
     fn is_known(&self, state: &Siblings) -> bool {
         match state.versions() {
-            // Nothing says when the last one went.
+            // A record whose versions were all removed has no stamp to compare.
             [] => state.is_empty(),
-            [one] if one.is_proposal() => {
+            [version] if version.is_proposal() => {
                 // A proposal belongs to no node's sequence of writes. Every owner that accepts it reports it, so it is
                 // known once all nodes have reported well beyond its stamp.
                 let reported = |node: &NodeId| {
                     let reach = self.known.cursor(*node).and_then(|cursor| cursor.reach);
-                    reach.is_some_and(|reach| one.stamp.wall_ms().saturating_add(AGAIN_MS) <= reach.stamp.wall_ms())
+                    reach.is_some_and(|reach| version.stamp.wall_ms().saturating_add(REPLAY_MS) <= reach.stamp.wall_ms())
                 };
-                one.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
+                version.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
             }
-            [one] => self.known.includes(one.dot, one.stamp),
+            [version] => self.known.includes(version.dot, version.stamp),
             _ => false,
         }
     }
 
-    /// Whether the asker knows a record that is read. What was written shortly before this node last told anything may
-    /// have replaced here what it told then, so that is told again.
-    fn knows(&self, state: &Siblings) -> bool {
+    /// Checks whether a scan may skip this record. A version written shortly before this node's last watermark may have
+    /// replaced a value that the node reported then, so it is reported again.
+    fn can_skip_in_scan(&self, state: &Siblings) -> bool {
         let last = self
             .known
             .cursor(self.coordinator.id)
             .and_then(|node_cursor| node_cursor.reach)
             .map_or(0, |reach| reach.stamp.wall_ms());
-        let again = last.saturating_sub(AGAIN_MS).max(self.known.since.wall_ms());
+        let replay_from = last.saturating_sub(REPLAY_MS).max(self.known.since.wall_ms());
         let latest = state.latest_stamp().unwrap_or_default().wall_ms();
-        self.is_known(state) && (latest < again || latest > last)
+        self.is_known(state) && (latest < replay_from || latest > last)
     }
 
-    /// What is news among the next records, and where to go on.
-    async fn read(&self, reading: RecordScan) -> Result<ChangesReply, ServeError> {
+    /// Scans the next records, and returns the changed ones with the position to continue from.
+    async fn scan(&self, reading: RecordScan) -> Result<ChangesReply, ServeError> {
         let coordinator = self.coordinator;
-        let began = Instant::now();
+        let started = Instant::now();
         let RecordScan { then, mut cursor } = reading;
         let mut items = Items::new();
 
-        while cursor.bucket.0 < coordinator.places.buckets().count() {
+        while cursor.bucket.0 < coordinator.locator.buckets().count() {
             let is_full = items.len() >= limits::CHANGES_MAX || size(&items) >= limits::SCAN_PAGE_BYTES;
-            if is_full || began.elapsed() >= PIECE {
+            if is_full || started.elapsed() >= SCAN_SLICE {
                 break;
             }
 
             let after = cursor.after.as_ref().map(|after| record::namespaced_key(&self.request.namespace, after));
-            let most = (limits::CHANGES_MAX, limits::SCAN_PAGE_BYTES);
-            let mut pages = coordinator.replica.walk_bucket(cursor.bucket, &self.prefix, most).behind(after);
+            let page_limits = (limits::CHANGES_MAX, limits::SCAN_PAGE_BYTES);
+            let mut pages = coordinator.replica.walk_bucket(cursor.bucket, &self.prefix, page_limits).start_after(after);
             let page = pages.next().await.map_err(|error| storage_error(&error))?.unwrap_or_default();
 
-            let is_news = |key: &Bytes, record: &Bytes| {
-                let state = record::decode(coordinator.places.hash(), key, record);
-                state.map_or(true, |state| !self.knows(&state))
+            let is_changed = |key: &Bytes, record: &Bytes| {
+                let state = record::decode(coordinator.locator.hash(), key, record);
+                state.map_or(true, |state| !self.can_skip_in_scan(&state))
             };
-            let news = page.iter().filter(|(key, record)| is_news(key, record));
+            let changed = page.iter().filter(|(key, record)| is_changed(key, record));
 
             let storage_key = |key: &Bytes| StorageKey { bucket: cursor.bucket, key: key.clone() };
-            let storage_keys: Vec<(StorageKey, Cause)> =
-                news.map(|(key, _)| (storage_key(key), Cause::Found)).collect();
-            for some in storage_keys.chunks(AT_ONCE) {
-                items.extend(self.news(some.to_vec()).await?);
+            let storage_keys: Vec<(StorageKey, ChangeSource)> =
+                changed.map(|(key, _)| (storage_key(key), ChangeSource::Scanned)).collect();
+            for chunk in storage_keys.chunks(CONCURRENCY) {
+                items.extend(self.changed_items(chunk.to_vec()).await?);
             }
 
-            cursor = match pages.place().and_then(|key| record::split_namespaced_key(&key)) {
+            cursor = match pages.cursor().and_then(|key| record::split_namespaced_key(&key)) {
                 Some((_, key)) => ScanCursor { after: Some(Blob(key)), ..cursor },
                 None => ScanCursor { bucket: Bucket(cursor.bucket.0 + 1), after: None },
             };
         }
 
-        coordinator.pace.throttle(&coordinator.meters, began.elapsed()).await;
-        let is_done = cursor.bucket.0 >= coordinator.places.buckets().count();
+        coordinator.pace.throttle(&coordinator.meters, started.elapsed()).await;
+        let is_done = cursor.bucket.0 >= coordinator.locator.buckets().count();
         let onward = if is_done { Continuation::Told(then) } else { Continuation::Read(RecordScan { then, cursor }) };
         Ok(ChangesReply { items, onward, lacks_deletes: self.lacks_deletes() })
     }
 
-    /// Whether traces of what was deleted since may have been dropped.
+    /// Checks whether tombstones written since the client's watermark may already have been collected.
     fn lacks_deletes(&self) -> bool {
         let known = self
             .known
@@ -301,48 +303,48 @@ impl Teller<'_> {
         self.coordinator.reap_after.is_some_and(|after| age >= millis(after))
     }
 
-    /// The keys at these places that have changed, as far as the asker knows.
-    async fn news(&self, storage_keys: Vec<(StorageKey, Cause)>) -> Result<Items, ServeError> {
+    /// Returns the current values of those keys that the client has to be told about.
+    async fn changed_items(&self, storage_keys: Vec<(StorageKey, ChangeSource)>) -> Result<Items, ServeError> {
         let coordinator = self.coordinator;
-        // Only now does it hold records, and go by a layout: to wait for changes is no work.
+        // Register as in flight only here. A watch that is merely waiting holds no records and depends on no layout.
         let work = coordinator.in_flight.begin();
-        let _by_layout = coordinator.by_layout.begin();
+        let _layout_guard = coordinator.layout_users.begin();
 
         let view = coordinator.view();
         let scope = RequestScope { layout: view.version(), work: &work, ..self.scope };
         let namespace = &self.request.namespace;
         let ring = ring(&view, namespace)?;
         let policy = policy(&view, namespace)?;
-        let level = Level { needed: records::answering(&view, namespace, None)?, mode: Mode::Plain };
+        let level = ReadLevel { needed: records::backup_quorum(&view, namespace, None)?, mode: ReadMode::Plain };
 
         let stored = coordinator
             .replica
             .fetch(storage_keys.iter().map(|(storage_key, _)| storage_key.clone()).collect())
             .await?;
-        let state = async |((storage_key, cause), record): (&(StorageKey, Cause), Option<Bytes>)| {
+        let state = async |((storage_key, source), record): (&(StorageKey, ChangeSource), Option<Bytes>)| {
             let Some(record) = record else { return Ok(None) };
-            // Of one that cannot be read, others know what is in it.
-            let own = coordinator.replica.decode(&storage_key.key, &record).unwrap_or_default();
-            if !own.is_empty() {
-                match cause {
-                    Cause::Replaced => return Ok(Some(own)),
-                    Cause::Made => return Ok(Some(own).filter(|own| !self.is_known(own))),
-                    Cause::Found if self.knows(&own) => return Ok(None),
-                    Cause::Found => {}
+            // If the local record is unreadable, treat it as empty and read it from the other owners.
+            let local = coordinator.replica.decode(&storage_key.key, &record).unwrap_or_default();
+            if !local.is_empty() {
+                match source {
+                    ChangeSource::Replaced => return Ok(Some(local)),
+                    ChangeSource::Created => return Ok(Some(local).filter(|local| !self.is_known(local))),
+                    ChangeSource::Scanned if self.can_skip_in_scan(&local) => return Ok(None),
+                    ChangeSource::Scanned => {}
                 }
             }
 
             let mut state = Box::pin(get::read(coordinator, ring, policy, storage_key, level, scope)).await?;
-            state.merge(&own);
-            Ok::<_, ServeError>(Some(state).filter(|state| !self.knows(state)))
+            state.merge(&local);
+            Ok::<_, ServeError>(Some(state).filter(|state| !self.can_skip_in_scan(state)))
         };
         let states = try_join_all(storage_keys.iter().zip(stored).map(state)).await?;
 
         let found = storage_keys.iter().zip(states).filter_map(|((storage_key, _), state)| {
             let (_, key) = record::split_namespaced_key(&storage_key.key)?;
-            let mut found = get::found(
+            let mut found = get::to_get_result(
                 policy.conflict,
-                &coordinator.places.of(namespace, &key),
+                &coordinator.locator.locate(namespace, &key),
                 &state?,
                 coordinator.env.wall_ms(),
             );

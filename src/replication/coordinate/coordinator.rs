@@ -1,4 +1,4 @@
-//! What coordinating needs of a node: its replica, its peers, and patience with both.
+//! The per-node state for coordinating requests.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -13,40 +13,40 @@ use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::replication::base::Base;
 use crate::replication::coordinate::consensus::{OutgoingAccept, Queues};
-use crate::replication::coordinate::digests::Question;
+use crate::replication::coordinate::digests::DigestRequest;
 use crate::replication::coordinate::hedge::ReadHedge;
 use crate::replication::coordinate::outbox::Outbox;
-use crate::replication::coordinate::scope::Stages;
-use crate::replication::coordinate::spread::Spreader;
-use crate::replication::replica::grade;
-use crate::replication::replica::in_flight::Work;
+use crate::replication::coordinate::scope::StageTimings;
+use crate::replication::coordinate::spread::Replicator;
+use crate::replication::replica::health_status;
+use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::stats::Stage;
 
-/// How long replicas are waited for.
+/// The timeouts for requests to replicas.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
-    /// The answer of one replica.
+pub(crate) struct ReplicaTimeouts {
+    /// The timeout for one replica's response.
     pub(crate) replica: Duration,
-    /// The answer of one to a read before another one is asked beside it, at most.
+    /// The longest wait before a read is hedged to another replica.
     pub(crate) hedge: Duration,
 }
 
 /// Runs the requests of clients against the replicas of their keys.
 pub(crate) struct Coordinator {
     base: Base,
-    pub(super) patience: Patience,
-    /// When reads ask one replica more.
+    pub(super) timeouts: ReplicaTimeouts,
+    /// Decides when a read queries an extra replica.
     pub(super) read_hedge: ReadHedge,
-    pub(super) spreader: Arc<Spreader>,
-    /// What reads ask the peers.
-    questions: Arc<Outbox<Question>>,
-    /// The same for reads that need confirmed records.
-    confirmations: Arc<Outbox<Question>>,
-    /// Proposals on their way to the peers.
+    pub(super) replicator: Arc<Replicator>,
+    /// Outgoing digest requests.
+    digest_requests: Arc<Outbox<DigestRequest>>,
+    /// Outgoing digest requests for reads that need confirmed records.
+    confirmations: Arc<Outbox<DigestRequest>>,
+    /// Outgoing proposals.
     pub(super) accepts: Arc<Outbox<OutgoingAccept>>,
     /// The operations that wait for consensus.
     pub(crate) queues: Queues,
-    /// Room for work in the background.
+    /// Limits the work that continues in the background after a response.
     pub(crate) background: Arc<Semaphore>,
 }
 
@@ -59,51 +59,51 @@ impl Deref for Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn new(base: Base, patience: Patience) -> Arc<Self> {
+    pub(crate) fn new(base: Base, timeouts: ReplicaTimeouts) -> Arc<Self> {
         let background = Arc::new(Semaphore::new(limits::BACKGROUND_MAX));
         Arc::new(Self {
-            spreader: Spreader::new(base.clone(), patience.replica, background.clone()),
-            questions: Outbox::new(base.peers.clone(), base.env.clone()),
+            replicator: Replicator::new(base.clone(), timeouts.replica, background.clone()),
+            digest_requests: Outbox::new(base.peers.clone(), base.env.clone()),
             confirmations: Outbox::new(base.peers.clone(), base.env.clone()),
             accepts: Outbox::new(base.peers.clone(), base.env.clone()),
             queues: Queues::new(&base.env),
             base,
-            patience,
-            read_hedge: ReadHedge::new(patience.hedge),
+            timeouts,
+            read_hedge: ReadHedge::new(timeouts.hedge),
             background,
         })
     }
 
     /// Returns the outbox for digest requests. One message holds requests of one kind.
-    pub(super) fn digests(&self, confirmed: bool) -> &Arc<Outbox<Question>> {
-        if confirmed { &self.confirmations } else { &self.questions }
+    pub(super) fn digests(&self, confirmed: bool) -> &Arc<Outbox<DigestRequest>> {
+        if confirmed { &self.confirmations } else { &self.digest_requests }
     }
 
-    /// Finishes work in the background. It is handed back when too much is under way there.
-    pub(super) fn finish_later<T: Future<Output = ()> + Send + 'static>(
+    /// Spawns work in the background. Returns the work instead if the limit on background work is reached.
+    pub(super) fn spawn_background<T: Future<Output = ()> + Send + 'static>(
         &self,
         name: &'static str,
-        part_of: &Work,
+        guard: &WorkGuard,
         work: T,
     ) -> Option<T> {
         let Ok(permit) = self.background.clone().try_acquire_owned() else { return Some(work) };
-        let part_of = part_of.clone();
+        let guard = guard.clone();
         let span = tracing::debug_span!("rest", work = name);
-        self.env.spawn(name, work.map(move |()| drop((permit, part_of))).instrument(span));
+        self.env.spawn(name, work.map(move |()| drop((permit, guard))).instrument(span));
         None
     }
 
-    /// Notes that a stage of a request has ended, and returns when.
-    pub(super) fn passed(&self, stages: &Stages, stage: Stage, began: Instant) -> Instant {
+    /// Records the duration of a request stage and returns the current time.
+    pub(super) fn record_stage(&self, stages: &StageTimings, stage: Stage, started: Instant) -> Instant {
         let now = Instant::now();
-        let took = now.saturating_duration_since(began);
-        self.meters.passed(stage, took);
-        stages.note(stage, took);
+        let elapsed = now.saturating_duration_since(started);
+        self.meters.record_stage(stage, elapsed);
+        stages.record(stage, elapsed);
         now
     }
 
-    /// These replicas in the order in which they are read, best first, and those that cannot be read from now.
-    pub(super) fn ranked(&self, replicas: &[NodeId]) -> (Vec<(ReadRank, NodeId)>, Vec<NodeId>) {
+    /// Splits replicas into those that can serve reads, best first, and those that cannot.
+    pub(super) fn rank_replicas(&self, replicas: &[NodeId]) -> (Vec<(ReadRank, NodeId)>, Vec<NodeId>) {
         let mut up = Vec::with_capacity(replicas.len());
         let mut down = Vec::new();
         for &node in replicas {
@@ -117,12 +117,12 @@ impl Coordinator {
         (up, down)
     }
 
-    /// The place of a replica in the order in which they are read, best first: sound storages, this node, those that
-    /// answered in time of late, the nearest. A storage that takes no writes reads well. `None` for a node that cannot
-    /// be read from now; this one finds out by trying.
+    /// Returns a replica's sort key for reads, or `None` if it cannot serve reads now. The order is: healthy stores,
+    /// this node, peers that responded promptly, and then the nearest. A read-only store counts as healthy. This node
+    /// is excluded only while it is catching up.
     fn read_rank(&self, node: NodeId) -> Option<ReadRank> {
         if node == self.id {
-            let rank = (grade(&self.replica.health()).read_rank(), false, false, None);
+            let rank = (health_status(&self.replica.health()).read_rank(), false, false, None);
             return self.replica.gate().catching_up().is_none().then_some(rank);
         }
         let state = self.peer(node);
@@ -130,6 +130,6 @@ impl Coordinator {
     }
 }
 
-/// See [`Coordinator::read_rank`]: the storage, whether it is another node, whether it was silent of late, the round
-/// trip.
+/// The storage rank, whether the replica is remote, whether it was recently unresponsive, and its round-trip time. See
+/// [`Coordinator::read_rank`].
 pub(super) type ReadRank = (u8, bool, bool, Option<Duration>);

@@ -1,4 +1,4 @@
-//! The digests that reads want of other replicas: those that are wanted of one peer at the same time are one question.
+//! Digest requests to other replicas. Concurrent requests to the same peer share one message.
 
 use std::sync::Arc;
 
@@ -8,105 +8,106 @@ use tracing::{Id, Instrument, Span};
 
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
 use crate::model::types::NodeId;
-use crate::replication::coordinate::outbox::{Outbox, Parcel, ask_for_all};
+use crate::replication::coordinate::outbox::{Outbox, OutboxItem, send_batch};
 use crate::wire::rpc::{Fetched, Reply, Request, StorageKeyRef};
 
-type Answer = Result<Fetched, PeerError>;
+type DigestResult = Result<Fetched, PeerError>;
 
-/// An answer that has come, or is still to come.
-pub(super) enum Answering {
-    Now(Answer),
-    Later(oneshot::Receiver<Answer>),
+/// A digest response that has arrived or is still pending.
+pub(super) enum DigestResponse {
+    Ready(DigestResult),
+    Pending(oneshot::Receiver<DigestResult>),
 }
 
-impl Answering {
-    pub(super) async fn answer(self) -> Answer {
+impl DigestResponse {
+    pub(super) async fn wait(self) -> DigestResult {
         let stopped = |_| Err(PeerError { reason: "this node is shutting down".to_owned(), maybe_executed: false });
         match self {
-            Self::Now(answer) => answer,
-            Self::Later(answer) => answer.await.unwrap_or_else(stopped),
+            Self::Ready(result) => result,
+            Self::Pending(result) => result.await.unwrap_or_else(stopped),
         }
     }
 }
 
-/// What a read without a task does with its answer.
-pub(super) type Callback = Box<dyn FnOnce(Answering) + Send + Sync>;
+/// Handles the response for a read that has no task of its own.
+pub(super) type DigestCallback = Box<dyn FnOnce(DigestResponse) + Send + Sync>;
 
-/// Who waits for an answer.
-enum Asker {
-    Task(oneshot::Sender<Answer>),
-    /// It is called at this moment at the latest.
-    Entry(Instant, Callback),
+/// The receiver of a digest response.
+enum Waiter {
+    Task(oneshot::Sender<DigestResult>),
+    /// A callback, which is called no later than the given time.
+    Callback(Instant, DigestCallback),
 }
 
-impl Asker {
+impl Waiter {
     fn slow_at(&self) -> Option<Instant> {
-        if let Self::Entry(slow_at, _) = self { Some(*slow_at) } else { None }
+        if let Self::Callback(slow_at, _) = self { Some(*slow_at) } else { None }
     }
 
-    /// Has it wait by itself from now on.
-    fn left_waiting(self) -> Self {
-        let Self::Entry(_, callback) = self else { return self };
-        let (reply, answer) = oneshot::channel();
-        callback(Answering::Later(answer));
+    /// Hands a callback a pending response, so that its read continues in a task of its own.
+    fn into_task(self) -> Self {
+        let Self::Callback(_, callback) = self else { return self };
+        let (reply, receiver) = oneshot::channel();
+        callback(DigestResponse::Pending(receiver));
         Self::Task(reply)
     }
 
-    fn tell(self, answer: Answer) {
+    fn complete(self, result: DigestResult) {
         match self {
-            // Whoever has enough answers meanwhile waits for no more.
-            Self::Task(reply) => drop(reply.send(answer)),
-            Self::Entry(_, callback) => callback(Answering::Now(answer)),
+            // The receiver is gone if the read already has its quorum.
+            Self::Task(reply) => drop(reply.send(result)),
+            Self::Callback(_, callback) => callback(DigestResponse::Ready(result)),
         }
     }
 }
 
-/// What a read asks a peer.
-pub(crate) struct Question {
+/// A queued request for one key's digest.
+pub(crate) struct DigestRequest {
     storage_key: StorageKeyRef,
     /// Whether the peer must confirm its record.
     confirmed: bool,
     options: CallOptions,
-    /// What it is a part of, for traces.
+    /// The span of the read.
     span: Span,
-    /// Until the question is sent.
-    asker: Option<Asker>,
+    /// Taken when the request is sent.
+    waiter: Option<Waiter>,
 }
 
-impl Outbox<Question> {
-    /// The digest of what a peer holds of a key.
+impl Outbox<DigestRequest> {
+    /// Requests the digest of a peer's record.
     pub(super) async fn digest(
         self: &Arc<Self>,
         node: NodeId,
         storage_key: StorageKeyRef,
         confirmed: bool,
         options: CallOptions,
-    ) -> Answer {
-        let (reply, answer) = oneshot::channel();
+    ) -> DigestResult {
+        let (reply, receiver) = oneshot::channel();
         self.post(
             node,
-            Question { storage_key, confirmed, options, span: Span::current(), asker: Some(Asker::Task(reply)) },
+            DigestRequest { storage_key, confirmed, options, span: Span::current(), waiter: Some(Waiter::Task(reply)) },
         );
-        Answering::Later(answer).answer().await
+        DigestResponse::Pending(receiver).wait().await
     }
 
-    /// The same for a read without a task. All that go as one message share a timer, by the earliest `slow_at`.
-    pub(super) fn ask(
+    /// Like [`Self::digest`], for a read without a task. All requests in a message share one timer, which fires at the
+    /// earliest `slow_at`.
+    pub(super) fn digest_with_callback(
         self: &Arc<Self>,
         node: NodeId,
         (storage_key, options, span): (StorageKeyRef, CallOptions, Span),
         confirmed: bool,
         slow_at: Instant,
-        callback: Callback,
+        callback: DigestCallback,
     ) {
         self.post(
             node,
-            Question { storage_key, confirmed, options, span, asker: Some(Asker::Entry(slow_at, callback)) },
+            DigestRequest { storage_key, confirmed, options, span, waiter: Some(Waiter::Callback(slow_at, callback)) },
         );
     }
 }
 
-impl Parcel for Question {
+impl OutboxItem for DigestRequest {
     fn size(&self) -> usize {
         self.storage_key.key.len()
     }
@@ -120,43 +121,43 @@ impl Parcel for Question {
     }
 
     async fn send(mut message: Vec<Self>, peers: &Peers, node: NodeId) {
-        let mut askers: Vec<Asker> = message.iter_mut().filter_map(|one| one.asker.take()).collect();
-        let mut asked = std::pin::pin!(ask(peers, node, &message));
+        let mut waiters: Vec<Waiter> = message.iter_mut().filter_map(|item| item.waiter.take()).collect();
+        let mut response = std::pin::pin!(request_digests(peers, node, &message));
 
-        let prompt = match askers.iter().filter_map(Asker::slow_at).min() {
-            Some(slow_at) => timeout_at(slow_at, &mut asked).await.ok(),
+        let prompt = match waiters.iter().filter_map(Waiter::slow_at).min() {
+            Some(slow_at) => timeout_at(slow_at, &mut response).await.ok(),
             None => None,
         };
-        let answers = match prompt {
-            Some(answers) => answers,
+        let results = match prompt {
+            Some(results) => results,
             None => {
-                askers = askers.into_iter().map(Asker::left_waiting).collect();
-                asked.await
+                waiters = waiters.into_iter().map(Waiter::into_task).collect();
+                response.await
             }
         };
-        askers.into_iter().zip(answers).for_each(|(asker, answer)| asker.tell(answer));
+        waiters.into_iter().zip(results).for_each(|(waiter, result)| waiter.complete(result));
     }
 }
 
-/// One answer for each question.
-async fn ask(peers: &Peers, node: NodeId, message: &[Question]) -> Vec<Answer> {
-    if let [Question { storage_key, confirmed: false, options, span, .. }] = message {
-        let answer = async {
-            let answer =
+/// Sends the requests as one message, and returns one result for each.
+async fn request_digests(peers: &Peers, node: NodeId, message: &[DigestRequest]) -> Vec<DigestResult> {
+    if let [DigestRequest { storage_key, confirmed: false, options, span, .. }] = message {
+        let result = async {
+            let result =
                 peers.fetch(node, vec![storage_key.clone()], true, *options).await?.pop().ok_or_else(empty_response)?;
-            answer.map_err(PeerError::from)
+            result.map_err(PeerError::from)
         };
-        return vec![answer.instrument(span.clone()).await];
+        return vec![result.instrument(span.clone()).await];
     }
 
-    let storage_keys = message.iter().map(|one| (one.options.trace, one.storage_key.clone())).collect();
+    let storage_keys = message.iter().map(|item| (item.options.trace, item.storage_key.clone())).collect();
     let digests = |reply| match reply {
         Reply::Fetch(digests) => Ok(digests),
         other => Err(unexpected(other)),
     };
-    let request = match message.iter().any(|one| one.confirmed) {
+    let request = match message.iter().any(|item| item.confirmed) {
         true => Request::Confirm { keys: storage_keys, digest_only: true },
         false => Request::Digests(storage_keys),
     };
-    ask_for_all(peers, node, "fetch", request, message, digests).await
+    send_batch(peers, node, "fetch", request, message, digests).await
 }

@@ -1,8 +1,8 @@
-//! One key of a put on its way: named and stored here, sent to the other owners, acknowledged at W.
+//! The write of one key: assign a dot and store the version locally, replicate it, and acknowledge at W.
 //!
-//! Most entries need nothing else, and `table` takes them through these steps together: [`Entry::version`],
-//! [`Entry::stored`], [`Entry::decided`]. One that has to ask somebody first, or to write once more, goes through them
-//! in a task of its own.
+//! [`KeyWrite::run_from`] shows the whole flow. Most writes need no preparation, and `put_batcher` takes those through
+//! the same steps in batches: [`KeyWrite::build_mint`], [`KeyWrite::on_stored`] and [`KeyWrite::on_decided`]. A write
+//! that must read from its peers first, or be written a second time, continues in a task of its own.
 
 use std::sync::Arc;
 
@@ -13,60 +13,62 @@ use crate::common::env::millis;
 use crate::model::types::NodeId;
 use crate::model::version::{Context, RequestId};
 use crate::replication::coordinate::consensus::{self, Availability, Key, Pending};
-use crate::replication::coordinate::coordination::{Coordination, replaces_all};
+use crate::replication::coordinate::coordination::{PutContext, replaces_all};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::spread::{Spread, StandIns, Terms};
-use crate::replication::coordinate::{Reader, learn, of_both, replace};
+use crate::replication::coordinate::spread::{Replication, Fallbacks, ReplicationOptions};
+use crate::replication::coordinate::{ClientKind, learn, joint_quorums, replace};
 use crate::replication::quorum::PutQuorum;
-use crate::replication::replica::places::{Owners, Place};
-use crate::replication::replica::{Mint, Minted, Minting};
+use crate::replication::replica::places::{Owners, KeyLocation};
+use crate::replication::replica::{Mint, Minted, MintResult};
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
 use crate::wire::rpc::{self, KeyContext, PutAck, PutItem, ServeError};
 use crate::wire::sync::TreeId;
 
-pub(super) struct Entry {
-    request: Arc<Coordination>,
-    /// Its place among the items of the request.
-    at: usize,
-    place: Place,
+/// The coordinator's state for writing one key.
+pub(super) struct KeyWrite {
+    request: Arc<PutContext>,
+    /// The index of this item in the request.
+    index: usize,
+    location: KeyLocation,
     tree: TreeId,
-    /// Whether it replaces all that a quorum holds.
+    /// Whether the write replaces all versions that a quorum holds.
     replaces: bool,
     is_delete: bool,
-    /// What the writer knows afterwards: what it had read, and its own write; not what the coordinator has beside.
-    known: KeyContext,
-    /// When its present stage began.
-    began: Instant,
+    /// The context to return: the client's own context plus this write. It excludes versions that only the coordinator
+    /// has seen.
+    client_context: KeyContext,
+    /// The start time of the current stage.
+    started: Instant,
 }
 
-/// Where an entry goes on by itself.
-pub(super) enum Step {
-    /// At the beginning.
+/// The step at which a write continues in a task of its own.
+pub(super) enum WriteStep {
+    /// Start from the beginning.
     Prepare(Box<PutItem>),
-    /// This replica is behind the writer: the other owners are asked, and the version is named then.
-    Learn(Box<Mint>),
-    /// The version is on its way to its replicas.
-    Finish(Arc<Spread>),
+    /// The local replica is behind the client. Read from the other owners before assigning a dot.
+    ReadPeersFirst(Box<Mint>),
+    /// Wait for the replication to finish.
+    Finish(Arc<Replication>),
 }
 
-impl Entry {
-    pub(super) fn new(request: &Arc<Coordination>, at: usize, item: &PutItem) -> Result<Self, ServeError> {
+impl KeyWrite {
+    pub(super) fn new(request: &Arc<PutContext>, index: usize, item: &PutItem) -> Result<Self, ServeError> {
         rpc::check_key(&item.key)?;
         rpc::check_value(item.value.as_ref().map_or(0, |value| value.len()))?;
-        let place = request.coordinator.places.of(&request.head.namespace, &item.key);
-        check_context(&item.context, &place)?;
+        let location = request.coordinator.locator.locate(&request.head.namespace, &item.key);
+        check_context(&item.context, &location)?;
 
-        let terms = &request.terms;
+        let settings = &request.settings;
         Ok(Self {
             request: request.clone(),
-            at,
-            tree: TreeId { partition: terms.view.partitions().of(place.position), copies: terms.copies },
-            place,
-            replaces: replaces_all(request.mode, item) || terms.last_wins() && item.condition.is_none(),
+            index,
+            tree: TreeId { partition: settings.view.partitions().of(location.position), copies: settings.copies },
+            location,
+            replaces: replaces_all(request.mode, item) || settings.last_wins() && item.condition.is_none(),
             is_delete: item.value.is_none(),
-            known: KeyContext::default(),
-            began: request.scope().arrived,
+            client_context: KeyContext::default(),
+            started: request.scope().arrived,
         })
     }
 
@@ -75,7 +77,7 @@ impl Entry {
     }
 
     fn owners(&self) -> Owners<'_> {
-        Owners::of(&self.request.terms.view, self.tree)
+        Owners::of(&self.request.settings.view, self.tree)
     }
 
     /// Checks whether the write is ordered by consensus. Otherwise it is replicated like a `put`.
@@ -85,29 +87,29 @@ impl Entry {
             return false;
         }
 
-        let (terms, majority) = (&self.request.terms, self.majority());
+        let (settings, majority) = (&self.request.settings, self.majority());
         let is_quorum_write = self.needed().into_iter().zip(majority).all(|(needed, majority)| needed >= majority);
         match consensus::availability(&self.request.coordinator, self.owners(), majority) {
             Availability::OldOwners => false,
             _ if is_conditional => true,
             Availability::Majority => is_quorum_write,
             // If not even a sloppy quorum is possible, consensus fails the write without leaving a copy behind.
-            Availability::NoMajority => is_quorum_write && !(terms.sloppy && self.has_sloppy_quorum()),
+            Availability::NoMajority => is_quorum_write && !(settings.sloppy && self.has_sloppy_quorum()),
         }
     }
 
     fn majority(&self) -> [u8; 2] {
-        let terms = &self.request.terms;
-        consensus::majority(&terms.view, &self.request.head.namespace, &terms.policy, self.owners())
+        let settings = &self.request.settings;
+        consensus::majority(&settings.view, &self.request.head.namespace, &settings.policy, self.owners())
     }
 
     fn has_sloppy_quorum(&self) -> bool {
         let coordinator = &self.request.coordinator;
         let owners = self.owners().read.iter().filter(|owner| coordinator.peer(**owner).accepts_writes());
-        owners.count() + self.stand_ins().reachable(coordinator).len() >= usize::from(self.needed()[0])
+        owners.count() + self.fallbacks().reachable(coordinator).len() >= usize::from(self.needed()[0])
     }
 
-    /// Submits the write to consensus, and ends the entry with the result.
+    /// Submits the write to consensus, and completes it with the result.
     pub(super) fn propose(mut self, item: PutItem) {
         let request = self.request.clone();
         let (id, mut context) = (item.request.plain(), item.context.clone());
@@ -119,23 +121,23 @@ impl Entry {
             value: item.value,
             condition: item.condition,
             context: item.context,
-            sees_newest_only: request.reader == Reader::SingleValue,
+            sees_newest_only: request.reader == ClientKind::SingleValue,
         };
         let submission = Submission {
             namespace: request.head.namespace.clone(),
             key: item.key,
             replicas: if self.needed()[0] > self.majority()[0] { self.needed()[0] } else { 0 },
-            sloppy: request.terms.sloppy && write.condition.is_none(),
+            sloppy: request.settings.sloppy && write.condition.is_none(),
             age_ms: millis(request.age),
             operation: Operation::Write(write),
         };
-        let key = Key { namespace: request.head.namespace.clone(), place: self.place.clone() };
+        let key = Key { namespace: request.head.namespace.clone(), location: self.location.clone() };
 
         let respond = move |result| {
-            self.passed(Stage::PutQuorum);
+            self.record_stage(Stage::PutQuorum);
             let outcome = match result {
                 Ok(Applied::Written { ballot, is_current, acks }) => {
-                    context.position = self.place.position;
+                    context.position = self.location.position;
                     context.record_write(id);
                     // The ballot of a later write would let the client replace a value that it has not seen.
                     if is_current {
@@ -146,167 +148,168 @@ impl Entry {
                 Ok(_) => Err(ServeError::Internal("a write has a result of the wrong kind".to_owned())),
                 Err(error) => Err(error),
             };
-            self.end(outcome);
+            self.complete(outcome);
         };
         let _entered = request.span.enter();
         consensus::submit(&request.coordinator, key, Pending::new(submission, request.scope(), Box::new(respond)));
     }
 
-    /// Whether [`Entry::prepare`] would find nothing to do, so that the version can be named at once.
+    /// Checks whether this node can assign a dot immediately, without forwarding or reading first.
     pub(super) fn is_plain(&self, item: &PutItem) -> bool {
         let coordinator = &self.request.coordinator;
         let owners = self.owners().read;
-        let is_ready = coordinator.replica.is_whole() && !coordinator.replica.gate().is_asking();
-        let coordinates = is_ready && owners.contains(&coordinator.id) && !self.request.is_better_elsewhere(owners);
-        coordinates && item.condition.is_none() && !self.must_read_first(item) && !self.must_ask_first()
+        let is_ready = coordinator.replica.is_caught_up() && !coordinator.replica.gate().is_checking();
+        let coordinates = is_ready && owners.contains(&coordinator.id) && !self.request.has_healthier_owner(owners);
+        coordinates && item.condition.is_none() && !self.must_read_first(item) && !self.must_read_peers()
     }
 
     fn must_read_first(&self, item: &PutItem) -> bool {
         replaces_all(self.request.mode, item)
-            && replace::is_among_old_nodes(&self.request.coordinator, self.owners().read)
+            && replace::has_old_owner(&self.request.coordinator, self.owners().read)
     }
 
-    /// Others may have what this node lacks: an earlier attempt, which is not to be written a second time, or what an
-    /// overwrite is to replace, under a later stamp.
-    fn must_ask_first(&self) -> bool {
+    /// Checks whether the peers may hold something that this node must see first: an earlier attempt of this write, or,
+    /// if the local clock is behind, a version with a later stamp that an overwrite has to replace.
+    fn must_read_peers(&self) -> bool {
         self.request.head.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
     }
 
-    /// The version to be named, with hints for those that this node stands in for.
-    pub(super) fn version(&mut self, item: PutItem) -> Mint {
+    /// Builds the operation that assigns the dot. On a fallback node, it includes hints for the owners.
+    pub(super) fn build_mint(&mut self, item: PutItem) -> Mint {
         let request = &*self.request;
         let coordinator = &request.coordinator;
-        let name = request.name(&item);
-        self.began = Instant::now();
-        self.known = KeyContext { position: self.place.position, ..item.context.clone() };
-        self.known.record_write(name);
+        let request_id = request.request_id(&item);
+        self.started = Instant::now();
+        self.client_context = KeyContext { position: self.location.position, ..item.context.clone() };
+        self.client_context.record_write(request_id);
 
         let owners = self.owners();
-        // While ownership changes, a stand-in may be one of those others itself.
-        let mut stand_in_for = if owners.read.contains(&coordinator.id) { Vec::new() } else { owners.all() };
-        stand_in_for.retain(|node| *node != coordinator.id);
+        // During an ownership change, a fallback node may itself be an owner in the other layout.
+        let mut fallback_for = if owners.read.contains(&coordinator.id) { Vec::new() } else { owners.all() };
+        fallback_for.retain(|node| *node != coordinator.id);
 
         let expires_at = request.expires_at(&item);
 
         Mint {
-            storage_key: self.place.storage_key.clone(),
+            storage_key: self.location.storage_key.clone(),
             seen: item.context.context,
             replaces_all: self.replaces,
-            request: name,
+            request: request_id,
             after: item.context.wrote,
             expires_at,
             value: item.value.map(|value| value.0),
             was_replaced: false,
-            has_asked: false,
-            needs_whole: request.has_trusted(owners.read),
-            extent: request.terms.extent,
-            hints: coordinator.replica.hint_places(&self.place.storage_key, &stand_in_for),
+            has_read_peers: false,
+            needs_caught_up: request.has_caught_up_owner(owners.read),
+            cutoff: request.settings.cutoff,
+            hints: coordinator.replica.hint_keys(&self.location.storage_key, &fallback_for),
         }
     }
 
-    /// For traces, while its version is named together with others.
+    /// Returns the span for this write's share of a batched storage operation.
     pub(super) fn storage_span(&self) -> Span {
         tracing::debug_span!(parent: &self.request.span, "storage_write", op = "mint")
     }
 
-    /// The version is stored here: it goes to the other owners.
-    pub(super) fn stored(&mut self, minted: Minted) -> Arc<Spread> {
+    /// Starts replicating a version that was stored locally.
+    pub(super) fn on_stored(&mut self, minted: Minted) -> Arc<Replication> {
         self.replaces &= minted.may_replace;
-        self.passed(Stage::PutLocal);
-        self.spread(minted)
+        self.record_stage(Stage::PutLocal);
+        self.replicate(minted)
     }
 
-    fn spread(&self, minted: Minted) -> Arc<Spread> {
+    fn replicate(&self, minted: Minted) -> Arc<Replication> {
         let request = &*self.request;
         let coordinator = &request.coordinator;
         let owners = self.owners();
 
-        let stand_ins = self.stand_ins();
-        let takes = |node: NodeId| {
+        let fallbacks = self.fallbacks();
+        let is_writable = |node: NodeId| {
             let peer = coordinator.peer(node);
             if self.is_delete { peer.accepts_deletes() } else { peer.accepts_writes() }
         };
-        let reachable = || stand_ins.reachable(coordinator);
-        let begun = PutQuorum::start_in_both(self.needed(), owners.read, owners.other, takes, reachable);
+        let reachable = || fallbacks.reachable(coordinator);
+        let quorum = PutQuorum::start_joint(self.needed(), owners.read, owners.other, is_writable, reachable);
 
-        let terms = Terms { holders: Vec::new(), replaces: self.replaces };
+        let options = ReplicationOptions { holders: Vec::new(), replaces: self.replaces };
         let _entered = request.span.enter();
-        Spread::start(&coordinator.spreader, request.scope(), &self.place, minted, terms, stand_ins, begun)
+        Replication::start(&coordinator.replicator, request.scope(), &self.location, minted, options, fallbacks, quorum)
     }
 
-    fn stand_ins(&self) -> StandIns {
-        let terms = &self.request.terms;
-        StandIns {
-            view: terms.view.clone(),
-            copies: terms.sloppy.then_some(self.tree.copies),
+    fn fallbacks(&self) -> Fallbacks {
+        let settings = &self.request.settings;
+        Fallbacks {
+            view: settings.view.clone(),
+            copies: settings.sloppy.then_some(self.tree.copies),
             partition: self.tree.partition,
-            coordinates: !self.owners().contains(self.request.coordinator.id),
+            includes_self: !self.owners().contains(self.request.coordinator.id),
         }
     }
 
-    /// How many of those whom reads ask must have it, and of the other owners.
+    /// Returns the write quorum among the current owners and among the other owners.
     fn needed(&self) -> [u8; 2] {
-        of_both(self.request.terms.needed, self.owners())
+        joint_quorums(self.request.settings.needed, self.owners())
     }
 
-    /// The quorum is met, or cannot be.
-    pub(super) fn decided(mut self, spread: Arc<Spread>) {
-        if spread.missed().is_some() || !spread.try_leave() {
-            return self.go_on_alone(Step::Finish(spread));
+    /// Completes the write once its quorum is met or can no longer be met.
+    pub(super) fn on_decided(mut self, replication: Arc<Replication>) {
+        if replication.missed().is_some() || !replication.try_detach() {
+            return self.spawn_from(WriteStep::Finish(replication));
         }
 
-        let outcome = self.outcome(&spread);
-        self.passed(Stage::PutRest);
-        self.end(outcome);
+        let outcome = self.outcome(&replication);
+        self.record_stage(Stage::PutRest);
+        self.complete(outcome);
     }
 
-    /// What the client is told, by the answers that have come.
-    fn outcome(&mut self, spread: &Spread) -> Result<PutAck, ServeError> {
-        self.passed(Stage::PutQuorum);
-        let acks = spread.acks(self.needed()[0])?;
-        Ok(PutAck { context: std::mem::take(&mut self.known), dot: spread.minted.dot, acks })
+    /// Returns the result for the client, given the responses so far.
+    fn outcome(&mut self, replication: &Replication) -> Result<PutAck, ServeError> {
+        self.record_stage(Stage::PutQuorum);
+        let acks = replication.acks(self.needed()[0])?;
+        Ok(PutAck { context: std::mem::take(&mut self.client_context), dot: replication.minted.dot, acks })
     }
 
-    fn passed(&mut self, stage: Stage) {
-        self.began = self.request.coordinator.passed(self.scope().stages, stage, self.began);
+    fn record_stage(&mut self, stage: Stage) {
+        self.started = self.request.coordinator.record_stage(self.scope().stages, stage, self.started);
     }
 
-    pub(super) fn end(self, outcome: Result<PutAck, ServeError>) {
-        self.request.note(self.at, outcome);
+    pub(super) fn complete(self, outcome: Result<PutAck, ServeError>) {
+        self.request.set_outcome(self.index, outcome);
         self.request.release();
     }
 
-    /// Goes on in a task of its own.
-    pub(super) fn go_on_alone(mut self, step: Step) {
+    /// Continues the write in a task of its own.
+    pub(super) fn spawn_from(mut self, step: WriteStep) {
         let env = self.request.coordinator.env.clone();
         let span = self.request.span.clone();
-        let alone = async move {
-            let outcome = self.alone(step).await;
-            self.end(outcome);
+        let task = async move {
+            let outcome = self.run_from(step).await;
+            self.complete(outcome);
         };
-        env.spawn("put", alone.instrument(span));
+        env.spawn("put", task.instrument(span));
     }
 
-    async fn alone(&mut self, step: Step) -> Result<PutAck, ServeError> {
+    /// Runs the write to completion, starting at `step`.
+    async fn run_from(&mut self, step: WriteStep) -> Result<PutAck, ServeError> {
         let mint = match step {
-            Step::Prepare(mut item) => {
+            WriteStep::Prepare(mut item) => {
                 if item.condition.is_some() {
                     return self.forward_to_old_owner(*item).await;
                 }
                 let replaces_all = self.read_first(&mut item).await;
                 let owners = self.owners().read;
-                if self.request.belongs_elsewhere(owners).await? {
+                if self.request.should_forward(owners).await? {
                     return self.request.forward(*item, replaces_all, owners).await;
                 }
                 self.prepare(*item).await?
             }
-            Step::Learn(behind) => self.learn(*behind).await?,
-            Step::Finish(spread) => return self.finish(spread).await,
+            WriteStep::ReadPeersFirst(behind) => self.refresh_from_peers(*behind).await?,
+            WriteStep::Finish(replication) => return self.finish(replication).await,
         };
 
         let minted = self.mint(mint).await?;
-        let spread = self.stored(minted);
-        self.finish(spread).await
+        let replication = self.on_stored(minted);
+        self.finish(replication).await
     }
 
     /// Hands a conditional write to the owners that run an older release. They can still decide it among themselves
@@ -317,8 +320,8 @@ impl Entry {
         self.request.forward(item, false, &owners).await
     }
 
-    /// Among owners that cannot say what they hold, an overwrite names what it replaces. Returns whether it is still to
-    /// replace all there is.
+    /// If some owners run a release that cannot report missed versions, reads the key so that the overwrite can list
+    /// what it replaces. Returns whether the write must still replace all versions.
     async fn read_first(&mut self, item: &mut PutItem) -> bool {
         if !self.must_read_first(item) {
             return replaces_all(self.request.mode, item);
@@ -326,105 +329,105 @@ impl Entry {
 
         let request = &*self.request;
         replace::read_first(&request.coordinator, &request.head.namespace, item, request.scope()).await;
-        self.replaces = item.context.is_empty() || request.terms.last_wins();
+        self.replaces = item.context.is_empty() || request.settings.last_wins();
         item.context.is_empty()
     }
 
     /// Reads from the other owners first, if this write needs that.
     async fn prepare(&mut self, item: PutItem) -> Result<Mint, ServeError> {
-        let has_asked = self.must_ask_first();
-        let was_replaced = has_asked && self.ask_others(item.request).await?;
-        Ok(Mint { was_replaced, has_asked, ..self.version(item) })
+        let has_read_peers = self.must_read_peers();
+        let was_replaced = has_read_peers && self.read_peers(item.request).await?;
+        Ok(Mint { was_replaced, has_read_peers, ..self.build_mint(item) })
     }
 
-    async fn learn(&self, behind: Mint) -> Result<Mint, ServeError> {
-        let was_replaced = self.ask_others(behind.request).await?;
-        Ok(Mint { was_replaced, has_asked: true, ..behind })
+    async fn refresh_from_peers(&self, behind: Mint) -> Result<Mint, ServeError> {
+        let was_replaced = self.read_peers(behind.request).await?;
+        Ok(Mint { was_replaced, has_read_peers: true, ..behind })
     }
 
-    /// Takes in what the other owners hold of the key. Returns whether one of them knows that this write was replaced.
-    async fn ask_others(&self, name: RequestId) -> Result<bool, ServeError> {
+    /// Merges the other owners' records of the key. Returns whether any owner reports this write as already replaced.
+    async fn read_peers(&self, request_id: RequestId) -> Result<bool, ServeError> {
         let request = &*self.request;
-        let storage_key = &self.place.storage_key;
-        let _turn = request.asking.acquire().await;
+        let storage_key = &self.location.storage_key;
+        let _permit = request.peer_read_permits.acquire().await;
 
-        let name = if request.is_repeated { name.sent_twice() } else { name.plain() };
-        // This replica gets its notice, too. What it knows itself counts when the version is named.
-        request.coordinator.replica.was_replaced(storage_key, name)?;
-        Ok(learn::learn(
+        let request_id = if request.is_retry { request_id.sent_twice() } else { request_id.plain() };
+        // Queue the retry marker on this replica too. The result is not needed, because minting checks the local table.
+        request.coordinator.replica.was_replaced(storage_key, request_id)?;
+        Ok(learn::read_peers(
             &request.coordinator,
             storage_key,
-            Some(name),
+            Some(request_id),
             self.owners(),
-            request.terms.needed,
+            request.settings.needed,
             self.scope(),
         )
         .await)
     }
 
-    /// Names and stores the version here. Where this replica is behind, the other owners are asked first.
+    /// Assigns a dot and stores the version locally. If this replica is behind, reads from the other owners first.
     async fn mint(&self, mut mint: Mint) -> Result<Minted, ServeError> {
         let coordinator = &self.request.coordinator;
         loop {
             let minted = timeout_at(self.scope().deadline, coordinator.replica.mint(vec![mint])).await;
-            let lost = || ServeError::Internal("a version has no outcome".to_owned());
-            match minted.map_err(|_| slow_storage())??.pop().ok_or_else(lost)?? {
-                Minting::Behind(behind) => mint = self.learn(*behind).await?,
-                Minting::Done(minted) => return Ok(minted),
+            let missing = || ServeError::Internal("a version has no outcome".to_owned());
+            match minted.map_err(|_| slow_storage())??.pop().ok_or_else(missing)?? {
+                MintResult::Behind(behind) => mint = self.refresh_from_peers(*behind).await?,
+                MintResult::Done(minted) => return Ok(minted),
             }
         }
     }
 
-    /// Waits for the decision, and leaves the rest to the background. An overwrite that has missed something is written
-    /// once more.
-    async fn finish(&mut self, mut spread: Arc<Spread>) -> Result<PutAck, ServeError> {
+    /// Waits for the quorum, and leaves the remaining replicas to the background. An overwrite that missed some
+    /// versions is written a second time.
+    async fn finish(&mut self, mut replication: Arc<Replication>) -> Result<PutAck, ServeError> {
         let deadline = self.scope().deadline;
-        spread.decide(deadline).await;
+        replication.decide(deadline).await;
 
-        if let Some(missed) = spread.missed() {
-            spread.leave().await;
-            spread = self.spread(self.write_over(&missed, &spread.minted).await?);
-            spread.decide(deadline).await;
+        if let Some(missed) = replication.missed() {
+            replication.detach().await;
+            replication = self.replicate(self.rewrite(&missed, &replication.minted).await?);
+            replication.decide(deadline).await;
         }
 
-        let outcome = self.outcome(&spread);
-        spread.leave().await;
-        self.passed(Stage::PutRest);
+        let outcome = self.outcome(&replication);
+        replication.detach().await;
+        self.record_stage(Stage::PutRest);
         outcome
     }
 
-    /// The version to write once more, in place of what a quorum holds and the coordinator had missed.
-    async fn write_over(&self, missed: &Context, minted: &Minted) -> Result<Minted, ServeError> {
+    /// Stores the version again, with a context that also covers the versions that the coordinator had missed.
+    async fn rewrite(&self, missed: &Context, minted: &Minted) -> Result<Minted, ServeError> {
         let coordinator = &self.request.coordinator;
         let scope = self.scope();
         coordinator.meters.replaced_again.increment();
-        // A late copy of what is replaced may come here, and must be known then.
-        learn::learn(coordinator, &self.place.storage_key, None, self.owners(), self.request.terms.needed, scope).await;
+        // Merge the missed records to learn their request IDs, so that their duplicates are recognized here.
+        learn::read_peers(coordinator, &self.location.storage_key, None, self.owners(), self.request.settings.needed, scope).await;
 
-        let written = timeout_at(scope.deadline, replace::supersede(coordinator, &self.place, minted, missed));
+        let written = timeout_at(scope.deadline, replace::supersede(coordinator, &self.location, minted, missed));
         let slow = |_| Err(ServeError::Deadline("the storage is slow".to_owned()));
         let written = written.await.unwrap_or_else(slow);
-        // A quorum has it already, beside what it should replace.
+        // A quorum already stores the write, as a sibling of the versions that it should have replaced.
         written.map_err(|error| {
-            ServeError::Uncertain(format!("the write is stored, but replaced not all there was: {error}"))
+            ServeError::Uncertain(format!("the write was stored but did not replace all existing versions: {error}"))
         })
     }
 }
 
-/// Of a version that was not named by its deadline.
+/// Returns the error for a version that was not stored locally before its deadline.
 pub(super) fn slow_storage() -> ServeError {
-    ServeError::Deadline("the coordinator's storage is slow; the write may still appear".to_owned())
+    ServeError::Deadline("the coordinator's storage is slow; the write may still be applied".to_owned())
 }
 
-/// Refuses a context that was not read from this key: it would supersede versions that nobody has seen.
-fn check_context(context: &KeyContext, place: &Place) -> Result<(), ServeError> {
+/// Rejects a context that was not read from this key, because it would replace versions that the client has not seen.
+fn check_context(context: &KeyContext, location: &KeyLocation) -> Result<(), ServeError> {
     if context.is_empty() {
         return Ok(());
     }
     if !context.is_valid() {
         return Err(ServeError::Invalid("the causal context is malformed: use one that a read returned".to_owned()));
     }
-    if context.position != place.position {
+    if context.position != location.position {
         return Err(ServeError::Invalid("the causal context belongs to another key: read this key first".to_owned()));
     }
     Ok(())

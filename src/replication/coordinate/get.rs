@@ -1,5 +1,5 @@
-//! Coordinating a get: the record from the nearest replica and digests from as many others as R asks for; when they
-//! differ, records from all of them, merged, and written back to those that were behind.
+//! Coordinates a get. It requests the record from the nearest replica and digests from R − 1 others. If they differ, it
+//! fetches and merges their records, and writes the result back to the stale replicas (read repair).
 //!
 //! A linearizable read also needs each replica to confirm its record. If the replicas differ or do not confirm, the read
 //! is submitted to [`consensus`] instead.
@@ -26,10 +26,10 @@ use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, needed, policy, quorum_error, ring, silent};
-use crate::replication::quorum::{GetQuorum, GetStep, Miss, Role};
+use crate::replication::coordinate::{Coordinator, quorum_size, policy, quorum_error, ring, timed_out};
+use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
 use crate::replication::replica::Apply;
-use crate::replication::replica::places::{Owners, Place, key_ref};
+use crate::replication::replica::places::{Owners, KeyLocation, key_ref};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
 use crate::storage::{Held, StorageKey};
@@ -37,23 +37,24 @@ use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::{self, Fetched, GetRequest, KeyContext, KeyRead, ReplicaWrite, ServeError, SiblingInfo, Verb};
 
-/// Keys of one request that are read at the same time.
-const AT_ONCE: usize = 16;
+/// The number of a request's keys that are read concurrently.
+const CONCURRENCY: usize = 16;
 
 /// One outcome for each key, in order.
-pub(crate) type Outcomes = Result<Vec<Result<KeyRead, ServeError>>, ServeError>;
+pub(crate) type GetOutcomes = Result<Vec<Result<KeyRead, ServeError>>, ServeError>;
 
-/// What a get is in traces.
+/// Returns the tracing span for a get.
 pub(crate) fn span(request: &GetRequest) -> Span {
     tracing::debug_span!("coordinate_get", keys = request.keys.len())
 }
 
 /// The kind of client that a request comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reader {
-    /// It sees siblings, and chooses whether a read is strict.
+pub(crate) enum ClientKind {
+    /// A client that sees siblings, and chooses whether a read is strict.
     Native,
-    /// It sees one value per key, as a Redis client does. Its reads are linearizable unless they need a sloppy quorum.
+    /// A client that sees one value per key, such as a Redis client. Its reads are linearizable unless they need a
+    /// sloppy quorum.
     SingleValue,
 }
 
@@ -61,9 +62,9 @@ pub(crate) enum Reader {
 pub(crate) async fn get(
     coordinator: &Arc<Coordinator>,
     request: GetRequest,
-    reader: Reader,
+    client_kind: ClientKind,
     scope: RequestScope<'_>,
-) -> Outcomes {
+) -> GetOutcomes {
     if request.keys.len() > limits::BATCH_KEYS_MAX {
         let text = format!("{} keys in one request, the limit is {}", request.keys.len(), limits::BATCH_KEYS_MAX);
         return Err(ServeError::Limit(text));
@@ -71,40 +72,40 @@ pub(crate) async fn get(
 
     let view = coordinator.view();
     let policy = policy(&view, &request.namespace)?;
-    let needed = needed(&view, policy, Verb::Read, request.r)?;
+    let needed = quorum_size(&view, policy, Verb::Read, request.r)?;
     coordinator.meters.gets.count(request.keys.len());
 
     let read_one = async |key: &Blob| {
         rpc::check_key(key)?;
-        let place = coordinator.places.of(&request.namespace, key);
-        let level = Level::choose(coordinator, &view, &request, reader, place.position, needed)?;
+        let location = coordinator.locator.locate(&request.namespace, key);
+        let level = ReadLevel::choose(coordinator, &view, &request, client_kind, location.position, needed)?;
         let state =
-            read(coordinator, ring(&view, &request.namespace)?, policy, &place.storage_key, level, scope).await?;
+            read(coordinator, ring(&view, &request.namespace)?, policy, &location.storage_key, level, scope).await?;
 
         let wall_ms = coordinator.env.wall_ms();
-        if reader == Reader::Native {
-            return Ok(found(policy.conflict, &place, &state, wall_ms));
+        if client_kind == ClientKind::Native {
+            return Ok(to_get_result(policy.conflict, &location, &state, wall_ms));
         }
         // The newest version counts even if it has expired, so that a value that it replaced does not return.
         coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
-        Ok(found(ConflictPolicy::LastWriteWins, &place, &state, wall_ms))
+        Ok(to_get_result(ConflictPolicy::LastWriteWins, &location, &state, wall_ms))
     };
 
     if let [key] = &request.keys[..] {
         return Ok(vec![read_one(key).await]);
     }
-    let reads = stream::iter(request.keys.iter().map(read_one)).buffered(AT_ONCE);
-    Ok(Box::pin(within_bounds(reads, request.keys.len())).await)
+    let reads = stream::iter(request.keys.iter().map(read_one)).buffered(CONCURRENCY);
+    Ok(Box::pin(collect_within_limit(reads, request.keys.len())).await)
 }
 
-/// Takes the outcomes of several keys until their values are too large for one reply; the rest is neither read nor
-/// kept. A single key has limits of its own.
-async fn within_bounds(
+/// Collects the outcomes until their values exceed the size limit of a response. The remaining keys are not read, and
+/// get an error.
+async fn collect_within_limit(
     reads: impl Stream<Item = Result<KeyRead, ServeError>>,
-    asked: usize,
+    key_count: usize,
 ) -> Vec<Result<KeyRead, ServeError>> {
     let mut reads = std::pin::pin!(reads);
-    let mut outcomes = Vec::with_capacity(asked);
+    let mut outcomes = Vec::with_capacity(key_count);
     let mut total = 0;
 
     while let Some(outcome) = reads.next().await {
@@ -116,15 +117,15 @@ async fn within_bounds(
         outcomes.push(outcome);
     }
 
-    outcomes.resize_with(asked, || {
-        let most = limits::BATCH_BYTES_MAX;
-        Err(ServeError::Limit(format!("the values of one request hold over {most} bytes: ask for fewer")))
+    outcomes.resize_with(key_count, || {
+        let max = limits::BATCH_BYTES_MAX;
+        Err(ServeError::Limit(format!("the values of this request exceed {max} bytes: request fewer keys")))
     });
     outcomes
 }
 
-/// What a client sees of a key's state.
-pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, wall_ms: u64) -> KeyRead {
+/// Converts a key's state to the result that a client sees.
+pub(crate) fn to_get_result(conflict: ConflictPolicy, location: &KeyLocation, state: &Siblings, wall_ms: u64) -> KeyRead {
     let info = |version: &Version| SiblingInfo {
         value: Blob(version.value.clone().unwrap_or_default()),
         expires_at: version.expires_at,
@@ -139,22 +140,22 @@ pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, w
 
     let mut wrote = state.requests_seen();
     request_ids::trim(&mut wrote);
-    let context = KeyContext { position: place.position, context: state.context().clone(), wrote };
+    let context = KeyContext { position: location.position, context: state.context().clone(), wrote };
     KeyRead { siblings, context }
 }
 
-/// How sure a read is to be.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Level {
-    /// Replicas that must answer.
+pub(super) struct ReadLevel {
+    /// The number of replicas that must respond.
     pub(super) needed: u8,
-    pub(super) mode: Mode,
+    pub(super) mode: ReadMode,
 }
 
 /// The guarantee of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
-    /// Returns what the replicas hold together, and repairs them in the background.
+pub(super) enum ReadMode {
+    /// Returns the merged state of the replicas, and repairs them in the background.
     Plain,
     /// Repairs the replicas before it returns. Strict reads use this if consensus does not apply.
     Repairing,
@@ -164,18 +165,18 @@ pub(super) enum Mode {
     Joint,
 }
 
-impl Level {
+impl ReadLevel {
     /// Returns the level at which a request reads the key at `position`.
     pub(super) fn choose(
         base: &Base,
         view: &ClusterView,
         request: &GetRequest,
-        reader: Reader,
+        client_kind: ClientKind,
         position: u64,
         needed: u8,
     ) -> Result<Self, ServeError> {
-        let otherwise = if request.strict { Mode::Repairing } else { Mode::Plain };
-        if !request.strict && reader == Reader::Native {
+        let otherwise = if request.strict { ReadMode::Repairing } else { ReadMode::Plain };
+        if !request.strict && client_kind == ClientKind::Native {
             return Ok(Self { needed, mode: otherwise });
         }
 
@@ -191,107 +192,108 @@ impl Level {
                 Availability::NoMajority => request.strict || !policy.sloppy,
                 Availability::OldOwners => false,
             };
-        let linearizable = if owners.other.is_empty() { Mode::Linearizable } else { Mode::Joint };
+        let linearizable = if owners.other.is_empty() { ReadMode::Linearizable } else { ReadMode::Joint };
         Ok(Self { needed, mode: if is_linearizable { linearizable } else { otherwise } })
     }
 
     /// Checks whether replicas must confirm their records.
     pub(super) fn is_confirmed(self) -> bool {
-        self.mode == Mode::Linearizable
+        self.mode == ReadMode::Linearizable
     }
 }
 
-/// What is requested from a replica.
+/// The options of a read from one replica.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Fetch {
+pub(crate) struct FetchOptions {
     /// Whether the digest is enough.
     pub(crate) digest_only: bool,
     /// Whether the replica must confirm its record.
     pub(crate) confirmed: bool,
 }
 
-impl Fetch {
+impl FetchOptions {
     /// The record, whether confirmed or not.
     pub(super) const RECORD: Self = Self { digest_only: false, confirmed: false };
 }
 
-/// Reads the state of a key, with what it has seen, as the replicas that must answer hold it together.
+/// Reads the state of a key, including its context, merged from as many replicas as `level` requires.
 pub(super) async fn read(
     coordinator: &Arc<Coordinator>,
     ring: &Ring,
     policy: &NamespacePolicy,
     storage_key: &StorageKey,
-    level: Level,
+    level: ReadLevel,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
-    if level.mode == Mode::Joint {
+    if level.mode == ReadMode::Joint {
         return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
     }
 
-    let (mut candidates, trip) = candidates(coordinator, ring, policy, storage_key, level);
-    if level.mode == Mode::Repairing && level.needed == policy.n {
+    let (mut candidates, rtt) = candidates(coordinator, ring, policy, storage_key, level);
+    if level.mode == ReadMode::Repairing && level.needed == policy.n {
         // Sessions rely on this read to prove that no owner has a version.
-        candidates.retain(|(_, role)| *role != Role::StandIn);
+        candidates.retain(|(_, role)| *role != Role::Fallback);
     }
-    coordinator.read_hedge.began();
-    let mut fast = Asking::start(coordinator, storage_key, scope, level, trip, &candidates, false);
-    if coordinator.read_hedge.is_far(trip) {
-        // This node's own record is not lost on the way, so others need not send theirs.
-        let is_own = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
-        fast.ask_another(is_own, fast.began);
+    coordinator.read_hedge.on_read();
+    let mut fast = QuorumRead::start(coordinator, storage_key, scope, level, rtt, &candidates, false);
+    if coordinator.read_hedge.is_far(rtt) {
+        // If the record comes from this node, it cannot be lost in transit, so the extra replica only needs to send a
+        // digest.
+        let is_local = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
+        fast.hedge(is_local, fast.started);
     }
-    conclude(fast, ring, candidates).await
+    finish_read(fast, ring, candidates).await
 }
 
-/// A read whose first candidate, this node, has answered, and whose second is asked for its digest.
-pub(super) struct Begun {
+/// A read for which this node has supplied the record and the second candidate was asked for its digest.
+pub(super) struct StartedRead {
     pub(super) candidates: Vec<(NodeId, Role)>,
-    pub(super) trip: Duration,
-    pub(super) began: Instant,
-    pub(super) own: Found,
+    pub(super) rtt: Duration,
+    pub(super) started: Instant,
+    pub(super) local: ReplicaResponse,
 }
 
-/// Goes on with such a read, which needs two answers.
+/// Continues a read that left the fast path. It needs two responses.
 pub(super) async fn resume(
     coordinator: &Arc<Coordinator>,
     ring: &Ring,
     storage_key: &StorageKey,
-    level: Level,
+    level: ReadLevel,
     scope: RequestScope<'_>,
-    Begun { candidates, trip, began, own }: Begun,
-    second: impl Future<Output = Result<Found, PeerError>> + Send + 'static,
+    StartedRead { candidates, rtt, started, local }: StartedRead,
+    second: impl Future<Output = Result<ReplicaResponse, PeerError>> + Send + 'static,
 ) -> Result<Siblings, ServeError> {
-    let (quorum, asked) = GetQuorum::start(level.needed, candidates.iter().copied());
-    let mut fast = Asking {
+    let (quorum, first_nodes) = GetQuorum::start(level.needed, candidates.iter().copied());
+    let mut fast = QuorumRead {
         coordinator,
         storage_key,
         scope,
         level,
         quorum,
-        began,
-        trip,
-        asked: Vec::new(),
+        started,
+        rtt,
+        pending: Vec::new(),
         records: Vec::new(),
         is_unconfirmed: false,
     };
-    fast.on_answer(coordinator.id, Ok(own));
+    fast.on_response(coordinator.id, Ok(local));
 
-    if let Some(&node) = asked.get(1) {
+    if let Some(&node) = first_nodes.get(1) {
         let coordinator = coordinator.clone();
-        fast.asked.push(Box::pin(async move { (node, timed(&coordinator, began, second.await)) }));
+        fast.pending.push(Box::pin(async move { (node, record_latency(&coordinator, started, second.await)) }));
     }
-    conclude(fast, ring, candidates).await
+    finish_read(fast, ring, candidates).await
 }
 
-/// Waits for the answers, and goes on where they differ.
-async fn conclude(mut fast: Asking<'_>, ring: &Ring, candidates: Vec<(NodeId, Role)>) -> Result<Siblings, ServeError> {
-    let Asking { coordinator, storage_key, scope, trip, level, .. } = fast;
-    let owners = || ring.preference_list(coordinator.places.partition_in(ring, storage_key));
+/// Waits for the responses, and resolves any difference between them.
+async fn finish_read(mut fast: QuorumRead<'_>, ring: &Ring, candidates: Vec<(NodeId, Role)>) -> Result<Siblings, ServeError> {
+    let QuorumRead { coordinator, storage_key, scope, rtt, level, .. } = fast;
+    let owners = || ring.preference_list(coordinator.locator.partition_in(ring, storage_key));
     let step = fast.decide().await;
-    coordinator.passed(scope.stages, Stage::GetQuorum, fast.began);
+    coordinator.record_stage(scope.stages, Stage::GetQuorum, fast.started);
     match step {
         GetStep::Agreed => {
-            if let Some(state) = fast.state() {
+            if let Some(state) = fast.agreed_state() {
                 return if state.is_empty() { fast.unless_only_fallbacks(owners(), state) } else { Ok(state) };
             }
         }
@@ -304,21 +306,21 @@ async fn conclude(mut fast: Asking<'_>, ring: &Ring, candidates: Vec<(NodeId, Ro
         return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
     }
 
-    // Some replicas differ, or the one that had the record failed: take records from all, those that answered first.
-    let answered: Vec<NodeId> = fast.quorum.replies().iter().map(|(node, _)| *node).collect();
-    let (mut first, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(node, _)| answered.contains(node));
+    // The replicas differ, or the one with the record failed. Fetch full records, preferring those that have responded.
+    let responded: Vec<NodeId> = fast.quorum.replies().iter().map(|(node, _)| *node).collect();
+    let (mut first, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(node, _)| responded.contains(node));
     first.extend(others);
 
-    let full = Asking::start(coordinator, storage_key, scope, level, trip, &first, true);
-    // Boxed, since most reads need no room for it.
-    Box::pin(full.bring_together(owners())).await
+    let full = QuorumRead::start(coordinator, storage_key, scope, level, rtt, &first, true);
+    // Boxed to keep the future small, because most reads never get here.
+    Box::pin(full.merge_and_repair(owners())).await
 }
 
 /// Reads a key through its proposer.
 async fn read_by_consensus(
     coordinator: &Arc<Coordinator>,
     storage_key: &StorageKey,
-    level: Level,
+    level: ReadLevel,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
     let internal = |text: &str| ServeError::Internal(text.to_owned());
@@ -327,162 +329,164 @@ async fn read_by_consensus(
     let majority = policy(&coordinator.view(), &namespace)?.n / 2 + 1;
     let replicas = if level.needed > majority { level.needed } else { 0 };
 
-    let began = Instant::now();
+    let started = Instant::now();
     let read = Submission { namespace, key: Blob(key), operation: Operation::Read, replicas, sloppy: false, age_ms: 0 };
     let applied = consensus::run(coordinator, read, false, scope).await;
-    coordinator.passed(scope.stages, Stage::GetMerge, began);
+    coordinator.record_stage(scope.stages, Stage::GetMerge, started);
     match applied? {
         Applied::Read(None) => Ok(Siblings::new()),
-        Applied::Read(Some(record)) => record::decode(coordinator.places.hash(), &storage_key.key, &record.0)
+        Applied::Read(Some(record)) => record::decode(coordinator.locator.hash(), &storage_key.key, &record.0)
             .map_err(|error| ServeError::Unavailable(format!("the chosen record is unreadable: {error}"))),
         _ => Err(internal("a read has a result of the wrong kind")),
     }
 }
 
-/// Whom to ask, best first: this node, near owners, owners that were silent of late, stand-ins for owners that are
-/// down, owners that are down. And the longest round trip to those of them that are asked first.
+/// Returns the nodes to query, best first: this node, nearby owners, recently unresponsive owners, fallback nodes, and
+/// owners that are down. Also returns the longest round-trip time among the nodes that are queried first.
 pub(super) fn candidates(
     coordinator: &Coordinator,
     ring: &Ring,
     policy: &NamespacePolicy,
     storage_key: &StorageKey,
-    level: Level,
+    level: ReadLevel,
 ) -> (Vec<(NodeId, Role)>, Duration) {
-    let partition = coordinator.places.partition_in(ring, storage_key);
+    let partition = coordinator.locator.partition_in(ring, storage_key);
     let owners = ring.preference_list(partition);
-    let (mut up, down) = coordinator.ranked(owners);
+    let (mut up, down) = coordinator.rank_replicas(owners);
     if level.is_confirmed() {
         up.retain(|(_, node)| !coordinator.peer(*node).predates_consensus());
     }
     let first = up.iter().take(usize::from(level.needed));
-    let trip = first.filter_map(|((.., trip), _)| *trip).max().unwrap_or_default();
+    let rtt = first.filter_map(|((.., rtt), _)| *rtt).max().unwrap_or_default();
 
     let mut candidates: Vec<(NodeId, Role)> = up.into_iter().map(|(_, node)| (node, Role::Owner)).collect();
     if policy.sloppy && !level.is_confirmed() && !down.is_empty() {
-        // For one that catches up nobody stands in: it takes its writes itself.
-        let lost =
+        // An owner that is catching up still accepts its own writes, so it has no fallback node.
+        let missing_owners =
             down.iter().filter(|node| **node != coordinator.id && !coordinator.peer(**node).is_catching_up()).count();
-        let stand_ins =
+        let fallbacks =
             ring.fallback_nodes(partition).into_iter().filter(|node| coordinator.peer(*node).is_responsive());
-        candidates.extend(stand_ins.take(lost).map(|node| (node, Role::StandIn)));
+        candidates.extend(fallbacks.take(missing_owners).map(|node| (node, Role::Fallback)));
     }
 
-    candidates.extend(down.into_iter().map(|node| (node, Role::LostOwner)));
-    (candidates, trip)
+    candidates.extend(down.into_iter().map(|node| (node, Role::DownOwner)));
+    (candidates, rtt)
 }
 
-/// Whether so many of the first candidates are there, and are owners that can be reached.
+/// Checks whether there are at least `needed` candidates and the first `needed` are owners that are up.
 pub(super) fn are_owners(candidates: &[(NodeId, Role)], needed: u8) -> bool {
     candidates.get(..usize::from(needed)).is_some_and(|first| first.iter().all(|(_, role)| *role == Role::Owner))
 }
 
-/// What a replica has answered.
-pub(super) struct Found {
+/// One replica's response to a read.
+pub(super) struct ReplicaResponse {
     pub(super) fetched: Fetched,
-    /// Whether the record was in this node's memory ever since it was checked.
+    /// Whether the record was verified and has stayed in this node's memory since.
     is_checked: bool,
 }
 
-impl From<Fetched> for Found {
+impl From<Fetched> for ReplicaResponse {
     fn from(fetched: Fetched) -> Self {
         Self { fetched, is_checked: false }
     }
 }
 
-impl From<Held> for Found {
+impl From<Held> for ReplicaResponse {
     fn from(held: Held) -> Self {
         let fetched = held.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
         Self { fetched, is_checked: held.is_checked }
     }
 }
 
-type Asked = BoxFuture<'static, (NodeId, Result<Found, PeerError>)>;
+type PendingRead = BoxFuture<'static, (NodeId, Result<ReplicaResponse, PeerError>)>;
 
-/// `None` when nobody is left. They are so few that to look at each costs less than to keep track of who has woken.
-fn next_answer(asked: &mut Vec<Asked>) -> impl Future<Output = Option<(NodeId, Result<Found, PeerError>)>> {
+/// Returns the next response, or `None` if no request is left. With so few requests, polling each is cheaper than
+/// tracking wakeups.
+fn next_response(pending: &mut Vec<PendingRead>) -> impl Future<Output = Option<(NodeId, Result<ReplicaResponse, PeerError>)>> {
     poll_fn(|context| {
-        for at in 0..asked.len() {
-            if let Poll::Ready(answer) = asked[at].as_mut().poll(context) {
-                drop(asked.remove(at));
-                return Poll::Ready(Some(answer));
+        for at in 0..pending.len() {
+            if let Poll::Ready(response) = pending[at].as_mut().poll(context) {
+                drop(pending.remove(at));
+                return Poll::Ready(Some(response));
             }
         }
-        if asked.is_empty() { Poll::Ready(None) } else { Poll::Pending }
+        if pending.is_empty() { Poll::Ready(None) } else { Poll::Pending }
     })
 }
 
-/// A read under way at several replicas.
-struct Asking<'a> {
+/// A read with requests in flight to several replicas.
+struct QuorumRead<'a> {
     coordinator: &'a Arc<Coordinator>,
     storage_key: &'a StorageKey,
     scope: RequestScope<'a>,
-    level: Level,
+    level: ReadLevel,
     quorum: GetQuorum,
-    began: Instant,
-    /// The longest round trip to those that were asked first.
-    trip: Duration,
-    asked: Vec<Asked>,
-    /// The records that came, decoded, with their digests.
+    started: Instant,
+    /// The longest round-trip time among the replicas that were queried first.
+    rtt: Duration,
+    pending: Vec<PendingRead>,
+    /// The decoded records received so far, with their digests.
     records: Vec<(u64, Siblings)>,
     /// Whether a replica has declined to confirm its record.
     is_unconfirmed: bool,
 }
 
-impl<'a> Asking<'a> {
-    /// Asks the first `needed` candidates: all for their records, or, unless `full`, all but one for digests.
+impl<'a> QuorumRead<'a> {
+    /// Queries the first `needed` candidates. If `full` is set, all send records; otherwise all but the first send
+    /// digests.
     fn start(
         coordinator: &'a Arc<Coordinator>,
         storage_key: &'a StorageKey,
         scope: RequestScope<'a>,
-        level: Level,
-        trip: Duration,
+        level: ReadLevel,
+        rtt: Duration,
         candidates: &[(NodeId, Role)],
         full: bool,
     ) -> Self {
-        let began = Instant::now();
+        let started = Instant::now();
         let (quorum, first) = GetQuorum::start(level.needed, candidates.iter().copied());
-        let mut asking = Self {
+        let mut read = Self {
             coordinator,
             storage_key,
             scope,
             level,
             quorum,
-            began,
-            trip,
-            asked: Vec::new(),
+            started,
+            rtt,
+            pending: Vec::new(),
             records: Vec::new(),
             is_unconfirmed: false,
         };
 
-        for (place, node) in first.into_iter().enumerate() {
-            asking.add_question(node, !full && place > 0, began);
+        for (index, node) in first.into_iter().enumerate() {
+            read.send_request(node, !full && index > 0, started);
         }
-        asking
+        read
     }
 
-    fn add_question(&mut self, node: NodeId, digest_only: bool, now: Instant) {
-        let options = self.scope.until(now + self.coordinator.patience.replica);
-        self.asked.push(Box::pin(ask_replica(
+    fn send_request(&mut self, node: NodeId, digest_only: bool, now: Instant) {
+        let options = self.scope.call_options(now + self.coordinator.timeouts.replica);
+        self.pending.push(Box::pin(read_replica(
             self.coordinator.clone(),
             node,
             self.storage_key.clone(),
-            Fetch { digest_only, confirmed: self.level.is_confirmed() },
+            FetchOptions { digest_only, confirmed: self.level.is_confirmed() },
             options,
         )));
     }
 
-    /// Merges what the replicas hold, and repairs those of the owners that were behind.
-    async fn bring_together(mut self, owners: &[NodeId]) -> Result<Siblings, ServeError> {
+    /// Merges the replicas' records, and repairs the stale owners.
+    async fn merge_and_repair(mut self, owners: &[NodeId]) -> Result<Siblings, ServeError> {
         let level = self.level;
         let step = self.decide().await;
-        self.coordinator.passed(self.scope.stages, Stage::GetMerge, self.began);
+        self.coordinator.record_stage(self.scope.stages, Stage::GetMerge, self.started);
         match step {
             GetStep::Agreed | GetStep::Differ(_) => {}
             GetStep::Wait | GetStep::GiveUp => return Err(self.error(level.needed)),
         }
 
         let state = self.unless_only_fallbacks(owners, self.merged())?;
-        if level.mode == Mode::Repairing {
+        if level.mode == ReadMode::Repairing {
             self.repair_now(owners, &state, level.needed).await?;
         } else {
             self.repair_later(owners, &state);
@@ -496,27 +500,27 @@ impl<'a> Asking<'a> {
         if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| owners.contains(node)) {
             return Ok(state);
         }
-        let miss = |node: &NodeId| Miss { node: *node, why: "is unreachable".to_owned(), maybe: false };
-        let misses: Vec<Miss> = owners.iter().map(miss).collect();
+        let miss = |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".to_owned(), maybe_applied: false };
+        let misses: Vec<ReplicaFailure> = owners.iter().map(miss).collect();
         Err(quorum_error(self.coordinator, Verb::Read, self.level.needed, [], &misses, false))
     }
 
-    /// Goes on until enough have answered or too few can, or until the deadline; asks one more whenever the patience
-    /// passes in silence.
+    /// Waits until the quorum is met, can no longer be met, or the deadline passes. Hedges to another replica whenever
+    /// the hedge delay passes without a response.
     async fn decide(&mut self) -> GetStep {
         let deadline = self.scope.deadline;
         let hedge = &self.coordinator.read_hedge;
-        let mut since = self.began;
-        let mut patience = hedge.patience(self.trip);
-        // One timer for both, which is moved.
-        let mut silence = std::pin::pin!(sleep_until(deadline.min(since + patience)));
+        let mut since = self.started;
+        let mut delay = hedge.delay(self.rtt);
+        // One timer serves as both the hedge timer and the deadline.
+        let mut timer = std::pin::pin!(sleep_until(deadline.min(since + delay)));
 
         loop {
             tokio::select! {
                 biased;
-                answer = next_answer(&mut self.asked) => {
-                    let step = match answer {
-                        Some((node, answer)) => self.on_answer(node, answer),
+                response = next_response(&mut self.pending) => {
+                    let step = match response {
+                        Some((node, response)) => self.on_response(node, response),
                         None => GetStep::GiveUp,
                     };
                     if step != GetStep::Wait {
@@ -524,45 +528,45 @@ impl<'a> Asking<'a> {
                     }
                     since = Instant::now();
                 }
-                () = &mut silence => {
-                    if silence.deadline() >= deadline {
+                () = &mut timer => {
+                    if timer.deadline() >= deadline {
                         return GetStep::Wait;
                     }
                     // The proposer needs only a majority to respond, even if that majority does not confirm.
-                    if self.is_unconfirmed && patience >= hedge.longest(self.trip) {
+                    if self.is_unconfirmed && delay >= hedge.max_delay(self.rtt) {
                         return GetStep::GiveUp;
                     }
-                    if hedge.may(patience) {
+                    if hedge.try_hedge(delay) {
                         since = Instant::now();
-                        // The slow one may be the one that was asked for the record.
-                        self.ask_another(false, since);
+                        // Request the full record, because the slow replica may be the one that was to send it.
+                        self.hedge(false, since);
                     }
-                    patience = hedge.longest(self.trip);
+                    delay = hedge.max_delay(self.rtt);
                 }
             }
-            silence.as_mut().reset(deadline.min(since + patience));
+            timer.as_mut().reset(deadline.min(since + delay));
         }
     }
 
-    /// Asks one replica more than are needed, if there is one left.
-    fn ask_another(&mut self, digest_only: bool, now: Instant) {
-        if let Some(node) = self.quorum.more() {
+    /// Queries one extra replica, if any is left.
+    fn hedge(&mut self, digest_only: bool, now: Instant) {
+        if let Some(node) = self.quorum.next_candidate() {
             self.coordinator.meters.hedges.increment();
-            self.add_question(node, digest_only, now);
+            self.send_request(node, digest_only, now);
         }
     }
 
-    fn on_answer(&mut self, node: NodeId, answer: Result<Found, PeerError>) -> GetStep {
-        let digest = match answer {
-            Ok(Found { fetched: Fetched::Missing, .. }) => None,
-            Ok(Found { fetched: Fetched::Digest(digest), .. }) => Some(digest),
-            Ok(Found { fetched: Fetched::Unconfirmed, .. }) => {
+    fn on_response(&mut self, node: NodeId, response: Result<ReplicaResponse, PeerError>) -> GetStep {
+        let digest = match response {
+            Ok(ReplicaResponse { fetched: Fetched::Missing, .. }) => None,
+            Ok(ReplicaResponse { fetched: Fetched::Digest(digest), .. }) => Some(digest),
+            Ok(ReplicaResponse { fetched: Fetched::Unconfirmed, .. }) => {
                 self.is_unconfirmed = true;
                 return self.fail(node, "has a consensus round in progress".to_owned());
             }
-            // A replica whose record cannot be read has not answered: it must not pass for one that has nothing.
-            Ok(Found { fetched: Fetched::Record(record), is_checked }) => {
-                match decode_one(self.coordinator.places.hash(), &self.storage_key.key, &record.0, is_checked) {
+            // An unreadable record counts as a failure. It must not be mistaken for a missing key.
+            Ok(ReplicaResponse { fetched: Fetched::Record(record), is_checked }) => {
+                match decode_one(self.coordinator.locator.hash(), &self.storage_key.key, &record.0, is_checked) {
                     Ok(state) => {
                         let digest = record::digest(&record);
                         self.records.extend(digest.map(|digest| (digest, state)));
@@ -571,9 +575,9 @@ impl<'a> Asking<'a> {
                     Err(error) => {
                         if node == self.coordinator.id {
                             let partition = self.coordinator.replica.trees().partition_of(&self.storage_key.key);
-                            self.coordinator.replica.note_unreadable(partition, &error);
+                            self.coordinator.replica.report_unreadable(partition, &error);
                         }
-                        return self.fail(node, format!("holds a record that cannot be read: {error}"));
+                        return self.fail(node, format!("has an unreadable record: {error}"));
                     }
                 }
             }
@@ -583,22 +587,22 @@ impl<'a> Asking<'a> {
         self.quorum.reply(node, digest)
     }
 
-    fn fail(&mut self, node: NodeId, why: String) -> GetStep {
-        let (step, next) = self.quorum.fail(node, why);
+    fn fail(&mut self, node: NodeId, reason: String) -> GetStep {
+        let (step, next) = self.quorum.fail(node, reason);
         if let Some(node) = next {
-            self.add_question(node, false, Instant::now());
+            self.send_request(node, false, Instant::now());
         }
         step
     }
 
-    /// The state all agree on. `None` when no record came, though they have one.
-    fn state(&mut self) -> Option<Siblings> {
+    /// Returns the state that all replicas agree on, or `None` if only digests of it were received.
+    fn agreed_state(&mut self) -> Option<Siblings> {
         let Some(digest) = self.quorum.replies().first()?.1 else { return Some(Siblings::new()) };
-        let at = self.records.iter().position(|(of, _)| *of == digest)?;
+        let at = self.records.iter().position(|(record_digest, _)| *record_digest == digest)?;
         Some(self.records.swap_remove(at).1)
     }
 
-    /// All that was received, merged.
+    /// Returns the merge of all received records.
     fn merged(&self) -> Siblings {
         let mut states = self.records.iter().map(|(_, state)| state);
         let mut merged = states.next().cloned().unwrap_or_default();
@@ -606,120 +610,120 @@ impl<'a> Asking<'a> {
         merged
     }
 
-    /// The merged record, and the owners that answered with less. A stand-in that holds nothing need not hold anything.
-    fn behind(&self, owners: &[NodeId], state: &Siblings) -> (Bytes, Vec<NodeId>) {
-        let merged = record::encode(self.coordinator.places.hash(), &self.storage_key.key, state);
+    /// Returns the merged record and the owners that responded with something else. Fallback nodes are not repaired.
+    fn stale_owners(&self, owners: &[NodeId], state: &Siblings) -> (Bytes, Vec<NodeId>) {
+        let merged = record::encode(self.coordinator.locator.hash(), &self.storage_key.key, state);
         let digest = record::digest(&merged);
-        let behind = self.quorum.replies().iter().filter(|(node, held)| *held != digest && owners.contains(node));
-        let behind = behind.map(|(node, _)| *node).collect();
-        (merged, behind)
+        let stale = self.quorum.replies().iter().filter(|(node, held)| *held != digest && owners.contains(node));
+        let stale = stale.map(|(node, _)| *node).collect();
+        (merged, stale)
     }
 
-    /// Sends the merged state to the replicas that answered with less, without keeping the reader waiting.
+    /// Repairs the stale replicas in the background.
     fn repair_later(&self, owners: &[NodeId], state: &Siblings) {
-        let (merged, behind) = self.behind(owners, state);
-        if behind.is_empty() {
+        let (merged, stale) = self.stale_owners(owners, state);
+        if stale.is_empty() {
             return;
         }
 
-        let count = behind.len();
-        let repair = repair(self.coordinator.clone(), self.scope.trace, self.storage_key.clone(), merged, behind);
-        // Where there is no room for it, the next read repairs.
-        if self.coordinator.finish_later("read-repair", self.scope.work, repair).is_none() {
+        let count = stale.len();
+        let repair = repair(self.coordinator.clone(), self.scope.trace, self.storage_key.clone(), merged, stale);
+        // If the limit on background work is reached, skip the repair. The next read will try again.
+        if self.coordinator.spawn_background("read-repair", self.scope.work, repair).is_none() {
             self.coordinator.meters.read_repairs.count(count);
         }
     }
 
-    /// The same before the reader has its answer, which it gets only if enough of those that answered hold it then.
+    /// Repairs the stale replicas now, and fails unless at least `needed` of the responding replicas then hold the
+    /// state.
     async fn repair_now(self, owners: &[NodeId], state: &Siblings, needed: u8) -> Result<(), ServeError> {
-        let (merged, behind) = self.behind(owners, state);
+        let (merged, stale) = self.stale_owners(owners, state);
         let replied: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
         let Self { coordinator, storage_key, scope, .. } = self;
-        coordinator.meters.read_repairs.count(behind.len());
+        coordinator.meters.read_repairs.count(stale.len());
 
-        let options = scope.until(Instant::now() + coordinator.patience.replica);
-        let one = async |node: &NodeId| {
+        let options = scope.call_options(Instant::now() + coordinator.timeouts.replica);
+        let repair_node = async |node: &NodeId| {
             let outcome = repair_one(coordinator, *node, storage_key, &merged, options).await;
-            let why = format!("could not be repaired: {}", outcome.err()?.reason);
-            Some(Miss { node: *node, why, maybe: false })
+            let reason = format!("could not be repaired: {}", outcome.err()?.reason);
+            Some(ReplicaFailure { node: *node, reason, maybe_applied: false })
         };
-        let failed: Vec<Miss> = join_all(behind.iter().map(one)).await.into_iter().flatten().collect();
+        let failed: Vec<ReplicaFailure> = join_all(stale.iter().map(repair_node)).await.into_iter().flatten().collect();
 
-        let hold = replied.into_iter().filter(|node| failed.iter().all(|miss| miss.node != *node));
-        let hold: Vec<NodeId> = hold.collect();
-        if hold.len() >= usize::from(needed) {
+        let holders = replied.into_iter().filter(|node| failed.iter().all(|miss| miss.node != *node));
+        let holders: Vec<NodeId> = holders.collect();
+        if holders.len() >= usize::from(needed) {
             return Ok(());
         }
-        Err(quorum_error(coordinator, Verb::Read, needed, hold, &failed, false))
+        Err(quorum_error(coordinator, Verb::Read, needed, holders, &failed, false))
     }
 
     fn error(&self, needed: u8) -> ServeError {
-        let got: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
+        let responded: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
         let mut misses = self.quorum.misses().to_vec();
-        misses.extend(self.quorum.waiting().map(|node| silent(node, false)));
-        quorum_error(self.coordinator, Verb::Read, needed, got, &misses, false)
+        misses.extend(self.quorum.waiting().map(|node| timed_out(node, false)));
+        quorum_error(self.coordinator, Verb::Read, needed, responded, &misses, false)
     }
 }
 
-/// Asks one replica, which may be this node's own.
-pub(super) async fn ask_replica(
+/// Reads from one replica, which may be the local one.
+pub(super) async fn read_replica(
     coordinator: Arc<Coordinator>,
     node: NodeId,
     storage_key: StorageKey,
-    wanted: Fetch,
+    fetch_options: FetchOptions,
     options: CallOptions,
-) -> (NodeId, Result<Found, PeerError>) {
+) -> (NodeId, Result<ReplicaResponse, PeerError>) {
     if node == coordinator.id {
-        return (node, own(&coordinator, storage_key, wanted, options).await.map_err(PeerError::from));
+        return (node, read_local(&coordinator, storage_key, fetch_options, options).await.map_err(PeerError::from));
     }
 
-    let began = Instant::now();
+    let started = Instant::now();
     let (key, peers) = (key_ref(&storage_key), &coordinator.peers);
-    let Fetch { digest_only, confirmed } = wanted;
-    // What nodes read for themselves goes alone, since a peer counts it as work that others need not rest for. The other
-    // futures are boxed, since most reads need no room for them.
-    let answer = match () {
+    let FetchOptions { digest_only, confirmed } = fetch_options;
+    // A node's own background reads are not batched with client reads, because the peer must not count them as
+    // foreground load. The other futures are boxed to keep this one small.
+    let response = match () {
         () if digest_only && options.trace != TraceId::NONE => {
             coordinator.digests(confirmed).digest(node, key, confirmed, options).await
         }
-        () if confirmed => Box::pin(peers.confirm(node, key, digest_only, options)).await.and_then(one),
-        () => Box::pin(peers.fetch(node, vec![key], digest_only, options)).await.and_then(one),
+        () if confirmed => Box::pin(peers.confirm(node, key, digest_only, options)).await.and_then(single_result),
+        () => Box::pin(peers.fetch(node, vec![key], digest_only, options)).await.and_then(single_result),
     };
-    (node, timed(&coordinator, began, answer.map(Found::from)))
+    (node, record_latency(&coordinator, started, response.map(ReplicaResponse::from)))
 }
 
-/// Notes how long another replica took, if it has answered.
-fn timed(coordinator: &Coordinator, began: Instant, answer: Result<Found, PeerError>) -> Result<Found, PeerError> {
-    answer.inspect(|_| coordinator.read_hedge.answered(began.elapsed()))
+/// Records the latency of a peer's successful response.
+fn record_latency(coordinator: &Coordinator, started: Instant, response: Result<ReplicaResponse, PeerError>) -> Result<ReplicaResponse, PeerError> {
+    response.inspect(|_| coordinator.read_hedge.record_latency(started.elapsed()))
 }
 
-/// The answer for the only key that was asked for.
-fn one(mut answers: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerError> {
-    answers.pop().ok_or_else(empty_response)?.map_err(PeerError::from)
+/// Extracts the result of a single-key request.
+fn single_result(mut responses: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerError> {
+    responses.pop().ok_or_else(empty_response)?.map_err(PeerError::from)
 }
 
-/// Asks this node's own replica, if it answers reads. A record that may have changed since it was checked is checked
-/// where it is decoded.
-async fn own(base: &Base, storage_key: StorageKey, wanted: Fetch, options: CallOptions) -> Result<Found, ServeError> {
+/// Reads from the local replica, if it serves reads. A full record is verified later, when it is decoded.
+async fn read_local(base: &Base, storage_key: StorageKey, fetch_options: FetchOptions, options: CallOptions) -> Result<ReplicaResponse, ServeError> {
     let epoch = base.replica.wait_until_readable(options.deadline).await?;
-    let found = if wanted.digest_only {
-        let fetched = Box::pin(fetch(base, vec![storage_key], wanted, options.deadline)).await.pop();
+    let response = if fetch_options.digest_only {
+        let fetched = Box::pin(fetch(base, vec![storage_key], fetch_options, options.deadline)).await.pop();
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
-        let ticket = wanted.confirmed.then(|| base.replica.acceptor().ticket(&storage_key));
+        let ticket = fetch_options.confirmed.then(|| base.replica.acceptor().ticket(&storage_key));
         let held = base.replica.fetch_held(vec![storage_key.clone()], Some(options.deadline)).await?;
         let held = held.into_iter().next().unwrap_or_default();
         let is_confirmed = ticket.is_none_or(|ticket| base.replica.confirms(&storage_key, ticket, held.value.as_ref()));
         if is_confirmed { held.into() } else { Fetched::Unconfirmed.into() }
     };
-    base.replica.still_reads(epoch).map(|()| found)
+    base.replica.check_still_readable(epoch).map(|()| response)
 }
 
-/// What this node's replica holds of these keys, checked, for somebody who waits until then; one outcome each.
+/// Reads and verifies local records. Returns one outcome per key.
 pub(crate) async fn fetch(
     base: &Base,
     storage_keys: Vec<StorageKey>,
-    Fetch { digest_only, confirmed }: Fetch,
+    FetchOptions { digest_only, confirmed }: FetchOptions,
     until: Instant,
 ) -> Vec<Result<Fetched, ServeError>> {
     let tickets = storage_keys.iter().filter(|_| confirmed).map(|key| base.replica.acceptor().ticket(key));
@@ -729,7 +733,7 @@ pub(crate) async fn fetch(
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
-    let answer = |(storage_key, held): (&StorageKey, Held)| {
+    let to_fetched = |(storage_key, held): (&StorageKey, Held)| {
         let ticket = tickets.next();
         if let Some(record) = held.value.as_ref().filter(|_| !held.is_checked) {
             base.replica.verify(&storage_key.key, record)?;
@@ -743,21 +747,21 @@ pub(crate) async fn fetch(
             _ => Ok(Fetched::Record(Blob(record))),
         }
     };
-    storage_keys.iter().zip(records).map(answer).collect()
+    storage_keys.iter().zip(records).map(to_fetched).collect()
 }
 
-/// Writes a merged record to replicas that were behind.
+/// Writes a merged record to stale replicas.
 async fn repair(
     coordinator: Arc<Coordinator>,
     trace: TraceId,
     storage_key: StorageKey,
     merged: Bytes,
-    behind: Vec<NodeId>,
+    stale: Vec<NodeId>,
 ) {
-    let options = CallOptions { trace, ..CallOptions::internal(coordinator.patience.replica) };
-    for node in behind {
+    let options = CallOptions { trace, ..CallOptions::internal(coordinator.timeouts.replica) };
+    for node in stale {
         if let Err(error) = repair_one(&coordinator, node, &storage_key, &merged, options).await {
-            tracing::debug!(request = %trace, %node, error = error.reason, "read repair failed; the next read tries again");
+            tracing::debug!(request = %trace, %node, error = error.reason, "read repair failed; the next read will retry");
         }
     }
 }

@@ -1,66 +1,65 @@
-//! When a coordinator asks one replica more because another is slow, and how often it may.
+//! Decides when a read is hedged, which means that one more replica is queried because another is slow.
 //!
-//! A replica is slow when it takes longer than answers take of late. That is extra load, so there is a budget; when
-//! that is spent, or nothing is known yet, the configured time counts, after which a replica is asked whatever it
-//! costs.
+//! A replica is slow if it takes longer than recent responses did. Hedging adds load, so early hedges are limited by a
+//! budget. Once the configured maximum delay has passed, a read is hedged regardless of the budget.
 
 use std::time::Duration;
 
 use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 
-/// The share of answers of late that are not slow: all but what the budget pays for. If it left out fewer, slow
-/// answers, while they are fewer than could be hedged, would be the yardstick, and nothing would be hedged any more.
+/// The percentile of recent latencies that counts as normal. It excludes as many responses as the budget can hedge.
+/// With a higher percentile, a few slow responses would raise the threshold until nothing is hedged.
 const PERCENTILE: f64 = 0.90;
-/// The configured time in terms of the shortest wait, however fast answers are as a rule.
-const SHORTEST: u32 = 5;
-/// What an answer may take beyond the round trip, in parts of it.
-const TRIP_SHARE: u32 = 4;
-/// One for ten reads, and so many at once.
+/// The minimum delay is the configured maximum divided by this.
+const MIN_DELAY_DIVISOR: u32 = 5;
+/// A response may exceed the round-trip time by the round-trip time divided by this.
+const RTT_MARGIN_DIVISOR: u32 = 4;
+/// One hedge per ten reads, with a burst of 50.
 const RULE: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };
 
-/// Patience with replicas that are read.
+/// The hedging policy for reads.
 #[derive(Debug)]
 pub(crate) struct ReadHedge {
     recent: RecentLatency,
     budget: Budget,
-    longest: Duration,
+    max_delay: Duration,
 }
 
 impl ReadHedge {
-    /// After `longest` another replica is asked in any case.
-    pub(crate) fn new(longest: Duration) -> Self {
-        Self { recent: RecentLatency::new(PERCENTILE), budget: Budget::new(RULE), longest }
+    /// Creates a policy that always hedges after `max_delay`.
+    pub(crate) fn new(max_delay: Duration) -> Self {
+        Self { recent: RecentLatency::new(PERCENTILE), budget: Budget::new(RULE), max_delay }
     }
 
-    /// A read of one key begins.
-    pub(crate) fn began(&self) {
+    /// Records the start of a single-key read, which adds to the budget.
+    pub(crate) fn on_read(&self) {
         self.budget.earn();
     }
 
-    /// Another node's replica answered in this time.
-    pub(crate) fn answered(&self, took: Duration) {
-        self.recent.record(took);
+    /// Records the latency of a peer's response.
+    pub(crate) fn record_latency(&self, latency: Duration) {
+        self.recent.record(latency);
     }
 
-    /// How long to wait for replicas, the farthest of which is a round trip of `trip` away, before one counts as slow.
-    pub(crate) fn patience(&self, trip: Duration) -> Duration {
-        self.recent.hedge_delay(self.longest).clamp(self.longest / SHORTEST, self.longest(trip))
+    /// Returns the delay after which a replica counts as slow. `rtt` is the round-trip time to the farthest replica.
+    pub(crate) fn delay(&self, rtt: Duration) -> Duration {
+        self.recent.hedge_delay(self.max_delay).clamp(self.max_delay / MIN_DELAY_DIVISOR, self.max_delay(rtt))
     }
 
-    /// How long to wait for them at most: before a round trip has passed, nobody can have answered.
-    pub(crate) fn longest(&self, trip: Duration) -> Duration {
-        self.longest.max(trip + trip / TRIP_SHARE)
+    /// Returns the maximum delay, which is never below one round trip.
+    pub(crate) fn max_delay(&self, rtt: Duration) -> Duration {
+        self.max_delay.max(rtt + rtt / RTT_MARGIN_DIVISOR)
     }
 
-    /// Whether a round trip takes so long that every read would be hedged: then it is from its beginning on, which
-    /// costs no more.
-    pub(crate) fn is_far(&self, trip: Duration) -> bool {
-        trip >= self.longest
+    /// Checks whether the round trip is so long that every read would be hedged. Hedging from the start then costs
+    /// nothing extra.
+    pub(crate) fn is_far(&self, rtt: Duration) -> bool {
+        rtt >= self.max_delay
     }
 
-    /// Whether a replica more may be asked after so long.
-    pub(crate) fn may(&self, waited: Duration) -> bool {
-        waited >= self.longest || self.budget.take(1, 0)
+    /// Checks whether a read may be hedged after waiting this long, and charges the budget for an early hedge.
+    pub(crate) fn try_hedge(&self, waited: Duration) -> bool {
+        waited >= self.max_delay || self.budget.take(1, 0)
     }
 }
 
@@ -69,48 +68,48 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
-    const LONGEST: Duration = Duration::from_millis(50);
+    const MAX_DELAY: Duration = Duration::from_millis(50);
 
     #[test]
-    fn patience_follows_what_answers_take_within_its_bounds() {
-        let hedge = ReadHedge::new(LONGEST);
-        assert_eq!(hedge.patience(MS), LONGEST / 2);
-        (0..1_000).for_each(|_| hedge.answered(Duration::from_micros(300)));
-        assert_eq!(hedge.patience(MS), LONGEST / 5);
-        (0..10_000).for_each(|_| hedge.answered(Duration::from_millis(20)));
+    fn delay_follows_latency_within_bounds() {
+        let hedge = ReadHedge::new(MAX_DELAY);
+        assert_eq!(hedge.delay(MS), MAX_DELAY / 2);
+        (0..1_000).for_each(|_| hedge.record_latency(Duration::from_micros(300)));
+        assert_eq!(hedge.delay(MS), MAX_DELAY / 5);
+        (0..10_000).for_each(|_| hedge.record_latency(Duration::from_millis(20)));
         assert!(
-            hedge.patience(MS) >= Duration::from_millis(30) && hedge.patience(MS) < LONGEST,
+            hedge.delay(MS) >= Duration::from_millis(30) && hedge.delay(MS) < MAX_DELAY,
             "{:?}",
-            hedge.patience(MS)
+            hedge.delay(MS)
         );
-        (0..10_000).for_each(|_| hedge.answered(Duration::from_secs(1)));
-        assert_eq!(hedge.patience(MS), LONGEST);
+        (0..10_000).for_each(|_| hedge.record_latency(Duration::from_secs(1)));
+        assert_eq!(hedge.delay(MS), MAX_DELAY);
     }
 
     #[test]
-    fn answers_that_the_budget_could_hedge_do_not_become_the_yardstick() {
-        let hedge = ReadHedge::new(LONGEST);
-        (0..10_000).for_each(|number| hedge.answered(if number % 12 == 0 { LONGEST } else { MS }));
-        assert_eq!(hedge.patience(MS), LONGEST / 5);
+    fn rare_slow_responses_do_not_raise_the_delay() {
+        let hedge = ReadHedge::new(MAX_DELAY);
+        (0..10_000).for_each(|number| hedge.record_latency(if number % 12 == 0 { MAX_DELAY } else { MS }));
+        assert_eq!(hedge.delay(MS), MAX_DELAY / 5);
     }
 
     #[test]
-    fn on_far_paths_nobody_is_slow_before_a_round_trip_has_passed() {
-        let hedge = ReadHedge::new(LONGEST);
-        (0..1_000).for_each(|_| hedge.answered(LONGEST * 12));
+    fn delay_is_at_least_one_round_trip() {
+        let hedge = ReadHedge::new(MAX_DELAY);
+        (0..1_000).for_each(|_| hedge.record_latency(MAX_DELAY * 12));
         assert_eq!([10, 50, 600].map(|ms| hedge.is_far(MS * ms)), [false, true, true]);
-        assert_eq!([10, 40, 600].map(|ms| hedge.patience(MS * ms)), [LONGEST, LONGEST, MS * 750]);
+        assert_eq!([10, 40, 600].map(|ms| hedge.delay(MS * ms)), [MAX_DELAY, MAX_DELAY, MS * 750]);
     }
 
     #[test]
-    fn a_tenth_of_reads_may_be_hedged_early_and_all_after_the_longest_wait() {
-        let hedge = ReadHedge::new(LONGEST);
+    fn budget_limits_only_early_hedges() {
+        let hedge = ReadHedge::new(MAX_DELAY);
         let early = (0..10_000).filter(|_| {
-            hedge.began();
-            hedge.may(LONGEST / 2)
+            hedge.on_read();
+            hedge.try_hedge(MAX_DELAY / 2)
         });
         let early = early.count();
         assert!((1_000..=1_060).contains(&early), "{early}");
-        assert!((0..100).all(|_| hedge.may(LONGEST)));
+        assert!((0..100).all(|_| hedge.try_hedge(MAX_DELAY)));
     }
 }

@@ -1,5 +1,5 @@
-//! What a coordinator asks the other owners of a key before it writes, where it may lack something: an earlier attempt
-//! at the same write, what replaced that, or what its writer has seen.
+//! Reads a key from the other owners before a write. The coordinator does this if it may lack an earlier attempt of the
+//! same write, the version that replaced that attempt, or a version that the client has seen.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,24 +13,24 @@ use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, Fetch, are_enough, get};
+use crate::replication::coordinate::{Coordinator, FetchOptions, has_quorums, get};
 use crate::replication::replica::Apply;
 use crate::replication::replica::places::{Owners, key_ref};
 use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
 use crate::wire::rpc::{Fetched, Reply, Request};
 
-/// Share of the time left that is spent on it.
-const SHARE: u32 = 3;
-/// How many times as long as enough answers took further ones are waited for.
+/// The read may use the remaining time divided by this.
+const TIME_DIVISOR: u32 = 3;
+/// After a quorum has responded, stragglers get this multiple of the time that the quorum took.
 const STRAGGLER_FACTOR: u32 = 3;
-/// How long they are waited for at least; at most the time after which reads are hedged.
+/// The minimum wait for stragglers. The maximum is the hedge delay of reads.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
-/// Merges into this replica what the other owners hold of a key, as far as they answer. Returns whether one of them
-/// knows that this write of it was replaced. If its name says that it was sent twice, the question is their notice of
-/// that.
-pub(super) async fn learn(
+/// Merges the other owners' records of a key into the local replica, as far as they respond in time. Returns whether
+/// any owner reports `request` as already replaced. If `request` has the retry flag, the query also makes the owners
+/// store a retry marker.
+pub(super) async fn read_peers(
     coordinator: &Arc<Coordinator>,
     storage_key: &StorageKey,
     request: Option<RequestId>,
@@ -38,24 +38,25 @@ pub(super) async fn learn(
     needed: [u8; 2],
     scope: RequestScope<'_>,
 ) -> bool {
-    // One that is silent, perhaps the reason for the retry, must leave time for the write itself.
+    // An unresponsive owner, which may be the cause of the retry, must leave time for the write itself.
     let now = Instant::now();
-    let patience = (scope.deadline.saturating_duration_since(now) / SHARE).min(coordinator.patience.replica / 2);
-    let until = scope.until(now + patience);
+    let timeout = (scope.deadline.saturating_duration_since(now) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);
+    let options = scope.call_options(now + timeout);
 
-    let is_asked = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
-    let asked = owners.all().into_iter().filter(is_asked).map(async |node| {
-        let record = get::ask_replica(coordinator.clone(), node, storage_key.clone(), Fetch::RECORD, until);
-        join(record, was_replaced(&coordinator.peers, node, storage_key, request, until)).await
+    let is_reachable_peer = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
+    let requests = owners.all().into_iter().filter(is_reachable_peer).map(async |node| {
+        let record = get::read_replica(coordinator.clone(), node, storage_key.clone(), FetchOptions::RECORD, options);
+        join(record, was_replaced(&coordinator.peers, node, storage_key, request, options)).await
     });
-    let mut answers: FuturesUnordered<_> = asked.collect();
+    let mut responses: FuturesUnordered<_> = requests.collect();
 
-    let mut heard = vec![coordinator.id];
+    let mut responded = vec![coordinator.id];
     let mut is_replaced = false;
-    let mut give_up = now + patience;
-    // What is missed is recognised later, by its request id: better a version too many for a while than a long wait.
-    while let Ok(Some(((node, record), told))) = timeout_at(give_up, answers.next()).await {
-        let why = match record.map(|found| found.fetched) {
+    let mut give_up = now + timeout;
+    // A duplicate that is missed here is removed later by its request ID, so a temporary sibling is better than a long
+    // wait.
+    while let Ok(Some(((node, record), replaced_there))) = timeout_at(give_up, responses.next()).await {
+        let failure = match record.map(|found| found.fetched) {
             Ok(Fetched::Record(record)) => {
                 let apply =
                     Apply { storage_key: storage_key.clone(), record: record.0, hints: Vec::new(), unsynced: false };
@@ -67,27 +68,26 @@ pub(super) async fn learn(
             Ok(_) => None,
             Err(error) => Some(error.reason),
         };
-        if let Some(error) = &why {
-            tracing::debug!(request = %scope.trace, %node, error, "could not learn what an owner holds before a write");
+        if let Some(error) = &failure {
+            tracing::debug!(request = %scope.trace, %node, error, "failed to read from an owner before a write");
         }
 
-        is_replaced |= told == Some(true);
-        if why.is_none() && told.is_some() {
-            heard.push(node);
+        is_replaced |= replaced_there == Some(true);
+        if failure.is_none() && replaced_there.is_some() {
+            responded.push(node);
         }
 
-        if are_enough(owners, needed, |owner| heard.contains(owner)) {
+        if has_quorums(owners, needed, |owner| responded.contains(owner)) {
             let grace = (now.elapsed() * STRAGGLER_FACTOR).max(STRAGGLER_GRACE);
-            give_up = (now + patience).min(Instant::now() + grace.min(coordinator.patience.hedge));
+            give_up = (now + timeout).min(Instant::now() + grace.min(coordinator.timeouts.hedge));
         }
     }
 
-    coordinator.passed(scope.stages, Stage::PutLearn, now);
+    coordinator.record_stage(scope.stages, Stage::PutLearn, now);
     is_replaced
 }
 
-/// Whether a write was replaced, as this owner knows. One that speaks the first protocol only remembers nothing of
-/// that.
+/// Asks an owner whether a request was replaced. An owner on protocol version 1 keeps no such record.
 async fn was_replaced(
     peers: &Peers,
     node: NodeId,
@@ -96,8 +96,8 @@ async fn was_replaced(
     options: CallOptions,
 ) -> Option<bool> {
     let Some(request) = request.filter(|_| !peers.state(node).uses_first_protocol()) else { return Some(false) };
-    let asked = Request::WasReplaced { slot: key_ref(storage_key), request };
-    match peers.request(node, asked, options).await {
+    let message = Request::WasReplaced { slot: key_ref(storage_key), request };
+    match peers.request(node, message, options).await {
         Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
         _ => None,
     }

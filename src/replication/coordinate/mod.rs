@@ -1,4 +1,14 @@
-//! The coordinator of one request: drives the decisions of [`crate::replication::quorum`] against replicas.
+//! Coordinates client requests: sends the replica requests that [`crate::replication::quorum`] decides on.
+//!
+//! | Request | Start at | Then |
+//! |---|---|---|
+//! | put | `put` | `put_context`, `key_write`, `put_batcher`, `fanout`; `overwrite` and `peer_read` for special cases |
+//! | overwrite, conditional write, command | `consensus` | |
+//! | get | `get` | `fast_get`, `digests`, `hedge` |
+//! | scan, watch | `scan`, `changes` | |
+//! | backup, restore | `records`, `restore` | |
+//!
+//! `outbox` batches the messages to each peer.
 
 mod changes;
 pub(crate) mod consensus;
@@ -23,107 +33,108 @@ mod table;
 pub(crate) mod twins;
 
 pub(crate) use changes::changes;
-pub(crate) use coordination::{Outcomes, Put};
-pub(crate) use coordinator::{Coordinator, Patience};
-pub(crate) use get::{Fetch, Reader, fetch, get, span as get_span};
+pub(crate) use coordination::{PutOutcomes, ClientPut};
+pub(crate) use coordinator::{Coordinator, ReplicaTimeouts};
+pub(crate) use get::{FetchOptions, ClientKind, fetch, get, span as get_span};
 pub(crate) use glance::begin_get;
 pub(crate) use put::{begin_put, put};
 pub(crate) use scan::{live_page, page, scan};
-pub(crate) use table::Table;
+pub(crate) use table::PutBatcher;
 
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
-use crate::replication::quorum::Miss;
+use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::places::Owners;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
 
-/// The policy of a namespace, or an error that names those there are.
+/// Returns the policy of a namespace, or an error that lists the existing namespaces.
 fn policy<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a NamespacePolicy, ServeError> {
     view.policy(namespace).ok_or_else(|| {
         let known: Vec<String> = view.namespaces().map(|(name, _)| name.to_string()).collect();
         ServeError::Invalid(format!(
-            "there is no namespace {namespace}: this cluster has {}; more are added in every node's configuration",
+            "there is no namespace {namespace}: this cluster has {}; to add one, list it in every node's configuration",
             known.join(", ")
         ))
     })
 }
 
-/// The ring that places the keys of a namespace.
+/// Returns the ring that places the keys of a namespace.
 fn ring<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Ring, ServeError> {
     view.copies(namespace)
         .and_then(|copies| view.ring(copies))
         .ok_or_else(|| ServeError::Internal("a ring is missing".to_owned()))
 }
 
-/// How many replicas must answer. More than there are nodes can never be had: that is said before anything happens.
-fn needed(
+/// Returns the quorum size. Fails early if it exceeds the number of nodes.
+fn quorum_size(
     view: &ClusterView,
     policy: &NamespacePolicy,
     verb: Verb,
-    asked: Option<Consistency>,
+    requested: Option<Consistency>,
 ) -> Result<u8, ServeError> {
-    let (letter, standard) = match verb {
+    let (letter, default) = match verb {
         Verb::Write => ("W", policy.w),
         Verb::Read => ("R", policy.r),
     };
-    let needed = asked.unwrap_or(standard).needed(policy.n);
+    let needed = requested.unwrap_or(default).needed(policy.n);
     let needed = needed.map_err(|error| ServeError::Invalid(format!("{letter}: {error}")))?;
 
     let members = view.members().len();
     if usize::from(needed) > members {
-        let text = format!("{letter} asks for {needed} replicas, and the cluster has {members} nodes");
-        // One that owns nothing, yet or any more, may not have heard of the others.
-        let knows = view.layout().current.has(&view.info().node);
-        return Err(if knows { ServeError::Invalid(text) } else { ServeError::Unavailable(text) });
+        let text = format!("{letter} requires {needed} replicas, but the cluster has {members} nodes");
+        // A node that is not in the layout may not know all members, so its error is retryable.
+        let is_in_layout = view.layout().current.has(&view.info().node);
+        return Err(if is_in_layout { ServeError::Invalid(text) } else { ServeError::Unavailable(text) });
     }
     Ok(needed)
 }
 
-/// How many of those whom reads ask must have a write, and of the other owners while ownership changes: all where what
-/// is asked for is above their number of copies.
-fn needed_to_write(
+/// Returns the write quorum among the current owners, and among the other owners during an ownership change. The second
+/// is capped at the other layout's replica count.
+fn write_quorums(
     view: &ClusterView,
     namespace: &Namespace,
     policy: &NamespacePolicy,
-    asked: Option<Consistency>,
+    requested: Option<Consistency>,
 ) -> Result<[u8; 2], ServeError> {
-    let first = needed(view, policy, Verb::Write, asked)?;
+    let first = quorum_size(view, policy, Verb::Write, requested)?;
     let Some(other) = view.other_policy(namespace).filter(|other| other.n != policy.n) else { return Ok([first; 2]) };
-    Ok([first, needed(view, &other, Verb::Write, asked.map(|asked| asked.within(other.n)))?])
+    Ok([first, quorum_size(view, &other, Verb::Write, requested.map(|requested| requested.within(other.n)))?])
 }
 
-/// Where there are no others, since both are the same nodes, the more of both is needed.
-fn of_both(needed: [u8; 2], owners: Owners<'_>) -> [u8; 2] {
+/// If the old and new owners are the same nodes, applies the larger quorum to both.
+fn joint_quorums(needed: [u8; 2], owners: Owners<'_>) -> [u8; 2] {
     if owners.other.is_empty() { [needed[0].max(needed[1]); 2] } else { needed }
 }
 
-/// Whether so many of the owners count, and of the others where there are some: all where there are fewer.
-fn are_enough(owners: Owners<'_>, needed: [u8; 2], counts: impl Fn(&NodeId) -> bool) -> bool {
+/// Checks whether both owner sets have their quorum of nodes for which `counts` is true. A quorum is capped at the size
+/// of its set.
+fn has_quorums(owners: Owners<'_>, needed: [u8; 2], counts: impl Fn(&NodeId) -> bool) -> bool {
     let has_enough = |(side, needed): (&[NodeId], u8)| {
         side.iter().filter(|owner| counts(owner)).count() >= usize::from(needed).min(side.len())
     };
     [owners.read, owners.other].into_iter().zip(needed).all(has_enough)
 }
 
-/// A node that was asked and had not answered when the time was up.
-fn silent(node: NodeId, maybe: bool) -> Miss {
-    Miss { node, why: "did not answer before the deadline".to_owned(), maybe }
+/// Returns the failure of a node that did not respond before the deadline.
+fn timed_out(node: NodeId, maybe_applied: bool) -> ReplicaFailure {
+    ReplicaFailure { node, reason: "did not respond before the deadline".to_owned(), maybe_applied }
 }
 
-/// The error of a quorum that was not met.
+/// Builds and counts the error for a quorum that was not met.
 fn quorum_error(
     base: &Base,
     verb: Verb,
     needed: u8,
-    got: impl IntoIterator<Item = NodeId>,
-    misses: &[Miss],
+    responded: impl IntoIterator<Item = NodeId>,
+    misses: &[ReplicaFailure],
     may_appear: bool,
 ) -> ServeError {
     base.meters.quorum_failures.increment();
     let view = base.view();
-    let missing = misses.iter().map(|miss| (view.name_of(miss.node), miss.why.clone())).collect();
-    let got = got.into_iter().map(|node| view.name_of(node)).collect();
-    ServeError::Quorum(Box::new(QuorumError { verb, needed, got, missing, may_appear, trace: None }))
+    let missing = misses.iter().map(|miss| (view.name_of(miss.node), miss.reason.clone())).collect();
+    let responded = responded.into_iter().map(|node| view.name_of(node)).collect();
+    ServeError::Quorum(Box::new(QuorumError { verb, needed, got: responded, missing, may_appear, trace: None }))
 }

@@ -1,10 +1,11 @@
-//! What is sent to one peer at the same time goes as one message.
+//! Batches concurrent requests to the same peer into one message.
 //!
-//! Coordinators post what they have for a peer, and wait for nothing here. The first that is posted to a peer starts a
-//! task for the message, which lets everybody else who is ready post, too, and then sends what has gathered. So a bunch
-//! of requests costs one frame, one task, one timer and one answer; one that comes alone costs what it always did.
+//! Posting an item never waits. The first item for a peer spawns a task, which lets the other runnable tasks post
+//! theirs and then sends everything. A burst of requests therefore costs one frame, one task, one timer and one
+//! response, and a single request is not delayed.
 //!
-//! Where requests are spread over several lanes, each goes by itself, so that a lost packet holds up few.
+//! If the connection spreads requests over several lanes, each item is sent separately, so that a lost packet delays
+//! few requests.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -21,35 +22,35 @@ use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_res
 use crate::model::types::{NodeId, TraceId};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
-/// Parcels of one message.
-const PARCELS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
-/// Bytes after which a message takes no further parcel: it is to fit on a lane.
+/// The maximum number of items in a message.
+const ITEMS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
+/// The size limit of a message with several items, which has to fit on a lane.
 const BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
 
-/// Something for a peer.
-pub(super) trait Parcel: Send + Sized + 'static {
-    /// Bytes that it takes in a message, about.
+/// A request to a peer that can share a message with others.
+pub(super) trait OutboxItem: Send + Sized + 'static {
+    /// Returns the approximate encoded size.
     fn size(&self) -> usize;
 
-    /// For whom, until when, and by which layout.
+    /// Returns the trace ID, deadline and layout version of the request.
     fn options(&self) -> CallOptions;
 
-    /// The request that it is a part of, for traces.
+    /// Returns the span of the originating request.
     fn span(&self) -> Option<Id>;
 
-    /// Sends one message, and tells everybody who waits what came of it.
+    /// Sends one message and delivers the result of each item.
     fn send(message: Vec<Self>, peers: &Peers, node: NodeId) -> impl Future<Output = ()> + Send;
 }
 
-/// What waits to be sent, by peer.
+/// The queued items for each peer.
 pub(crate) struct Outbox<P> {
     peers: Arc<Peers>,
     env: Env,
     waiting: Mutex<BTreeMap<NodeId, Vec<P>>>,
 }
 
-impl<P: Parcel> Outbox<P> {
-    /// An empty one. What it sends, it sends in this scope.
+impl<P: OutboxItem> Outbox<P> {
+    /// Creates an empty outbox whose tasks run in the scope of `env`.
     pub(super) fn new(peers: Arc<Peers>, env: Env) -> Arc<Self> {
         Arc::new(Self { peers, env, waiting: Mutex::default() })
     }
@@ -58,12 +59,12 @@ impl<P: Parcel> Outbox<P> {
         self.waiting.lock()
     }
 
-    /// Posts something to a peer.
-    pub(super) fn post(self: &Arc<Self>, node: NodeId, parcel: P) {
+    /// Queues an item for a peer.
+    pub(super) fn post(self: &Arc<Self>, node: NodeId, item: P) {
         let is_first = {
             let mut waiting = self.lock();
             let waiting = waiting.entry(node).or_default();
-            waiting.push(parcel);
+            waiting.push(item);
             waiting.len() == 1
         };
         if is_first {
@@ -72,24 +73,24 @@ impl<P: Parcel> Outbox<P> {
     }
 }
 
-/// Takes what has gathered for a peer, also if its task is dropped before that: parcels would keep their node alive for
-/// ever.
-struct Delivery<P: Parcel>(Option<Arc<Outbox<P>>>, NodeId);
+/// Sends the queued items for one peer. It also removes them if its task is dropped before running, because they hold
+/// references that would keep the node alive.
+struct Delivery<P: OutboxItem>(Option<Arc<Outbox<P>>>, NodeId);
 
-impl<P: Parcel> Delivery<P> {
+impl<P: OutboxItem> Delivery<P> {
     fn take(&mut self) -> Option<(Vec<P>, Arc<Outbox<P>>)> {
         let outbox = self.0.take()?;
-        let parcels = outbox.lock().remove(&self.1)?;
-        Some((parcels, outbox))
+        let items = outbox.lock().remove(&self.1)?;
+        Some((items, outbox))
     }
 
     async fn run(mut self) {
-        others_first().await;
-        let Some((parcels, outbox)) = self.take() else { return };
+        yield_once().await;
+        let Some((items, outbox)) = self.take() else { return };
         let (peers, node) = (&outbox.peers, self.1);
 
-        let most = if peers.state(node).accepts_batches() { PARCELS_MAX } else { 1 };
-        let mut messages = messages(parcels, most);
+        let max_items = if peers.state(node).accepts_batches() { ITEMS_MAX } else { 1 };
+        let mut messages = messages(items, max_items);
         match messages.len() {
             1 => P::send(messages.remove(0), peers, node).await,
             _ => drop(join_all(messages.into_iter().map(|message| P::send(message, peers, node))).await),
@@ -97,15 +98,15 @@ impl<P: Parcel> Delivery<P> {
     }
 }
 
-impl<P: Parcel> Drop for Delivery<P> {
+impl<P: OutboxItem> Drop for Delivery<P> {
     fn drop(&mut self) {
         drop(self.take());
     }
 }
 
-/// Lets the tasks run that are ready. Tokio's `yield_now` would wait until none is, as the writers of lanes do: the
-/// message would miss the packet in which the peer gets its answers.
-async fn others_first() {
+/// Yields once to the runnable tasks. Tokio's `yield_now` would wait until no task is runnable, as the lane writers do,
+/// and the message would miss the packet that carries the responses to the same peer.
+async fn yield_once() {
     let mut has_waited = false;
     poll_fn(|context| {
         if std::mem::replace(&mut has_waited, true) {
@@ -117,26 +118,27 @@ async fn others_first() {
     .await;
 }
 
-/// What goes together: of one layout, not more than `most`, and not too large. Unlike in repair, the parcel that would
-/// overfill a message begins the next: one that is too large for a lane would wait behind bulk work.
-fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
+/// Splits items into messages that have one layout version, at most `max_items` items and a bounded size. An item that
+/// would exceed the size starts the next message, because a message too large for a lane would queue behind bulk
+/// traffic.
+fn messages<P: OutboxItem>(items: Vec<P>, max_items: usize) -> Vec<Vec<P>> {
     let mut messages: Vec<Vec<P>> = Vec::with_capacity(1);
     let mut bytes = 0;
-    let room = parcels.len().min(most);
-    for parcel in parcels {
-        let size = parcel.size();
+    let capacity = items.len().min(max_items);
+    for item in items {
+        let size = item.size();
         bytes += size;
         let fits = |message: &&mut Vec<P>| {
-            let is_alike = message.first().is_some_and(|first| first.options().layout == parcel.options().layout);
-            is_alike && message.len() < most && bytes <= BYTES_MAX
+            let is_same_layout = message.first().is_some_and(|first| first.options().layout == item.options().layout);
+            is_same_layout && message.len() < max_items && bytes <= BYTES_MAX
         };
 
         match messages.last_mut().filter(fits) {
-            Some(message) => message.push(parcel),
+            Some(message) => message.push(item),
             None => {
                 bytes = size;
-                let mut message = Vec::with_capacity(room);
-                message.push(parcel);
+                let mut message = Vec::with_capacity(capacity);
+                message.push(item);
                 messages.push(message);
             }
         }
@@ -144,39 +146,39 @@ fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
     messages
 }
 
-/// Asks a peer one question for several requests. Returns the part of each in the answer, which `parts` takes apart.
-/// Each request is told of in the traces and explanations of its own.
-pub(super) async fn ask_for_all<T>(
+/// Sends one message on behalf of several items, and returns each item's result, which `split` extracts from the
+/// response. Each item gets its own span and `explain` entry.
+pub(super) async fn send_batch<T>(
     peers: &Peers,
     node: NodeId,
     verb: &'static str,
-    question: Request,
-    askers: &[impl Parcel],
-    parts: impl FnOnce(Reply) -> Result<Vec<Result<T, ServeError>>, PeerError>,
+    request: Request,
+    items: &[impl OutboxItem],
+    split: impl FnOnce(Reply) -> Result<Vec<Result<T, ServeError>>, PeerError>,
 ) -> Vec<Result<T, PeerError>> {
-    // Until the latest of their deadlines: they were posted at the same time.
-    let Some(options) = askers.iter().map(Parcel::options).max_by_key(|options| options.deadline) else {
+    // The items were posted at about the same time, so use the latest deadline.
+    let Some(options) = items.iter().map(OutboxItem::options).max_by_key(|options| options.deadline) else {
         return Vec::new();
     };
-    let mut calls = Vec::with_capacity(askers.len());
-    for asker in askers {
-        let trace = asker.options().trace;
-        let span = tracing::debug_span!(parent: asker.span(), "peer_call", %node, verb);
+    let mut calls = Vec::with_capacity(items.len());
+    for item in items {
+        let trace = item.options().trace;
+        let span = tracing::debug_span!(parent: item.span(), "peer_call", %node, verb);
         calls.push((span, trace, peers.call_recorder().call_started(trace, node, verb)));
     }
 
-    let answer = peers.request(node, question, CallOptions { trace: TraceId::NONE, ..options }).await.and_then(parts);
+    let result = peers.request(node, request, CallOptions { trace: TraceId::NONE, ..options }).await.and_then(split);
 
-    let mut outcomes = answer.map(Vec::into_iter);
+    let mut outcomes = result.map(Vec::into_iter);
     let end = |(_span, trace, note)| {
-        let answer = match &mut outcomes {
+        let result = match &mut outcomes {
             Ok(outcomes) => {
                 outcomes.next().ok_or_else(empty_response).and_then(|outcome| outcome.map_err(PeerError::from))
             }
             Err(error) => Err(error.clone()),
         };
-        peers.call_recorder().call_completed(trace, note, || answer.as_ref().err().map(|error| error.reason.clone()));
-        answer
+        peers.call_recorder().call_completed(trace, note, || result.as_ref().err().map(|error| error.reason.clone()));
+        result
     };
     calls.into_iter().map(end).collect()
 }
@@ -187,9 +189,9 @@ mod tests {
 
     use super::*;
 
-    struct Sized(usize, u64);
+    struct TestItem(usize, u64);
 
-    impl Parcel for Sized {
+    impl OutboxItem for TestItem {
         fn size(&self) -> usize {
             self.0
         }
@@ -206,17 +208,17 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_bounded_in_parcels_and_bytes_and_goes_by_one_layout() {
-        let counts = |sizes: &[usize], most: usize| -> Vec<usize> {
-            messages(sizes.iter().map(|size| Sized(*size, 1)).collect(), most).iter().map(Vec::len).collect()
+    fn messages_are_split_by_count_size_and_layout() {
+        let counts = |sizes: &[usize], max_items: usize| -> Vec<usize> {
+            messages(sizes.iter().map(|size| TestItem(*size, 1)).collect(), max_items).iter().map(Vec::len).collect()
         };
-        assert_eq!(counts(&[1; PARCELS_MAX + 1], PARCELS_MAX), [PARCELS_MAX, 1]);
-        assert_eq!(counts(&[1; 3], 1), [1, 1, 1], "for a peer that takes no more");
+        assert_eq!(counts(&[1; ITEMS_MAX + 1], ITEMS_MAX), [ITEMS_MAX, 1]);
+        assert_eq!(counts(&[1; 3], 1), [1, 1, 1], "a peer without batching gets one item per message");
         assert_eq!(
-            counts(&[BYTES_MAX / 2, BYTES_MAX / 4, BYTES_MAX / 2, 1, 4 * BYTES_MAX, 1], PARCELS_MAX),
+            counts(&[BYTES_MAX / 2, BYTES_MAX / 4, BYTES_MAX / 2, 1, 4 * BYTES_MAX, 1], ITEMS_MAX),
             [2, 2, 1, 1]
         );
-        let layouts = messages(vec![Sized(1, 1), Sized(1, 1), Sized(1, 2)], PARCELS_MAX);
+        let layouts = messages(vec![TestItem(1, 1), TestItem(1, 1), TestItem(1, 2)], ITEMS_MAX);
         assert_eq!(layouts.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1]);
     }
 }

@@ -1,45 +1,45 @@
-//! A put at its coordinator. Each key becomes an [`Entry`].
+//! The entry point for a put at its coordinator. Each key becomes a [`KeyWrite`].
 //!
-//! Overwrites and conditional writes go to [`consensus`](crate::replication::coordinate::consensus). Other writes enter the [`Table`]:
-//! this node assigns the dot and stores the version, sends it to the other owners, and acknowledges at W.
+//! Overwrites and conditional writes go to [`consensus`](super::consensus). Other writes go to the [`PutBatcher`]: this
+//! node assigns the dot and stores the version, sends it to the other owners, and acknowledges at W.
 
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::replication::coordinate::coordination::{Answer, Coordination, Outcomes, Put};
-use crate::replication::coordinate::entry::{Entry, Step};
-use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Stages};
-use crate::replication::coordinate::table::{Entering, Table};
+use crate::replication::coordinate::coordination::{PutResponder, PutContext, PutOutcomes, ClientPut};
+use crate::replication::coordinate::entry::{KeyWrite, WriteStep};
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, StageTimings};
+use crate::replication::coordinate::table::{BatcherGuard, PutBatcher};
 use crate::replication::replica::stopped_midway;
 
-/// Writes each item, for whoever waits for it in a task.
-pub(crate) async fn put(table: &Arc<Table>, put: Put, scope: RequestScope<'_>) -> Outcomes {
-    let (sender, answered) = oneshot::channel();
-    let answer = move |outcomes, stages: &Stages| drop(sender.send((outcomes, stages.clone())));
-    begin_put(table, put, scope.to_owned(), Box::new(answer));
+/// Writes the items of a request and waits for their outcomes.
+pub(crate) async fn put(batcher: &Arc<PutBatcher>, put: ClientPut, scope: RequestScope<'_>) -> PutOutcomes {
+    let (sender, receiver) = oneshot::channel();
+    let respond = move |outcomes, stages: &StageTimings| drop(sender.send((outcomes, stages.clone())));
+    begin_put(batcher, put, scope.to_owned(), Box::new(respond));
 
-    let (outcomes, stages) = answered.await.map_err(|_| stopped_midway())?;
+    let (outcomes, stages) = receiver.await.map_err(|_| stopped_midway())?;
     scope.stages.add(&stages);
     outcomes
 }
 
-/// Begins to write each item, and waits for nothing.
-pub(crate) fn begin_put(table: &Arc<Table>, put: Put, scope: OwnedScope, answer: Answer) {
-    let Some((request, items)) = Coordination::begin(&table.coordinator, put, scope, answer) else { return };
+/// Starts a put and returns without waiting. `respond` receives the result.
+pub(crate) fn begin_put(batcher: &Arc<PutBatcher>, put: ClientPut, scope: OwnedScope, respond: PutResponder) {
+    let Some((request, items)) = PutContext::begin(&batcher.coordinator, put, scope, respond) else { return };
 
-    let mut table = Entering::new(table);
-    for (at, item) in items.into_iter().enumerate() {
-        match Entry::new(&request, at, &item) {
-            Ok(entry) if entry.needs_consensus(&item) => entry.propose(item),
-            Ok(mut entry) if entry.is_plain(&item) => {
-                let mint = entry.version(item);
-                table.add(entry, mint);
+    let mut batcher = BatcherGuard::new(batcher);
+    for (index, item) in items.into_iter().enumerate() {
+        match KeyWrite::new(&request, index, &item) {
+            Ok(write) if write.needs_consensus(&item) => write.propose(item),
+            Ok(mut write) if write.is_plain(&item) => {
+                let mint = write.build_mint(item);
+                batcher.add(write, mint);
             }
-            Ok(entry) => entry.go_on_alone(Step::Prepare(Box::new(item))),
-            Err(error) => request.note(at, Err(error)),
+            Ok(write) => write.spawn_from(WriteStep::Prepare(Box::new(item))),
+            Err(error) => request.set_outcome(index, Err(error)),
         }
     }
-    table.close();
+    batcher.close();
     request.release();
 }

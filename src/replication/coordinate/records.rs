@@ -1,4 +1,4 @@
-//! Reading whole records, tombstones and contexts included, as a quorum of their owners holds them: for backups.
+//! Quorum reads of whole records, including tombstones and contexts, for backups.
 
 use std::sync::Arc;
 
@@ -10,40 +10,40 @@ use crate::model::record;
 use crate::model::types::{Consistency, Namespace};
 use crate::model::version::Siblings;
 use crate::placement::view::ClusterView;
-use crate::replication::coordinate::get::{self, Level, Mode};
+use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scan::Scan;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, needed, policy, ring};
-use crate::replication::replica::places::Places;
+use crate::replication::coordinate::{Coordinator, quorum_size, policy, ring};
+use crate::replication::replica::places::KeyLocator;
 use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Fetched, ServeError, Verb};
 
-/// How many replicas must answer: a majority, unless somebody says otherwise, since one may lag whatever R is.
-pub(super) fn answering(
+/// Returns the read quorum for a backup. The default is at least a majority, because any one replica may lag.
+pub(super) fn backup_quorum(
     view: &ClusterView,
     namespace: &Namespace,
-    asked: Option<Consistency>,
+    requested: Option<Consistency>,
 ) -> Result<u8, ServeError> {
     let policy = policy(view, namespace)?;
-    let standard = needed(view, policy, Verb::Read, asked)?;
+    let quorum = quorum_size(view, policy, Verb::Read, requested)?;
     let members = u8::try_from(view.members().len()).unwrap_or(u8::MAX);
-    Ok(if asked.is_some() { standard } else { standard.max((policy.n / 2 + 1).min(members)) })
+    Ok(if requested.is_some() { quorum } else { quorum.max((policy.n / 2 + 1).min(members)) })
 }
 
-/// What is told of a record.
-fn told(places: &Places, stored: &Bytes, state: &Siblings, digest_only: bool) -> Fetched {
+/// Converts a merged state to a record or digest for the response.
+fn to_fetched(locator: &KeyLocator, stored: &Bytes, state: &Siblings, digest_only: bool) -> Fetched {
     if state.is_empty() {
         return Fetched::Missing;
     }
-    let encoded = record::encode(places.hash(), stored, state);
+    let encoded = record::encode(locator.hash(), stored, state);
     match record::digest(&encoded) {
         Some(digest) if digest_only => Fetched::Digest(digest),
         _ => Fetched::Record(Blob(encoded)),
     }
 }
 
-/// Reads a page.
+/// Reads one page of records.
 pub(crate) async fn page(
     coordinator: &Arc<Coordinator>,
     request: RecordsPageRequest,
@@ -52,7 +52,7 @@ pub(crate) async fn page(
     let RecordsPageRequest { namespace, cursor, r, digest_only } = request;
     let view = coordinator.view();
     let ring = ring(&view, &namespace)?;
-    let needed = answering(&view, &namespace, r)?;
+    let needed = backup_quorum(&view, &namespace, r)?;
     let prefix = record::namespaced_key(&namespace, b"");
     // A backup keeps explicit deletes, so that restoring it applies them. It omits expired records.
     let wall_ms = coordinator.env.wall_ms();
@@ -69,22 +69,22 @@ pub(crate) async fn page(
     };
 
     let show = |stored: &Bytes, _: &Bytes, state: &Siblings| {
-        let told = told(&coordinator.places, stored, state, digest_only);
-        let size = if let Fetched::Record(record) = &told { record.len() } else { 0 };
-        Some((told, size))
+        let fetched = to_fetched(&coordinator.locator, stored, state, digest_only);
+        let size = if let Fetched::Record(record) = &fetched { record.len() } else { 0 };
+        Some((fetched, size))
     };
     let (items, next) = scan.read(cursor, show).await?;
     Ok(BackupReply::Page { items, next })
 }
 
-/// Reads the records of some keys: as many as fit an answer, and one at least.
+/// Reads the records of the given keys. Returns as many as fit into a response, and at least one.
 pub(crate) async fn read(
     coordinator: &Arc<Coordinator>,
     request: ReadRequest,
     scope: RequestScope<'_>,
 ) -> Result<BackupReply, ServeError> {
-    /// Keys that are read at the same time.
-    const AT_ONCE: usize = 16;
+    /// The number of keys that are read concurrently.
+    const CONCURRENCY: usize = 16;
 
     let ReadRequest { namespace, keys, r } = request;
     if keys.len() > limits::BATCH_KEYS_MAX {
@@ -92,24 +92,24 @@ pub(crate) async fn read(
         return Err(ServeError::Limit(text));
     }
 
-    // As work in the background, whose pace goes by what clients ask for.
+    // Run as background work, so that the replicas do not count it as client load.
     let scope = scope.in_background();
     let view = coordinator.view();
-    let level = Level { needed: answering(&view, &namespace, r)?, mode: Mode::Plain };
+    let level = ReadLevel { needed: backup_quorum(&view, &namespace, r)?, mode: ReadMode::Plain };
     let ring = ring(&view, &namespace)?;
     let policy = policy(&view, &namespace)?;
 
     let read_one = async |key: &Blob| {
         rpc::check_key(key)?;
-        let storage_key = coordinator.places.of(&namespace, key).storage_key;
+        let storage_key = coordinator.locator.locate(&namespace, key).storage_key;
         let state = Box::pin(get::read(coordinator, ring, policy, &storage_key, level, scope)).await?;
-        Ok::<_, ServeError>(told(&coordinator.places, &storage_key.key, &state, false))
+        Ok::<_, ServeError>(to_fetched(&coordinator.locator, &storage_key.key, &state, false))
     };
 
     let mut found = Vec::with_capacity(keys.len());
     let mut bytes = 0;
-    for some in keys.chunks(AT_ONCE) {
-        for record in try_join_all(some.iter().map(read_one)).await? {
+    for chunk in keys.chunks(CONCURRENCY) {
+        for record in try_join_all(chunk.iter().map(read_one)).await? {
             let size = if let Fetched::Record(record) = &record { record.len() } else { 0 };
             if !found.is_empty() && bytes + size > limits::BATCH_BYTES_MAX {
                 return Ok(BackupReply::Read(found));

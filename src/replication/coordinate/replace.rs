@@ -1,23 +1,22 @@
-//! Overwrites without consensus: those with W below a majority, with a sloppy quorum, or among owners of an older
-//! release. They supersede all that a quorum of the replicas holds, and are eventually consistent.
+//! Overwrites without consensus: those with W below a majority, with a sloppy quorum, or with owners on an older
+//! release. They replace all versions that a quorum of the replicas holds, and are eventually consistent.
 //!
-//! The coordinator supersedes what it holds itself and sends the record to the others as with any write. Each says in
-//! its answer which earlier versions it holds that the record does not know. Mostly there are none, and the write has
-//! cost what every write costs. Otherwise the coordinator has missed something: it adds that to what the record has
-//! seen, and writes it once more. Once only, since what appears after that was written at the same time, and stays
-//! beside it.
+//! The coordinator replaces its own versions and replicates the record like any other write. Each replica responds with
+//! the earlier versions that it holds and the record does not cover. Usually there are none, and the overwrite costs
+//! the same as a put. Otherwise the coordinator adds them to the record's context and writes it again. It does so only
+//! once, because any version that appears later is concurrent and stays as a sibling.
 //!
-//! Of two such writes at the same time only the later, by their stamps, replaces the other: if both did, the key would
-//! be left without a value. For that, no write may have an earlier stamp than what it replaces. So a coordinator that
-//! may be behind, by its clock or by what it holds, first takes in what the other owners have. Where it has not met the
-//! member whose clock is ahead, both values stay.
+//! Of two concurrent overwrites, only the one with the later stamp replaces the other. If both did, the key would be
+//! left without a value. A write must therefore never have an earlier stamp than a version that it replaces, so a
+//! coordinator whose clock or data may be behind first reads from the other owners. If it has not heard from the member
+//! whose clock is ahead, both values stay.
 //!
-//! A copy that comes late must not replace what was written since it was done elsewhere. Requests say when they were
-//! sent (`net::transit`), and one that was long on its way replaces only what was there by then (`replica::Extent`).
+//! A delayed duplicate must not replace versions that were written after its request completed elsewhere. Requests
+//! carry their send time, and a late one replaces only the versions that existed then (see `OverwriteCutoff`).
 //!
-//! To name a write anew, with a later stamp, is no way out. If its request kept its name, two such writes could each
-//! say that the other's was replaced, and none would be left. If it got a new one, a late copy could do the same, and
-//! nobody would know that name for that of a write which was replaced long ago.
+//! Minting the write again with a later stamp would not work. With the same request ID, two such writes could each mark
+//! the other as replaced, leaving no value. With a new ID, a delayed duplicate could do the same, and deduplication
+//! would not recognize it.
 
 use std::sync::Arc;
 
@@ -28,36 +27,36 @@ use crate::model::version::Context;
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get};
-use crate::replication::replica::places::Place;
+use crate::replication::replica::places::KeyLocation;
 use crate::replication::replica::{Apply, Minted};
 use crate::wire::rpc::{GetRequest, PutItem, ServeError};
 
-/// Stores a minted version anew, as one that has seen what it missed, too.
+/// Stores a minted version again, with a context that also covers `unseen`.
 pub(super) async fn supersede(
     base: &Base,
-    place: &Place,
+    location: &KeyLocation,
     minted: &Minted,
     unseen: &Context,
 ) -> Result<Minted, ServeError> {
-    let state = base.replica.decode(&place.storage_key.key, &minted.record)?.superseding(unseen);
+    let state = base.replica.decode(&location.storage_key.key, &minted.record)?.superseding(unseen);
     if state.context().len() > limits::CONTEXT_ACTORS_MAX {
-        return Err(ServeError::Limit("the key's causal context is beyond its limits".to_owned()));
+        return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
     }
 
-    let record = record::encode(base.places.hash(), &place.storage_key.key, &state);
+    let record = record::encode(base.locator.hash(), &location.storage_key.key, &state);
     let apply =
-        Apply { storage_key: place.storage_key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
+        Apply { storage_key: location.storage_key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
     base.replica.apply(apply).await?;
     Ok(Minted { record, ..minted.clone() })
 }
 
-/// Whether some owner speaks the first protocol only, and so cannot say what it holds.
-pub(super) fn is_among_old_nodes(base: &Base, owners: &[NodeId]) -> bool {
+/// Checks whether any owner speaks only protocol version 1, and so cannot report the versions that a write missed.
+pub(super) fn has_old_owner(base: &Base, owners: &[NodeId]) -> bool {
     owners.iter().any(|owner| base.peer(*owner).uses_first_protocol())
 }
 
-/// Reads the key first, so that owners which speak the first protocol only can take part: the write then names what it
-/// replaces. Where it cannot be read, the write stays as it is, and replaces what the coordinator holds.
+/// Reads the key and adds the result to the write's context, which lets owners on protocol version 1 apply an
+/// overwrite. If the read fails, the write is left unchanged and replaces only the coordinator's versions.
 pub(super) async fn read_first(
     coordinator: &Arc<Coordinator>,
     namespace: &Namespace,
@@ -65,7 +64,7 @@ pub(super) async fn read_first(
     scope: RequestScope<'_>,
 ) {
     let request = GetRequest { namespace: namespace.clone(), keys: vec![item.key.clone()], r: None, strict: false };
-    let read = get::get(coordinator, request, get::Reader::Native, scope).await.map(|mut found| found.pop());
+    let read = get::get(coordinator, request, get::ClientKind::Native, scope).await.map(|mut found| found.pop());
     if let Ok(Some(Ok(found))) = read {
         item.context.position = found.context.position;
         item.context.context.merge(&found.context.context);

@@ -1,14 +1,14 @@
-//! Bringing records back from a backup: they are merged into their owners, so that version vectors decide what is
+//! Restores records from a backup by merging them into their owners, so that version vectors decide which versions are
 //! newer.
 //!
-//! Nothing is named anew. A dot holds the epoch of the storage that issued it, which begins with the clock, so records
-//! of another cluster, even one of the same names, are never taken for ones that are known.
+//! Restored versions keep their dots. A dot includes a storage epoch, which is derived from the clock, so versions from
+//! another cluster are never mistaken for known ones, even if the node names are the same.
 //!
-//! *What was deleted since* is superseded by its tombstone. Where that was dropped, owners say so (see
-//! `replica::dropped`), which holds for records of this cluster only. The request counts as work of this node, so
-//! nothing more is dropped between that question and the end of the merge.
+//! A value that was deleted after the backup is superseded by its tombstone. If the tombstone has been collected, the
+//! owners report that (see `replica::query_collected`), which works only for records from this cluster. The request counts as
+//! in-flight work, so no tombstone is collected between that query and the end of the merge.
 //!
-//! Owners that are away get the records when trees are compared.
+//! Owners that are down receive the records through anti-entropy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,10 +22,10 @@ use crate::model::types::{Copies, NodeId};
 use crate::model::version::{Dot, Siblings, Stamp};
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{are_enough, needed_to_write, of_both, policy, quorum_error};
-use crate::replication::quorum::Miss;
+use crate::replication::coordinate::{has_quorums, write_quorums, joint_quorums, policy, quorum_error};
+use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::Apply;
-use crate::replication::replica::places::{Owners, Place, key_ref};
+use crate::replication::replica::places::{Owners, KeyLocation, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
@@ -33,8 +33,8 @@ use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use crate::wire::rpc::{self, ReplicaWrite, ServeError, Verb};
 use crate::wire::sync::TreeId;
 
-/// A record on its way back.
-struct Returning {
+/// A record that is being restored.
+struct RestoredRecord {
     storage_key: StorageKey,
     tree: TreeId,
     record: Bytes,
@@ -54,22 +54,22 @@ pub(crate) async fn merge(
 
     let view = base.view();
     let policy = policy(&view, &namespace)?;
-    let needed = needed_to_write(&view, &namespace, policy, w)?;
+    let needed = write_quorums(&view, &namespace, policy, w)?;
     let copies = view.copies(&namespace).unwrap_or(Copies::settled(policy.n));
 
     let mut records = Vec::with_capacity(items.len());
     for (key, record) in items {
         rpc::check_key(&key)?;
-        let Place { position, storage_key } = base.places.of(&namespace, &key);
-        record::check(base.places.hash(), &storage_key.key, &record.0)
-            .map_err(|error| ServeError::Invalid(format!("a record that is to be restored: {error}")))?;
+        let KeyLocation { position, storage_key } = base.locator.locate(&namespace, &key);
+        record::check(base.locator.hash(), &storage_key.key, &record.0)
+            .map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
         let tree = TreeId { partition: view.partitions().of(position), copies };
-        records.push(Returning { storage_key, tree, record: record.0 });
+        records.push(RestoredRecord { storage_key, tree, record: record.0 });
     }
 
     let given = records.len();
     if returns {
-        records = without_dropped(base, records, scope).await?;
+        records = without_collected(base, records, scope).await?;
     }
     let left_out = u32::try_from(given - records.len()).unwrap_or(u32::MAX);
 
@@ -78,44 +78,44 @@ pub(crate) async fn merge(
         let owners = Owners::of(&view, record.tree).all();
         owners.into_iter().for_each(|owner| targets.entry(owner).or_default().push(at));
     }
-    let options = scope.in_background().until(scope.deadline);
-    let sent = targets.iter().map(|(node, places)| send(base, *node, places.iter().map(|at| &records[*at]), options));
+    let options = scope.in_background().call_options(scope.deadline);
+    let sent = targets.iter().map(|(node, indexes)| send(base, *node, indexes.iter().map(|at| &records[*at]), options));
     let outcomes = join_all(sent).await;
 
-    let mut misses: Vec<Miss> = Vec::new();
-    let mut taken: Vec<BTreeSet<NodeId>> = vec![BTreeSet::new(); records.len()];
-    for ((node, places), outcome) in targets.iter().zip(outcomes) {
-        for (at, outcome) in places.iter().zip(outcome) {
+    let mut misses: Vec<ReplicaFailure> = Vec::new();
+    let mut stored_by: Vec<BTreeSet<NodeId>> = vec![BTreeSet::new(); records.len()];
+    for ((node, indexes), outcome) in targets.iter().zip(outcomes) {
+        for (at, outcome) in indexes.iter().zip(outcome) {
             match outcome {
-                Ok(()) => drop(taken[*at].insert(*node)),
-                // A record that breaks a limit never gets anywhere, however often it is sent.
+                Ok(()) => drop(stored_by[*at].insert(*node)),
+                // Retrying cannot help a record that exceeds a limit.
                 Err(error @ (ServeError::Limit(_) | ServeError::Invalid(_))) => return Err(error),
                 Err(error) if misses.iter().all(|miss| miss.node != *node) => {
-                    misses.push(Miss { node: *node, why: error.to_string(), maybe: true });
+                    misses.push(ReplicaFailure { node: *node, reason: error.to_string(), maybe_applied: true });
                 }
                 Err(_) => {}
             }
         }
     }
 
-    for (record, taken) in records.iter().zip(taken) {
+    for (record, stored_by) in records.iter().zip(stored_by) {
         let owners = Owners::of(&view, record.tree);
-        if !are_enough(owners, of_both(needed, owners), |owner| taken.contains(owner)) {
-            return Err(quorum_error(base, Verb::Write, needed[0], taken, &misses, true));
+        if !has_quorums(owners, joint_quorums(needed, owners), |owner| stored_by.contains(owner)) {
+            return Err(quorum_error(base, Verb::Write, needed[0], stored_by, &misses, true));
         }
     }
     Ok(BackupReply::Merged { left_out })
 }
 
-/// Merges records into one owner; one outcome each, in order.
+/// Merges records into one owner. Returns one outcome per record, in order.
 async fn send(
     base: &Base,
     node: NodeId,
-    records: impl Iterator<Item = &Returning>,
+    records: impl Iterator<Item = &RestoredRecord>,
     options: CallOptions,
 ) -> Vec<Result<(), ServeError>> {
     if node == base.id {
-        let apply = |record: &Returning| {
+        let apply = |record: &RestoredRecord| {
             let storage_key = record.storage_key.clone();
             let record = record.record.clone();
             base.replica.apply(Apply { storage_key, record, hints: Vec::new(), unsynced: false })
@@ -123,74 +123,75 @@ async fn send(
         return join_all(records.map(apply)).await;
     }
 
-    let write = |record: &Returning| {
+    let write = |record: &RestoredRecord| {
         let storage_key = key_ref(&record.storage_key);
         let record = Blob(record.record.clone());
         ReplicaWrite { slot: storage_key, record, hints: Vec::new(), reservation: None }
     };
     let writes: Vec<ReplicaWrite> = records.map(write).collect();
-    let asked = writes.len();
+    let count = writes.len();
 
     if !base.peer(node).accepts_writes() {
-        return vec![Err(ServeError::Unavailable("takes no writes now".to_owned())); asked];
+        return vec![Err(ServeError::Unavailable("does not accept writes".to_owned())); count];
     }
     match base.peers.apply(node, writes, options).await {
-        Ok(outcomes) if outcomes.len() == asked => outcomes,
-        Ok(_) => vec![Err(ServeError::Unavailable("answered for other records".to_owned())); asked],
-        Err(error) => vec![Err(ServeError::Unavailable(error.reason)); asked],
+        Ok(outcomes) if outcomes.len() == count => outcomes,
+        Ok(_) => vec![Err(ServeError::Unavailable("returned the wrong number of results".to_owned())); count],
+        Err(error) => vec![Err(ServeError::Unavailable(error.reason)); count],
     }
 }
 
-/// Removes from records what this cluster has deleted since, and forgotten: one owner that says so is proof.
-async fn without_dropped(
+/// Removes the versions that this cluster has deleted and collected since the backup. One owner's report is sufficient
+/// proof.
+async fn without_collected(
     base: &Base,
-    records: Vec<Returning>,
+    records: Vec<RestoredRecord>,
     scope: RequestScope<'_>,
-) -> Result<Vec<Returning>, ServeError> {
-    let mut trees: BTreeMap<TreeId, Vec<Returning>> = BTreeMap::new();
+) -> Result<Vec<RestoredRecord>, ServeError> {
+    let mut trees: BTreeMap<TreeId, Vec<RestoredRecord>> = BTreeMap::new();
     records.into_iter().for_each(|record| trees.entry(record.tree).or_default().push(record));
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
 
     for (tree, records) in trees {
-        let frontier = dropped(base, tree, Vec::new(), scope).await?.frontier;
+        let frontier = query_collected(base, tree, Vec::new(), scope).await?.frontier;
         if frontier == Stamp::default() {
-            left.extend(records);
+            remaining.extend(records);
             continue;
         }
 
         let mut states = Vec::with_capacity(records.len());
         for record in &records {
-            let state = record::decode(base.places.hash(), &record.storage_key.key, &record.record);
+            let state = record::decode(base.locator.hash(), &record.storage_key.key, &record.record);
             states.push(state.map_err(|error| ServeError::Invalid(error.to_string()))?);
         }
 
-        let older = |(record, state): (&Returning, &Siblings)| {
+        let older = |(record, state): (&RestoredRecord, &Siblings)| {
             DroppedRequest::candidates(record.storage_key.key.clone(), state, frontier)
         };
         let keys: Vec<_> = records.iter().zip(&states).filter_map(older).collect();
 
-        let mut gone: BTreeMap<Blob, Vec<Dot>> = BTreeMap::new();
-        for some in keys.chunks(limits::DROPPED_KEYS_MAX) {
-            let answer = dropped(base, tree, some.to_vec(), scope).await?;
-            gone.extend(some.iter().map(|(key, _)| key.clone()).zip(answer.dropped));
+        let mut collected: BTreeMap<Blob, Vec<Dot>> = BTreeMap::new();
+        for chunk in keys.chunks(limits::DROPPED_KEYS_MAX) {
+            let response = query_collected(base, tree, chunk.to_vec(), scope).await?;
+            collected.extend(chunk.iter().map(|(key, _)| key.clone()).zip(response.dropped));
         }
 
         for (mut record, mut state) in records.into_iter().zip(states) {
-            let dots = gone.get(&Blob(record.storage_key.key.clone())).map_or(&[][..], Vec::as_slice);
+            let dots = collected.get(&Blob(record.storage_key.key.clone())).map_or(&[][..], Vec::as_slice);
             if state.forget(dots) {
                 if state.versions().is_empty() {
                     continue;
                 }
-                record.record = record::encode(base.places.hash(), &record.storage_key.key, &state);
+                record.record = record::encode(base.locator.hash(), &record.storage_key.key, &state);
             }
-            left.push(record);
+            remaining.push(record);
         }
     }
-    Ok(left)
+    Ok(remaining)
 }
 
-/// What the owners of a tree have dropped of these versions. A majority must say.
-async fn dropped(
+/// Asks the owners of a tree which of these versions they have collected. A majority must respond.
+async fn query_collected(
     base: &Base,
     tree: TreeId,
     keys: Vec<KeyVersions>,
@@ -198,34 +199,34 @@ async fn dropped(
 ) -> Result<DroppedReply, ServeError> {
     let view = base.view();
     let owners = Owners::of(&view, tree).read;
-    let asked = owners.iter().map(async |owner| {
+    let requests = owners.iter().map(async |owner| {
         let request = DroppedRequest { partition: tree.partition, copies: tree.copies, keys: keys.clone() };
         if *owner == base.id {
             return base.replica.dropped(&view, request).await.map_err(PeerError::from);
         }
-        base.peers.dropped(*owner, request, scope.until(scope.deadline)).await
+        base.peers.dropped(*owner, request, scope.call_options(scope.deadline)).await
     });
-    let answers = join_all(asked).await;
+    let responses = join_all(requests).await;
 
     let mut all = DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] };
-    let mut answered = 0;
+    let mut responded = 0;
     let mut misses = Vec::new();
-    for (owner, answer) in owners.iter().zip(answers) {
-        match answer {
-            Ok(answer) => {
-                answered += 1;
-                all.frontier = all.frontier.max(answer.frontier);
-                all.dropped.iter_mut().zip(answer.dropped).for_each(|(all, dots)| all.extend(dots));
+    for (owner, response) in owners.iter().zip(responses) {
+        match response {
+            Ok(response) => {
+                responded += 1;
+                all.frontier = all.frontier.max(response.frontier);
+                all.dropped.iter_mut().zip(response.dropped).for_each(|(all, dots)| all.extend(dots));
             }
-            Err(PeerError { reason: why, .. }) => misses.push(Miss { node: *owner, why, maybe: false }),
+            Err(PeerError { reason: why, .. }) => misses.push(ReplicaFailure { node: *owner, reason: why, maybe_applied: false }),
         }
     }
 
-    if answered * 2 > owners.len() {
+    if responded * 2 > owners.len() {
         return Ok(all);
     }
 
     let needed = u8::try_from(owners.len() / 2 + 1).unwrap_or(u8::MAX);
-    let got = owners.iter().copied().filter(|owner| misses.iter().all(|miss| miss.node != *owner));
-    Err(quorum_error(base, Verb::Read, needed, got, &misses, false))
+    let responders = owners.iter().copied().filter(|owner| misses.iter().all(|miss| miss.node != *owner));
+    Err(quorum_error(base, Verb::Read, needed, responders, &misses, false))
 }

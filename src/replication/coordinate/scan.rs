@@ -20,11 +20,11 @@ use crate::model::version::Siblings;
 use crate::placement::ring::Ring;
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, get, needed, policy, quorum_error, ring};
-use crate::replication::quorum::Miss;
+use crate::replication::coordinate::{Coordinator, get, quorum_size, policy, quorum_error, ring};
+use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::places::key_ref;
 use crate::replication::replica::storage_error;
-use crate::replication::stats::Call;
+use crate::replication::stats::StorageCall;
 use crate::storage::{ScanPage, StorageKey, StoreError};
 use crate::wire::blob::Blob;
 use crate::wire::gc;
@@ -47,7 +47,7 @@ pub(crate) async fn scan(
     let view = coordinator.view();
     let policy = policy(&view, &request.namespace)?;
     let ring = ring(&view, &request.namespace)?;
-    let needed = needed(&view, policy, Verb::Read, request.r)?;
+    let needed = quorum_size(&view, policy, Verb::Read, request.r)?;
     coordinator.meters.scans.increment();
 
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
@@ -58,7 +58,7 @@ pub(crate) async fn scan(
         Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit, wall_ms, with_deletes: false, scope };
 
     let show = |_: &Bytes, key: &Bytes, state: &Siblings| {
-        let mut found = get::found(policy.conflict, &coordinator.places.of(&namespace, key), state, wall_ms);
+        let mut found = get::to_get_result(policy.conflict, &coordinator.locator.locate(&namespace, key), state, wall_ms);
         if keys_only {
             found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
         }
@@ -117,9 +117,9 @@ impl Scan<'_> {
         show: impl Fn(&Bytes, &Bytes, &Siblings) -> Option<(T, usize)>,
     ) -> Result<(Vec<(Blob, T)>, Option<ScanCursor>), ServeError> {
         let ScanCursor { bucket: start, mut after } = from.unwrap_or(ScanCursor { bucket: Bucket(0), after: None });
-        let buckets = self.coordinator.places.buckets().count();
-        let began = Instant::now();
-        let enough = began + self.scope.deadline.saturating_duration_since(began) / 2;
+        let buckets = self.coordinator.locator.buckets().count();
+        let started = Instant::now();
+        let enough = started + self.scope.deadline.saturating_duration_since(started) / 2;
 
         let mut items = Vec::new();
         let mut bytes = 0;
@@ -168,7 +168,7 @@ impl Scan<'_> {
     /// Returns the merged page of one bucket.
     async fn merged(&self, bucket: Bucket, after: Option<Blob>) -> Result<Page, ServeError> {
         let after = after.map(|key| record::namespaced_key(self.namespace, &key));
-        let partitions = self.ring.partitions().within(bucket, self.coordinator.places.buckets());
+        let partitions = self.ring.partitions().within(bucket, self.coordinator.locator.buckets());
         let reads = partitions.map(|partition| self.read_quorum(bucket, partition, after.clone()).boxed());
         let quorums = try_join_all(reads).await?;
 
@@ -193,7 +193,7 @@ impl Scan<'_> {
         after: Option<Bytes>,
     ) -> Result<Vec<Page>, ServeError> {
         let coordinator = self.coordinator;
-        let (up, down) = coordinator.ranked(self.ring.preference_list(partition));
+        let (up, down) = coordinator.rank_replicas(self.ring.preference_list(partition));
         let mut order = up.into_iter().map(|(_, node)| node).chain(down);
 
         let mut pages: Vec<(NodeId, Page)> = Vec::new();
@@ -210,7 +210,7 @@ impl Scan<'_> {
             for (node, response) in next.into_iter().zip(responses) {
                 match response {
                     Ok(page) => pages.push((node, page)),
-                    Err(error) => misses.push(Miss { node, why: error.reason, maybe: false }),
+                    Err(error) => misses.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false }),
                 }
             }
 
@@ -225,7 +225,7 @@ impl Scan<'_> {
     }
 
     /// Adds to each page the records that its replica may have omitted and that another replica has returned.
-    async fn fetch_omitted(&self, bucket: Bucket, pages: &mut [(NodeId, Page)]) -> Result<(), Miss> {
+    async fn fetch_omitted(&self, bucket: Bucket, pages: &mut [(NodeId, Page)]) -> Result<(), ReplicaFailure> {
         if pages.len() < 2 || pages.iter().all(|(_, page)| page.skipped == 0) {
             return Ok(());
         }
@@ -240,7 +240,7 @@ impl Scan<'_> {
             let missing: Vec<StorageKey> = missing.map(|key| StorageKey { bucket, key: key.clone() }).collect();
             for keys in missing.chunks(FETCH_KEYS) {
                 let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode(records));
-                page.records.extend(fetched.map_err(|error| Miss { node: *node, why: error.reason, maybe: false })?);
+                page.records.extend(fetched.map_err(|error| ReplicaFailure { node: *node, reason: error.reason, maybe_applied: false })?);
             }
         }
         Ok(())
@@ -249,7 +249,7 @@ impl Scan<'_> {
     /// Returns the records that a replica has for these keys.
     async fn fetch(&self, node: NodeId, keys: &[StorageKey]) -> Result<Vec<(Bytes, Bytes)>, PeerError> {
         let records = if node == self.coordinator.id {
-            self.coordinator.replica.fetch_to_give(keys.to_vec()).await?
+            self.coordinator.replica.fetch_for_peer(keys.to_vec()).await?
         } else {
             let record = |fetched| match fetched? {
                 Fetched::Record(Blob(record)) => Ok(Some(record)),
@@ -296,14 +296,14 @@ impl Scan<'_> {
     }
 
     fn options(&self) -> CallOptions {
-        self.scope.until(self.scope.deadline.min(Instant::now() + self.coordinator.patience.replica))
+        self.scope.call_options(self.scope.deadline.min(Instant::now() + self.coordinator.timeouts.replica))
     }
 
     fn decode(
         &self,
         records: impl IntoIterator<Item = (Bytes, Bytes)>,
     ) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-        let decode = |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.places.hash(), &key, &record)
+        let decode = |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.locator.hash(), &key, &record)
         {
             Ok(state) => Ok((key, state)),
             Err(error) => {
@@ -330,7 +330,7 @@ pub(crate) async fn page(
     for (key, record) in &page.items {
         base.replica.verify(key, record)?;
     }
-    base.replica.still_reads(epoch)?;
+    base.replica.check_still_readable(epoch)?;
     Ok((page.items, page.more))
 }
 
@@ -371,7 +371,7 @@ pub(crate) async fn live_page(
         {
             let is_dead = is_dead(&record);
             // A header without values comes from the engine's index in memory, and has no checksum of its own.
-            if !(is_dead && record::lacks_values(&record)) {
+            if !(is_dead && record::needs_full_records(&record)) {
                 base.replica.verify(&key, &record)?;
             }
 
@@ -390,7 +390,7 @@ pub(crate) async fn live_page(
             || live.skipped as usize >= limits::SCAN_REPLICA_SKIPPED_MAX;
         if !has_more || is_full {
             live.resume = after.filter(|_| has_more);
-            return base.replica.still_reads(epoch).map(|()| live);
+            return base.replica.check_still_readable(epoch).map(|()| live);
         }
         tokio::task::yield_now().await;
     }
@@ -408,11 +408,11 @@ async fn read_page(
 ) -> Result<ScanPage, ServeError> {
     let began = Instant::now();
     let page = read.await;
-    base.meters.stored(Call::Scan, began.elapsed(), &page);
+    base.meters.record_storage_call(StorageCall::Scan, began.elapsed(), &page);
 
     let page = page.map_err(|error| storage_error(&error))?;
     if page.damaged > 0 {
-        base.replica.note_unreadable(partition, &RecordError::Corrupt);
+        base.replica.report_unreadable(partition, &RecordError::Corrupt);
         return Err(ServeError::Unavailable("the store's files are corrupt in this range".to_owned()));
     }
     Ok(page)

@@ -1,8 +1,7 @@
-//! A version on its way to its replicas: the messages for them, and an entry that their answers are noted in as they
-//! come.
+//! Replicates one version to its owners and tracks their responses.
 //!
-//! No task belongs to it. The request that it is for is answered once there is a decision; replicas that are slower
-//! find the entry all the same, and the last of them ends it. Only hints, which are rare, take work of their own then.
+//! A [`Replication`] has no task of its own. The client gets its response once the quorum is decided. Slower replicas
+//! still update the shared state, and the last response drops it. Only storing hints, which is rare, spawns a task.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -19,133 +18,133 @@ use crate::model::types::{Copies, NodeId, PartitionId};
 use crate::model::version::Context;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
-use crate::replication::coordinate::outbox::{Outbox, Parcel, ask_for_all};
+use crate::replication::coordinate::outbox::{Outbox, OutboxItem, send_batch};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{quorum_error, silent};
+use crate::replication::coordinate::{quorum_error, timed_out};
 use crate::replication::quorum::{PutQuorum, PutStep, SendTo};
 use crate::replication::replica::Minted;
-use crate::replication::replica::in_flight::Work;
-use crate::replication::replica::places::{Place, key_ref};
+use crate::replication::replica::in_flight::WorkGuard;
+use crate::replication::replica::places::{KeyLocation, key_ref};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
-/// What a peer answers to a record: the earlier versions there that the record does not know, if it tells them.
-type Answer = Result<Option<Context>, PeerError>;
+/// A peer's response to a record: the earlier versions there that the record does not cover, if the peer reports them.
+type ReplicaResult = Result<Option<Context>, PeerError>;
 
-/// What all versions share that are on their way from this node.
-pub(super) struct Spreader {
+/// The state shared by all replications that this node coordinates.
+pub(super) struct Replicator {
     base: Base,
-    /// How long the answer of one replica is waited for.
-    patience: Duration,
-    /// Room for work in the background.
+    /// The timeout for one replica's response.
+    timeout: Duration,
+    /// Limits the replications that continue in the background.
     background: Arc<Semaphore>,
-    outbox: Arc<Outbox<Outgoing>>,
+    outbox: Arc<Outbox<OutgoingWrite>>,
 }
 
-impl Spreader {
-    pub(super) fn new(base: Base, patience: Duration, background: Arc<Semaphore>) -> Arc<Self> {
+impl Replicator {
+    pub(super) fn new(base: Base, timeout: Duration, background: Arc<Semaphore>) -> Arc<Self> {
         let outbox = Outbox::new(base.peers.clone(), base.env.clone());
-        Arc::new(Self { base, patience, background, outbox })
+        Arc::new(Self { base, timeout, background, outbox })
     }
 }
 
-/// Who may take an owner's place, found when it is wanted.
+/// The inputs for choosing fallback nodes, which are computed only when needed.
 #[derive(Clone)]
-pub(super) struct StandIns {
+pub(super) struct Fallbacks {
     pub(super) view: Arc<ClusterView>,
-    /// The copies of the namespace; `None` when nobody may stand in.
+    /// The namespace's replica count. `None` if fallback nodes are not allowed.
     pub(super) copies: Option<Copies>,
     pub(super) partition: PartitionId,
-    /// Whether the coordinator itself stands in: it comes first then, since it has the record already.
-    pub(super) coordinates: bool,
+    /// Whether the coordinator is itself a fallback node. It then comes first, because it already has the record.
+    pub(super) includes_self: bool,
 }
 
-impl StandIns {
+impl Fallbacks {
     pub(super) fn reachable(&self, base: &Base) -> Vec<NodeId> {
-        let Some(copies) = self.copies else { return self.coordinates.then_some(base.id).into_iter().collect() };
+        let Some(copies) = self.copies else { return self.includes_self.then_some(base.id).into_iter().collect() };
         let all = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);
-        let free = |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).accepts_writes();
-        let others = all.into_iter().filter(free);
-        self.coordinates.then_some(base.id).into_iter().chain(others).collect()
+        let is_available = |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).accepts_writes();
+        let others = all.into_iter().filter(is_available);
+        self.includes_self.then_some(base.id).into_iter().chain(others).collect()
     }
 }
 
-/// What replicas are asked beside storing a version.
-pub(super) struct Terms {
+/// The options of one replication.
+pub(super) struct ReplicationOptions {
     /// The other owners that have stored the record already.
     pub(super) holders: Vec<NodeId>,
-    /// Whether they are to say what they hold beside it.
+    /// Whether the replicas must report the versions that the record does not cover.
     pub(super) replaces: bool,
 }
 
-pub(super) struct Spread {
-    spreader: Arc<Spreader>,
+/// The replication of one version.
+pub(super) struct Replication {
+    replicator: Arc<Replicator>,
     options: CallOptions,
     pub(super) minted: Minted,
-    place: Place,
-    terms: Terms,
-    stand_ins: StandIns,
-    /// The request, for traces.
+    location: KeyLocation,
+    settings: ReplicationOptions,
+    fallbacks: Fallbacks,
+    /// The span of the request.
     span: Span,
-    state: Mutex<State>,
-    /// What it is part of, until the last answer.
-    _part_of: Work,
+    state: Mutex<ReplicationState>,
+    /// Keeps the request in flight until the last response.
+    _guard: WorkGuard,
 }
 
-/// What the answers have come to.
-pub(super) struct State {
+/// The progress of a replication.
+pub(super) struct ReplicationState {
     pub(super) quorum: PutQuorum,
     pub(super) step: PutStep,
-    /// How many answers have not come.
-    waiting: usize,
-    /// What they hold that the version would have to know to replace it.
+    /// The number of outstanding responses.
+    outstanding: usize,
+    /// The versions that the replicas hold and the record does not cover.
     missed: Context,
-    /// Of the request, while it waits.
+    /// The waker of the request, while it waits.
     waker: Option<Waker>,
-    /// Its room in the background, once the request has left it there.
-    left: Option<OwnedSemaphorePermit>,
+    /// The background permit, once the request has detached.
+    background_permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Spread {
+impl Replication {
     /// Sends a version to its replicas.
     pub(super) fn start(
-        spreader: &Arc<Spreader>,
+        replicator: &Arc<Replicator>,
         scope: RequestScope<'_>,
-        place: &Place,
+        location: &KeyLocation,
         minted: Minted,
-        terms: Terms,
-        stand_ins: StandIns,
+        settings: ReplicationOptions,
+        fallbacks: Fallbacks,
         (quorum, sends): (PutQuorum, Vec<SendTo>),
     ) -> Arc<Self> {
-        let state = State { quorum, step: PutStep::Wait, waiting: 0, missed: Context::new(), waker: None, left: None };
-        let spread = Arc::new(Self {
-            spreader: spreader.clone(),
-            options: scope.until(scope.deadline),
+        let state = ReplicationState { quorum, step: PutStep::Wait, outstanding: 0, missed: Context::new(), waker: None, background_permit: None };
+        let replication = Arc::new(Self {
+            replicator: replicator.clone(),
+            options: scope.call_options(scope.deadline),
             minted,
-            place: place.clone(),
-            terms,
-            stand_ins,
+            location: location.clone(),
+            settings,
+            fallbacks,
             span: Span::current(),
             state: Mutex::new(state),
-            _part_of: scope.work.clone(),
+            _guard: scope.work.clone(),
         });
 
-        let mut state = spread.state();
-        sends.into_iter().for_each(|send| spread.send(&mut state, send));
-        state.give_up_if_all_answered();
+        let mut state = replication.state();
+        sends.into_iter().for_each(|send| replication.send(&mut state, send));
+        state.give_up_if_all_responded();
         drop(state);
-        spread
+        replication
     }
 
-    /// What has come in so far.
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, ReplicationState> {
         self.state.lock()
     }
 
-    fn send(self: &Arc<Self>, state: &mut State, send: SendTo) {
-        let base = &self.spreader.base;
-        if send.to == base.id || self.terms.holders.contains(&send.to) {
+    fn send(self: &Arc<Self>, state: &mut ReplicationState, send: SendTo) {
+        let base = &self.replicator.base;
+        if send.to == base.id || self.settings.holders.contains(&send.to) {
             // The node has the record already.
             let step = state.quorum.ack(send.to);
             state.decide(step);
@@ -153,15 +152,15 @@ impl Spread {
         }
 
         if send.hint.is_some() {
-            base.meters.stand_ins.increment();
+            base.meters.fallback_writes.increment();
         }
-        state.waiting += 1;
+        state.outstanding += 1;
 
-        let deadline = Instant::now() + self.spreader.patience;
-        self.spreader.outbox.post(send.to, Outgoing { spread: self.clone(), hint: send.hint, deadline });
+        let deadline = Instant::now() + self.replicator.timeout;
+        self.replicator.outbox.post(send.to, OutgoingWrite { replication: self.clone(), hint: send.hint, deadline });
     }
 
-    /// Ready when the quorum is met or cannot be met.
+    /// Returns `Ready` once the quorum is met or can no longer be met.
     pub(super) fn poll_decision(&self, context: &task::Context<'_>) -> Poll<()> {
         let mut state = self.state();
         if state.step != PutStep::Wait {
@@ -173,63 +172,63 @@ impl Spread {
         Poll::Pending
     }
 
-    /// Waits for that, at most until the deadline.
+    /// Waits for the decision or the deadline.
     pub(super) async fn decide(&self, deadline: Instant) {
-        // The state says which came first.
+        // A timeout needs no handling here, because the callers check the state afterwards.
         drop(timeout_at(deadline, poll_fn(|context| self.poll_decision(context))).await);
     }
 
-    /// What the version has missed of what it is to replace, if a quorum has it and says so.
+    /// Returns the versions that an overwrite missed, if its quorum is met and any were reported.
     pub(super) fn missed(&self) -> Option<Context> {
         let state = self.state();
-        (state.step == PutStep::Answer && !state.missed.is_empty()).then(|| state.missed.clone())
+        (state.step == PutStep::Succeed && !state.missed.is_empty()).then(|| state.missed.clone())
     }
 
     /// Returns the number of replicas that have stored the version, or an error if the quorum is not met yet.
     pub(super) fn acks(&self, needed: u8) -> Result<u8, ServeError> {
         let state = self.state();
         let quorum = &state.quorum;
-        if state.step == PutStep::Answer {
+        if state.step == PutStep::Succeed {
             return Ok(u8::try_from(quorum.acked().count()).unwrap_or(u8::MAX));
         }
 
         let mut misses = quorum.misses().to_vec();
         if state.step == PutStep::Wait {
-            misses.extend(quorum.waiting().map(|node| silent(node, true)));
+            misses.extend(quorum.waiting().map(|node| timed_out(node, true)));
         }
         let may_appear = state.step == PutStep::Wait || quorum.may_appear();
-        Err(quorum_error(&self.spreader.base, Verb::Write, needed, quorum.acked(), &misses, may_appear))
+        Err(quorum_error(&self.replicator.base, Verb::Write, needed, quorum.acked(), &misses, may_appear))
     }
 
-    /// Leaves the slow replicas to the background; false where there is no room for it.
-    pub(super) fn try_leave(self: &Arc<Self>) -> bool {
+    /// Leaves the slow replicas to the background. Returns `false` if the limit on background work is reached.
+    pub(super) fn try_detach(self: &Arc<Self>) -> bool {
         let mut state = self.state();
         if state.is_done() {
             return true;
         }
 
-        let Ok(permit) = self.spreader.background.clone().try_acquire_owned() else { return false };
-        if state.waiting > 0 {
-            state.left = Some(permit);
+        let Ok(permit) = self.replicator.background.clone().try_acquire_owned() else { return false };
+        if state.outstanding > 0 {
+            state.background_permit = Some(permit);
         } else {
             drop(state);
-            self.clone().keep_later(permit);
+            self.clone().spawn_store_hints(permit);
         }
         true
     }
 
-    /// The same, or the request waits for them: that slows its client down.
-    pub(super) async fn leave(self: &Arc<Self>) {
-        if !self.try_leave() {
-            self.all_answered().await;
-            self.keep_hints().await;
+    /// Like [`Self::try_detach`], but waits for the slow replicas if the limit is reached, which applies backpressure.
+    pub(super) async fn detach(self: &Arc<Self>) {
+        if !self.try_detach() {
+            self.wait_for_all().await;
+            self.store_hints().await;
         }
     }
 
-    async fn all_answered(&self) {
+    async fn wait_for_all(&self) {
         poll_fn(|context| {
             let mut state = self.state();
-            if state.waiting == 0 {
+            if state.outstanding == 0 {
                 return Poll::Ready(());
             }
             state.waker = Some(context.waker().clone());
@@ -238,85 +237,85 @@ impl Spread {
         .await;
     }
 
-    /// Keeps hints for the owners that nobody else keeps them for, in the background.
-    fn keep_later(self: Arc<Self>, permit: OwnedSemaphorePermit) {
+    /// Stores hints in the background for the owners that no fallback node covers.
+    fn spawn_store_hints(self: Arc<Self>, permit: OwnedSemaphorePermit) {
         let span = tracing::debug_span!(parent: &self.span, "rest", work = "put-rest");
-        let env = self.spreader.base.env.clone();
-        let keep = async move {
-            self.keep_hints().await;
+        let env = self.replicator.base.env.clone();
+        let task = async move {
+            self.store_hints().await;
             drop(permit);
         };
-        env.spawn("put-rest", keep.instrument(span));
+        env.spawn("put-rest", task.instrument(span));
     }
 
-    async fn keep_hints(&self) {
-        let base = &self.spreader.base;
+    async fn store_hints(&self) {
+        let base = &self.replicator.base;
         let targets = self.state().quorum.uncovered().iter().copied().filter(|owner| *owner != base.id).collect();
-        base.replica.keep_hints(self.place.storage_key.clone(), targets).await;
+        base.replica.store_hints_or_log(self.location.storage_key.clone(), targets).await;
     }
 
-    /// Notes what a peer has answered, or that it did not, and wakes the request once that decides it.
-    fn answered(self: Arc<Self>, node: NodeId, answer: Answer) {
-        let base = &self.spreader.base;
+    /// Records a peer's response or failure, and wakes the request if the quorum is decided.
+    fn on_response(self: Arc<Self>, node: NodeId, result: ReplicaResult) {
+        let base = &self.replicator.base;
         let mut state = self.state();
-        state.waiting -= 1;
+        state.outstanding -= 1;
 
-        match answer {
+        match result {
             Ok(missed) => {
-                missed.iter().filter(|_| self.terms.replaces).for_each(|missed| state.missed.merge(missed));
-                // A stand-in keeps it for a while only.
-                if !state.quorum.stands_in(node) {
-                    base.replica.last_seen_writes().took(node, &self.place.storage_key, self.minted.dot);
+                missed.iter().filter(|_| self.settings.replaces).for_each(|missed| state.missed.merge(missed));
+                // A fallback node holds the record only temporarily.
+                if !state.quorum.is_fallback(node) {
+                    base.replica.last_seen_writes().record_acknowledged(node, &self.location.storage_key, self.minted.dot);
                 }
                 let step = state.quorum.ack(node);
                 state.decide(step);
             }
             Err(error) => {
-                let stand_ins = || self.stand_ins.reachable(base);
-                let (step, next) = state.quorum.fail(node, error.reason, error.maybe_executed, stand_ins);
+                let fallbacks = || self.fallbacks.reachable(base);
+                let (step, next) = state.quorum.fail(node, error.reason, error.maybe_executed, fallbacks);
                 if let Some(send) = next {
                     self.send(&mut state, send);
                 }
                 state.decide(step);
             }
         }
-        state.give_up_if_all_answered();
+        state.give_up_if_all_responded();
 
         let waker = if state.step == PutStep::Wait { None } else { state.waker.take() };
-        let left = if state.waiting == 0 { state.left.take() } else { None };
+        let released_permit = if state.outstanding == 0 { state.background_permit.take() } else { None };
         let is_done = state.is_done();
         drop(state);
 
         if let Some(waker) = waker {
             waker.wake();
         }
-        if let Some(permit) = left.filter(|_| !is_done) {
-            self.keep_later(permit);
+        if let Some(permit) = released_permit.filter(|_| !is_done) {
+            self.spawn_store_hints(permit);
         }
     }
 }
 
-/// A version on its way to one peer, which is to merge it.
-struct Outgoing {
-    spread: Arc<Spread>,
-    /// The owner that the peer stands in for.
+/// A version that is queued for one peer.
+struct OutgoingWrite {
+    replication: Arc<Replication>,
+    /// The owner that the peer is a fallback for.
     hint: Option<NodeId>,
     deadline: Instant,
 }
 
-impl Outgoing {
+impl OutgoingWrite {
     fn write(&self) -> ReplicaWrite {
         ReplicaWrite {
-            slot: key_ref(&self.spread.place.storage_key),
-            record: Blob(self.spread.minted.record.clone()),
+            slot: key_ref(&self.replication.location.storage_key),
+            record: Blob(self.replication.minted.record.clone()),
             hints: self.hint.into_iter().collect(),
             reservation: None,
         }
     }
 
-    async fn send_alone(&self, peers: &Peers, node: NodeId) -> Answer {
-        // A peer that cannot tell what it holds beside the record only merges it.
-        let compares = self.spread.terms.replaces && !peers.state(node).uses_first_protocol();
+    async fn send_alone(&self, peers: &Peers, node: NodeId) -> ReplicaResult {
+        // A peer on an old release cannot report missed versions, and only merges the record.
+        let compares = self.replication.settings.replaces && !peers.state(node).uses_first_protocol();
         let request = if compares { Request::Replace } else { Request::Apply };
 
         let outcome = match peers.request(node, request(vec![self.write()]), self.options()).await? {
@@ -328,52 +327,52 @@ impl Outgoing {
     }
 }
 
-impl Parcel for Outgoing {
+impl OutboxItem for OutgoingWrite {
     fn size(&self) -> usize {
-        self.spread.minted.record.len() + self.spread.place.storage_key.key.len()
+        self.replication.minted.record.len() + self.replication.location.storage_key.key.len()
     }
 
     fn options(&self) -> CallOptions {
-        CallOptions { deadline: self.deadline, ..self.spread.options }
+        CallOptions { deadline: self.deadline, ..self.replication.options }
     }
 
     fn span(&self) -> Option<Id> {
-        self.spread.span.id()
+        self.replication.span.id()
     }
 
     async fn send(message: Vec<Self>, peers: &Peers, node: NodeId) {
-        if let [one] = &message[..] {
-            let answer = one.send_alone(peers, node).instrument(one.spread.span.clone()).await;
-            return one.spread.clone().answered(node, answer);
+        if let [item] = &message[..] {
+            let result = item.send_alone(peers, node).instrument(item.replication.span.clone()).await;
+            return item.replication.clone().on_response(node, result);
         }
 
-        let writes = message.iter().map(|one| (one.spread.options.trace, one.write())).collect();
+        let writes = message.iter().map(|item| (item.replication.options.trace, item.write())).collect();
         let outcomes = |reply| match reply {
             Reply::Replaced(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         };
-        let answers = ask_for_all(peers, node, "apply", Request::Together(writes), &message, outcomes).await;
-        message.into_iter().zip(answers).for_each(|(one, answer)| one.spread.answered(node, answer));
+        let results = send_batch(peers, node, "apply", Request::Together(writes), &message, outcomes).await;
+        message.into_iter().zip(results).for_each(|(item, result)| item.replication.on_response(node, result));
     }
 }
 
-impl State {
-    /// A decision is made once and stays.
+impl ReplicationState {
+    /// Sets the decision, unless one was already made.
     fn decide(&mut self, step: PutStep) {
         if self.step == PutStep::Wait {
             self.step = step;
         }
     }
 
-    /// Where nobody is left to answer, there will be no other decision.
-    fn give_up_if_all_answered(&mut self) {
-        if self.waiting == 0 {
+    /// Gives up if no response is outstanding and the quorum is still undecided.
+    fn give_up_if_all_responded(&mut self) {
+        if self.outstanding == 0 {
             self.decide(PutStep::GiveUp);
         }
     }
 
-    /// Whether every replica has answered and every owner is provided for.
+    /// Checks whether every replica has responded and no owner needs a hint.
     fn is_done(&self) -> bool {
-        self.waiting == 0 && self.quorum.uncovered().is_empty()
+        self.outstanding == 0 && self.quorum.uncovered().is_empty()
     }
 }

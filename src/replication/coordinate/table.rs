@@ -1,8 +1,7 @@
-//! The puts that this node coordinates, as entries of a table: those that come at the same time go their way together.
+//! Batches the puts that this node coordinates, so that concurrent puts share one task.
 //!
-//! They share one task. Those with about the same deadline are a *bunch*: one operation of the write loop, with one
-//! answer and one timer. An entry that needs more than to be named, sent and acknowledged leaves its bunch, and goes on
-//! in a task of its own.
+//! Writes with about the same deadline form a batch, which uses one operation of the write loop and one timer. A write
+//! that needs more than to be stored, replicated and acknowledged leaves its batch and continues in a task of its own.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,164 +14,164 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use crate::replication::coordinate::Coordinator;
-use crate::replication::coordinate::entry::{Entry, Step, slow_storage};
-use crate::replication::coordinate::spread::Spread;
-use crate::replication::replica::{Mint, Minting, Replica, Room};
+use crate::replication::coordinate::entry::{KeyWrite, WriteStep, slow_storage};
+use crate::replication::coordinate::spread::Replication;
+use crate::replication::replica::{Mint, MintResult, Replica, OpCapacity};
 use crate::wire::rpc::ServeError;
 
-/// The deadlines of one bunch differ by at most this part of the time that is left. Its timer goes by the earliest.
-const DEADLINE_PARTS: u32 = 64;
-/// Among how many of the latest bunches an entry looks for its own: clients may all have different deadlines.
-const LOOKED_AT: usize = 8;
+/// The deadlines in a batch differ by at most the timeout divided by this. The batch's timer uses the earliest one.
+const DEADLINE_SLACK_DIVISOR: u32 = 64;
+/// The number of recent batches that a write tries to join. The limit matters if all clients have different deadlines.
+const BATCHES_SEARCHED: usize = 8;
 
-/// The puts of one node.
-pub(crate) struct Table {
+/// Collects the concurrent puts of one node.
+pub(crate) struct PutBatcher {
     pub(super) coordinator: Arc<Coordinator>,
-    /// Those whose task has not begun yet.
-    bunches: Mutex<Vec<Bunch>>,
+    /// The batches whose task has not started yet.
+    batches: Mutex<Vec<PutBatch>>,
 }
 
-impl Table {
+impl PutBatcher {
     pub(crate) fn new(coordinator: Arc<Coordinator>) -> Arc<Self> {
-        Arc::new(Self { coordinator, bunches: Mutex::default() })
+        Arc::new(Self { coordinator, batches: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Bunch>> {
-        self.bunches.lock()
+    fn lock(&self) -> MutexGuard<'_, Vec<PutBatch>> {
+        self.batches.lock()
     }
 }
 
-/// The table while one request enters its keys, which keep their order.
-pub(super) struct Entering<'a> {
-    table: &'a Arc<Table>,
-    bunches: MutexGuard<'a, Vec<Bunch>>,
-    /// Whether a task is on its way already.
-    has_turn: bool,
+/// Holds the batcher's lock while one request adds its keys, so that they keep their order.
+pub(super) struct BatcherGuard<'a> {
+    batcher: &'a Arc<PutBatcher>,
+    batches: MutexGuard<'a, Vec<PutBatch>>,
+    /// Whether a task has already been spawned for the queued batches.
+    has_task: bool,
 }
 
-impl<'a> Entering<'a> {
-    pub(super) fn new(table: &'a Arc<Table>) -> Self {
-        let bunches = table.lock();
-        Self { table, has_turn: !bunches.is_empty(), bunches }
+impl<'a> BatcherGuard<'a> {
+    pub(super) fn new(batcher: &'a Arc<PutBatcher>) -> Self {
+        let batches = batcher.lock();
+        Self { batcher, has_task: !batches.is_empty(), batches }
     }
 
-    /// Sees to it that what was added goes its way.
+    /// Releases the lock, and spawns a task for the batches if there is none yet.
     pub(super) fn close(self) {
-        let needs_turn = !self.has_turn && !self.bunches.is_empty();
-        // A runtime that is going down drops the task at once, which takes the lock.
-        drop(self.bunches);
-        if needs_turn {
-            // It runs when whoever is busy here has read all that came.
-            self.table.coordinator.env.spawn("puts", Turn(Some(self.table.clone())).run());
+        let needs_task = !self.has_task && !self.batches.is_empty();
+        // Unlock first. A runtime that is shutting down drops the new task immediately, and its `Drop` takes the lock.
+        drop(self.batches);
+        if needs_task {
+            // The task runs once the current task has read all the requests that have arrived.
+            self.batcher.coordinator.env.spawn("puts", BatchRunner(Some(self.batcher.clone())).run());
         }
     }
 
-    /// Adds an entry with the version that is to be named for it.
-    pub(super) fn add(&mut self, entry: Entry, mint: Mint) {
-        let deadline = entry.scope().deadline;
-        let is_alike = |bunch: &&mut Bunch| bunch.deadline <= deadline && deadline <= bunch.deadline + bunch.slack;
-        let alike = self.bunches.iter_mut().rev().take(LOOKED_AT).find(is_alike);
-        match alike.and_then(|bunch| bunch.room.take(&mint).then_some(bunch)) {
-            Some(bunch) => {
-                bunch.entries.push(entry);
-                bunch.mints.push(mint);
+    /// Adds a write with its mint operation.
+    pub(super) fn add(&mut self, write: KeyWrite, mint: Mint) {
+        let deadline = write.scope().deadline;
+        let has_similar_deadline = |batch: &&mut PutBatch| batch.deadline <= deadline && deadline <= batch.deadline + batch.slack;
+        let similar = self.batches.iter_mut().rev().take(BATCHES_SEARCHED).find(has_similar_deadline);
+        match similar.and_then(|batch| batch.capacity.try_add(&mint).then_some(batch)) {
+            Some(batch) => {
+                batch.writes.push(write);
+                batch.mints.push(mint);
             }
-            None => self.bunches.push(Bunch::of(entry, mint)),
+            None => self.batches.push(PutBatch::new(write, mint)),
         }
     }
 }
 
-/// Takes what is in the table, also if its task is dropped before it began: entries would keep their node alive for
-/// ever.
-struct Turn(Option<Arc<Table>>);
+/// Runs the queued batches. It also removes them if its task is dropped before running, because they hold references
+/// that would keep the node alive.
+struct BatchRunner(Option<Arc<PutBatcher>>);
 
-impl Turn {
+impl BatchRunner {
     async fn run(mut self) {
-        let Some(table) = self.0.take() else { return };
-        let bunches = std::mem::take(&mut *table.lock());
+        let Some(batcher) = self.0.take() else { return };
+        let batches = std::mem::take(&mut *batcher.lock());
 
-        match <[Bunch; 1]>::try_from(bunches) {
-            Ok([bunch]) => bunch.run(&table.coordinator.replica).await,
-            Err(bunches) => {
-                drop(join_all(bunches.into_iter().map(|bunch| bunch.run(&table.coordinator.replica))).await)
+        match <[PutBatch; 1]>::try_from(batches) {
+            Ok([batch]) => batch.run(&batcher.coordinator.replica).await,
+            Err(batches) => {
+                drop(join_all(batches.into_iter().map(|batch| batch.run(&batcher.coordinator.replica))).await)
             }
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for BatchRunner {
     fn drop(&mut self) {
-        if let Some(table) = &self.0 {
-            let bunches = std::mem::take(&mut *table.lock());
-            drop(bunches);
+        if let Some(batcher) = &self.0 {
+            let batches = std::mem::take(&mut *batcher.lock());
+            drop(batches);
         }
     }
 }
 
-struct Bunch {
+struct PutBatch {
     deadline: Instant,
-    /// How much later the deadline of an entry may be.
+    /// The amount by which a write's deadline may exceed the batch's deadline.
     slack: Duration,
-    room: Room,
-    entries: Vec<Entry>,
-    /// One for each entry.
+    capacity: OpCapacity,
+    writes: Vec<KeyWrite>,
+    /// One for each write.
     mints: Vec<Mint>,
 }
 
-impl Bunch {
-    fn of(entry: Entry, mint: Mint) -> Self {
-        let scope = entry.scope();
-        let slack = scope.deadline.saturating_duration_since(scope.arrived) / DEADLINE_PARTS;
-        // Requests that come later may be due a little sooner.
+impl PutBatch {
+    fn new(write: KeyWrite, mint: Mint) -> Self {
+        let scope = write.scope();
+        let slack = scope.deadline.saturating_duration_since(scope.arrived) / DEADLINE_SLACK_DIVISOR;
+        // Leave a margin, because a later request may have a slightly earlier deadline.
         let deadline = scope.deadline - slack / 2;
 
-        let mut room = Room::default();
-        room.take(&mint);
-        Self { deadline, slack, room, entries: vec![entry], mints: vec![mint] }
+        let mut capacity = OpCapacity::default();
+        capacity.try_add(&mint);
+        Self { deadline, slack, capacity, writes: vec![write], mints: vec![mint] }
     }
 
     async fn run(self, replica: &Replica) {
-        let Self { deadline, entries, mints, .. } = self;
+        let Self { deadline, writes, mints, .. } = self;
         let mut timer = std::pin::pin!(tokio::time::sleep_until(deadline));
 
         let spans: Option<Vec<Span>> =
-            tracing::enabled!(tracing::Level::DEBUG).then(|| entries.iter().map(Entry::storage_span).collect());
+            tracing::enabled!(tracing::Level::DEBUG).then(|| writes.iter().map(KeyWrite::storage_span).collect());
         let minted = tokio::select! {
             biased;
-            minted = replica.mint(mints).instrument(tracing::debug_span!("puts", count = entries.len())) => minted,
+            minted = replica.mint(mints).instrument(tracing::debug_span!("puts", count = writes.len())) => minted,
             () = &mut timer => Err(slow_storage()),
         };
         drop(spans);
 
         let mut sent = match minted {
-            Ok(minted) => send(entries, minted),
-            Err(error) => return entries.into_iter().for_each(|entry| entry.end(Err(error.clone()))),
+            Ok(minted) => replicate(writes, minted),
+            Err(error) => return writes.into_iter().for_each(|write| write.complete(Err(error.clone()))),
         };
 
-        // Peers answer for many entries at once, so there are few looks.
-        let answered = poll_fn(|context| {
-            let decided = sent.extract_if(.., |(_, spread)| spread.poll_decision(context).is_ready());
-            decided.for_each(|(entry, spread)| entry.decided(spread));
+        // One peer response covers many writes, so polling all of them on each wakeup is cheap.
+        let all_decided = poll_fn(|context| {
+            let decided = sent.extract_if(.., |(_, replication)| replication.poll_decision(context).is_ready());
+            decided.for_each(|(write, replication)| write.on_decided(replication));
             if sent.is_empty() { Poll::Ready(()) } else { timer.as_mut().poll(context) }
         });
-        answered.await;
+        all_decided.await;
 
-        // Each has what is left until its own deadline.
-        sent.into_iter().for_each(|(entry, spread)| entry.go_on_alone(Step::Finish(spread)));
+        // The undecided writes continue on their own until their individual deadlines.
+        sent.into_iter().for_each(|(write, replication)| write.spawn_from(WriteStep::Finish(replication)));
     }
 }
 
-/// Sends the versions that were named to their replicas.
-fn send(entries: Vec<Entry>, minted: Vec<Result<Minting, ServeError>>) -> Vec<(Entry, Arc<Spread>)> {
-    let mut sent = Vec::with_capacity(entries.len());
-    for (mut entry, minting) in entries.into_iter().zip(minted) {
-        match minting {
-            Ok(Minting::Done(minted)) => {
-                let spread = entry.stored(minted);
-                sent.push((entry, spread));
+/// Starts replicating the versions that were stored.
+fn replicate(writes: Vec<KeyWrite>, minted: Vec<Result<MintResult, ServeError>>) -> Vec<(KeyWrite, Arc<Replication>)> {
+    let mut sent = Vec::with_capacity(writes.len());
+    for (mut write, result) in writes.into_iter().zip(minted) {
+        match result {
+            Ok(MintResult::Done(minted)) => {
+                let replication = write.on_stored(minted);
+                sent.push((write, replication));
             }
-            Ok(Minting::Behind(mint)) => entry.go_on_alone(Step::Learn(mint)),
-            Err(error) => entry.end(Err(error)),
+            Ok(MintResult::Behind(mint)) => write.spawn_from(WriteStep::ReadPeersFirst(mint)),
+            Err(error) => write.complete(Err(error)),
         }
     }
     sent

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use crate::model::types::NodeId;
-use crate::replication::quorum::Miss;
+use crate::replication::quorum::ReplicaFailure;
 
 /// The next action after a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,10 +25,10 @@ pub enum Role {
     /// A reachable owner of the key.
     Owner,
     /// An owner that is believed to be down.
-    LostOwner,
+    DownOwner,
     /// A fallback node for an owner that is down. Its reply counts only once no reachable owner is outstanding, because
     /// a fast "not found" from a fallback node must not win over a slower owner.
-    StandIn,
+    Fallback,
 }
 
 /// The quorum state of one read. A digest of `None` means that the replica has no record.
@@ -39,8 +39,8 @@ pub struct GetQuorum {
     waiting: Vec<(NodeId, Role)>,
     replies: Vec<(NodeId, Option<u64>)>,
     /// Replies from fallback nodes that do not count yet.
-    reserve: Vec<(NodeId, Option<u64>)>,
-    misses: Vec<Miss>,
+    deferred: Vec<(NodeId, Option<u64>)>,
+    misses: Vec<ReplicaFailure>,
 }
 
 impl GetQuorum {
@@ -52,15 +52,15 @@ impl GetQuorum {
             candidates: candidates.into_iter().collect(),
             waiting: Vec::new(),
             replies: Vec::new(),
-            reserve: Vec::new(),
+            deferred: Vec::new(),
             misses: Vec::new(),
         };
-        let first: Vec<NodeId> = (0..needed).filter_map(|_| get.more()).collect();
+        let first: Vec<NodeId> = (0..needed).filter_map(|_| get.next_candidate()).collect();
         (get, first)
     }
 
     /// Returns the next replica to query, if any, and marks it as outstanding. Used to hedge against slow replicas.
-    pub fn more(&mut self) -> Option<NodeId> {
+    pub fn next_candidate(&mut self) -> Option<NodeId> {
         let next = self.candidates.pop_front()?;
         self.waiting.push(next);
         Some(next.0)
@@ -69,7 +69,7 @@ impl GetQuorum {
     /// Records a replica's reply.
     pub fn reply(&mut self, node: NodeId, digest: Option<u64>) -> GetStep {
         let counts = match self.stop_waiting_for(node) {
-            Some(Role::StandIn) => &mut self.reserve,
+            Some(Role::Fallback) => &mut self.deferred,
             _ => &mut self.replies,
         };
         counts.push((node, digest));
@@ -77,11 +77,11 @@ impl GetQuorum {
     }
 
     /// Records a failure or timeout. Returns the next step and the replica to query instead, if any.
-    pub fn fail(&mut self, node: NodeId, why: impl Into<String>) -> (GetStep, Option<NodeId>) {
+    pub fn fail(&mut self, node: NodeId, reason: impl Into<String>) -> (GetStep, Option<NodeId>) {
         self.stop_waiting_for(node);
-        self.misses.push(Miss { node, why: why.into(), maybe: false });
-        let under_way = self.replies.len() + self.reserve.len() + self.waiting.len();
-        let next = if under_way < self.needed { self.more() } else { None };
+        self.misses.push(ReplicaFailure { node, reason: reason.into(), maybe_applied: false });
+        let expected = self.replies.len() + self.deferred.len() + self.waiting.len();
+        let next = if expected < self.needed { self.next_candidate() } else { None };
         (self.step(), next)
     }
 
@@ -101,14 +101,14 @@ impl GetQuorum {
     }
 
     /// Returns the replicas that failed, with the reasons.
-    pub fn misses(&self) -> &[Miss] {
+    pub fn misses(&self) -> &[ReplicaFailure] {
         &self.misses
     }
 
     fn step(&mut self) -> GetStep {
         let is_owner = |(_, role): &(NodeId, Role)| *role == Role::Owner;
         if !self.waiting.iter().any(is_owner) && !self.candidates.iter().any(is_owner) {
-            self.replies.append(&mut self.reserve);
+            self.replies.append(&mut self.deferred);
         }
         if self.replies.len() >= self.needed {
             let first = self.replies[0].1;
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn asks_no_more_than_needed_while_all_is_well() {
+    fn queries_only_the_quorum() {
         let (mut get, first) = GetQuorum::start(2, owners(&[1, 2, 3]));
         assert_eq!(first, nodes(&[1, 2]));
         assert_eq!(get.reply(NodeId(1), Some(7)), GetStep::Wait);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_moves_on_to_the_next_and_the_end_is_told() {
+    fn failure_tries_next_candidate_then_gives_up() {
         let (mut get, _) = GetQuorum::start(2, owners(&[1, 2, 3]));
         assert_eq!(get.fail(NodeId(1), "lost"), (GetStep::Wait, Some(NodeId(3))));
         assert_eq!(get.reply(NodeId(2), None), GetStep::Wait);
@@ -153,15 +153,15 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_replica_is_hedged_and_the_first_to_come_count() {
+    fn hedged_read_uses_the_first_responses() {
         let (mut get, _) = GetQuorum::start(2, owners(&[1, 2, 3]));
-        assert_eq!(get.more(), Some(NodeId(3)));
+        assert_eq!(get.next_candidate(), Some(NodeId(3)));
         assert_eq!(get.reply(NodeId(3), None), GetStep::Wait);
         assert_eq!(get.reply(NodeId(1), None), GetStep::Agreed);
     }
 
     #[test]
-    fn those_who_differ_from_the_first_are_named() {
+    fn differing_replicas_are_listed() {
         let (mut get, _) = GetQuorum::start(3, owners(&[1, 2, 3]));
         get.reply(NodeId(1), Some(1));
         get.reply(NodeId(2), None);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_candidates_give_up_after_the_last_answer() {
+    fn too_few_candidates_give_up() {
         let (mut get, first) = GetQuorum::start(2, owners(&[1]));
         assert_eq!(first, nodes(&[1]));
         assert_eq!(get.reply(NodeId(1), Some(1)), GetStep::GiveUp);
@@ -178,19 +178,19 @@ mod tests {
     /// Two owners acknowledged a write. One has since failed, the other is slow, and the third owner coordinates the
     /// read.
     #[test]
-    fn a_stand_in_that_has_nothing_does_not_outrun_a_slow_owner() {
-        let candidates = [(NodeId(3), Role::Owner), (NodeId(1), Role::Owner), (NodeId(9), Role::StandIn)];
+    fn empty_fallback_does_not_outrun_a_slow_owner() {
+        let candidates = [(NodeId(3), Role::Owner), (NodeId(1), Role::Owner), (NodeId(9), Role::Fallback)];
         let (mut get, first) = GetQuorum::start(2, candidates);
         assert_eq!(first, nodes(&[3, 1]));
         assert_eq!(get.reply(NodeId(3), None), GetStep::Wait);
-        assert_eq!(get.more(), Some(NodeId(9)));
+        assert_eq!(get.next_candidate(), Some(NodeId(9)));
         assert_eq!(get.reply(NodeId(9), None), GetStep::Wait);
         assert_eq!(get.reply(NodeId(1), Some(7)), GetStep::Differ(nodes(&[1])));
     }
 
     #[test]
-    fn a_stand_in_counts_when_no_reachable_owner_is_left() {
-        let candidates = [(NodeId(3), Role::Owner), (NodeId(9), Role::StandIn), (NodeId(1), Role::LostOwner)];
+    fn fallback_counts_when_no_owner_is_left() {
+        let candidates = [(NodeId(3), Role::Owner), (NodeId(9), Role::Fallback), (NodeId(1), Role::DownOwner)];
         let (mut get, _) = GetQuorum::start(2, candidates);
         assert_eq!(get.reply(NodeId(9), None), GetStep::Wait);
         assert_eq!(get.reply(NodeId(3), None), GetStep::Agreed);

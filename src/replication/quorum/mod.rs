@@ -15,10 +15,10 @@ use crate::model::types::NodeId;
 
 /// A node that did not contribute to a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Miss {
+pub struct ReplicaFailure {
     pub node: NodeId,
     /// The reason, for error messages.
-    pub why: String,
+    pub reason: String,
     /// Whether the node may have applied the write anyway.
-    pub maybe: bool,
+    pub maybe_applied: bool,
 }

@@ -1,9 +1,9 @@
-//! The write quorum, with fallback nodes for unreachable owners (sloppy quorum, Dynamo §4.6).
+//! The write quorum, with fallback nodes for owners that are down (sloppy quorum, Dynamo §4.6).
 
 use std::collections::VecDeque;
 
 use crate::model::types::NodeId;
-use crate::replication::quorum::Miss;
+use crate::replication::quorum::ReplicaFailure;
 
 /// An instruction to send the record to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum PutStep {
     /// Wait for more replies.
     Wait,
     /// The quorum is met. Report success to the client.
-    Answer,
+    Succeed,
     /// The quorum can no longer be met. Report failure to the client.
     GiveUp,
 }
@@ -31,10 +31,10 @@ pub struct PutQuorum {
     needed: usize,
     /// The unused fallback nodes. They are computed lazily, because most writes need none and ranking them is expensive
     /// in a large cluster.
-    stand_ins: Option<VecDeque<NodeId>>,
+    fallbacks: Option<VecDeque<NodeId>>,
     waiting: Vec<SendTo>,
     acked: Vec<SendTo>,
-    misses: Vec<Miss>,
+    misses: Vec<ReplicaFailure>,
     /// The failed owners for which no fallback node was available.
     uncovered: Vec<NodeId>,
     /// During an ownership change, the quorum size and members of each of the two owner sets. Otherwise empty.
@@ -45,18 +45,18 @@ pub struct PutQuorum {
 impl PutQuorum {
     /// Starts a write that needs `needed` acknowledgements. Returns the state and the initial sends.
     ///
-    /// `owners` is the preference list, and `is_up` reports each owner's liveness. `stand_ins` returns the available
+    /// `owners` is the preference list, and `is_up` reports each owner's liveness. `fallbacks` returns the available
     /// fallback nodes in order of preference, or none for a strict quorum.
     pub fn start(
         needed: u8,
         owners: &[NodeId],
         is_up: impl Fn(NodeId) -> bool,
-        stand_ins: impl FnOnce() -> Vec<NodeId>,
+        fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (Self, Vec<SendTo>) {
-        let mut find = Some(stand_ins);
+        let mut find = Some(fallbacks);
         let mut put = Self {
             needed: usize::from(needed),
-            stand_ins: None,
+            fallbacks: None,
             waiting: Vec::new(),
             acked: Vec::new(),
             misses: Vec::new(),
@@ -70,10 +70,10 @@ impl PutQuorum {
                 sends.push(SendTo { to: owner, hint: None });
             } else {
                 if let Some(find) = find.take() {
-                    put.stand_ins = Some(find().into());
+                    put.fallbacks = Some(find().into());
                 }
-                let why = "is known to be down".to_owned();
-                put.misses.push(Miss { node: owner, why, maybe: false });
+                let reason = "is down".to_owned();
+                put.misses.push(ReplicaFailure { node: owner, reason, maybe_applied: false });
                 sends.extend(put.cover(owner));
             }
         }
@@ -83,19 +83,19 @@ impl PutQuorum {
 
     /// Like `start`, but for an ownership change. The write needs `needed[0]` acknowledgements from `owners` and
     /// `needed[1]` from `others`, each capped at the size of the set. A node in both sets counts for both.
-    pub fn start_in_both(
+    pub fn start_joint(
         needed: [u8; 2],
         owners: &[NodeId],
         others: &[NodeId],
         is_up: impl Fn(NodeId) -> bool,
-        stand_ins: impl FnOnce() -> Vec<NodeId>,
+        fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (Self, Vec<SendTo>) {
         if others.is_empty() {
-            return Self::start(needed[0], owners, is_up, stand_ins);
+            return Self::start(needed[0], owners, is_up, fallbacks);
         }
         let mut all = owners.to_vec();
         all.extend(others.iter().filter(|node| !owners.contains(node)));
-        let (mut put, sends) = Self::start(needed[0], &all, is_up, stand_ins);
+        let (mut put, sends) = Self::start(needed[0], &all, is_up, fallbacks);
         let groups = [owners, others].into_iter().zip(needed);
         put.groups = groups.map(|(group, needed)| (usize::from(needed).min(group.len()), group.to_vec())).collect();
         (put, sends)
@@ -109,18 +109,19 @@ impl PutQuorum {
         self.step()
     }
 
-    /// Records a failure or timeout. `maybe` indicates that the replica may have applied the write anyway. Returns the
-    /// next step and the send to a fallback node, if one is available. See [`PutQuorum::start`] for `stand_ins`.
+    /// Records a failure or timeout. `maybe_applied` indicates that the replica may have applied the write anyway.
+    /// Returns the next step and the send to a fallback node, if one is available. See [`PutQuorum::start`] for
+    /// `fallbacks`.
     pub fn fail(
         &mut self,
         node: NodeId,
-        why: impl Into<String>,
-        maybe: bool,
-        stand_ins: impl FnOnce() -> Vec<NodeId>,
+        reason: impl Into<String>,
+        maybe_applied: bool,
+        fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (PutStep, Option<SendTo>) {
         let Some(send) = self.stop_waiting_for(node) else { return (self.step(), None) };
-        self.stand_ins.get_or_insert_with(|| stand_ins().into());
-        self.misses.push(Miss { node, why: why.into(), maybe });
+        self.fallbacks.get_or_insert_with(|| fallbacks().into());
+        self.misses.push(ReplicaFailure { node, reason: reason.into(), maybe_applied });
         let next = self.cover(send.hint.unwrap_or(node));
         self.waiting.extend(next.clone());
         (self.step(), next)
@@ -132,7 +133,7 @@ impl PutQuorum {
     }
 
     /// Returns the nodes that failed, with the reasons.
-    pub fn misses(&self) -> &[Miss] {
+    pub fn misses(&self) -> &[ReplicaFailure] {
         &self.misses
     }
 
@@ -142,13 +143,13 @@ impl PutQuorum {
     }
 
     /// Returns whether the node has an outstanding request as a fallback node.
-    pub fn stands_in(&self, node: NodeId) -> bool {
+    pub fn is_fallback(&self, node: NodeId) -> bool {
         self.waiting.iter().any(|send| send.to == node && send.hint.is_some())
     }
 
     /// Returns whether any replica has applied the write or may apply it.
     pub fn may_appear(&self) -> bool {
-        !self.acked.is_empty() || !self.waiting.is_empty() || self.misses.iter().any(|miss| miss.maybe)
+        !self.acked.is_empty() || !self.waiting.is_empty() || self.misses.iter().any(|miss| miss.maybe_applied)
     }
 
     /// Returns the failed owners that no fallback node covers. Once no request is outstanding, a node that has the
@@ -159,7 +160,7 @@ impl PutQuorum {
 
     /// Picks a fallback node for an owner, or marks the owner as uncovered.
     fn cover(&mut self, owner: NodeId) -> Option<SendTo> {
-        match self.stand_ins.as_mut().and_then(VecDeque::pop_front) {
+        match self.fallbacks.as_mut().and_then(VecDeque::pop_front) {
             Some(to) => Some(SendTo { to, hint: Some(owner) }),
             None => {
                 self.uncovered.push(owner);
@@ -190,20 +191,20 @@ impl PutQuorum {
             return self.needed.saturating_sub(self.acked.len() + more.len());
         }
         let have = |group: &[NodeId]| {
-            let of = |send: &&SendTo| group.contains(&send.hint.unwrap_or(send.to));
-            self.acked.iter().chain(more).filter(of).count()
+            let is_in_group = |send: &&SendTo| group.contains(&send.hint.unwrap_or(send.to));
+            self.acked.iter().chain(more).filter(is_in_group).count()
         };
         let lacking = |(needed, group): &(usize, Vec<NodeId>)| needed.saturating_sub(have(group));
         self.groups.iter().map(lacking).max().unwrap_or(0)
     }
 
-    /// Returns the next step. `Answer` or `GiveUp` is returned only once, and all later replies yield `Wait`.
+    /// Returns the next step. `Succeed` or `GiveUp` is returned only once, and all later replies yield `Wait`.
     fn step(&mut self) -> PutStep {
-        let spare = self.stand_ins.as_ref().map_or(0, VecDeque::len);
+        let spare = self.fallbacks.as_ref().map_or(0, VecDeque::len);
         let step = if self.decided {
             PutStep::Wait
         } else if self.is_met_with(&[]) {
-            PutStep::Answer
+            PutStep::Succeed
         } else if !self.is_met_with_more(spare) || self.waiting.is_empty() {
             PutStep::GiveUp
         } else {
@@ -227,17 +228,17 @@ mod tests {
     }
 
     #[test]
-    fn answers_at_w_and_hints_for_the_owner_that_fails_later() {
+    fn succeeds_at_w_and_hints_late_failure() {
         let (mut put, sends) = PutQuorum::start(2, &OWNERS, |_| true, Vec::new);
         assert_eq!(sends, [send(1, None), send(2, None), send(3, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::Wait);
-        assert_eq!(put.ack(NodeId(3)), PutStep::Answer);
+        assert_eq!(put.ack(NodeId(3)), PutStep::Succeed);
         assert_eq!(put.fail(NodeId(2), "timed out", true, Vec::new), (PutStep::Wait, None));
         assert_eq!(put.uncovered(), [NodeId(2)]);
     }
 
     #[test]
-    fn a_dead_owner_gets_a_stand_in_at_once_and_a_failing_one_later() {
+    fn down_and_failing_owners_get_fallbacks() {
         let (mut put, sends) = PutQuorum::start(3, &OWNERS, |node| node != NodeId(2), || vec![NodeId(8), NodeId(9)]);
         assert_eq!(sends, [send(1, None), send(8, Some(2)), send(3, None)]);
         put.ack(NodeId(1));
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_strict_quorum_gives_up_as_soon_as_it_cannot_be_met() {
+    fn strict_quorum_gives_up_early() {
         let (mut put, sends) = PutQuorum::start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
         assert_eq!(sends, [send(1, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::GiveUp);
@@ -268,59 +269,59 @@ mod tests {
         /// For any sequence of failures, there is exactly one decision and it is correct. Every owner ends up
         /// acknowledged, covered by a fallback node, or listed as uncovered.
         #[test]
-        fn every_course_decides_once_and_forgets_no_owner(
+        fn decides_once_and_accounts_for_every_owner(
             n in 1..6u64, spare in 0..4u64, up in prop::collection::vec(any::<bool>(), 10),
-            fates in prop::collection::vec(any::<bool>(), 12), needed in 1..6u8,
+            results in prop::collection::vec(any::<bool>(), 12), needed in 1..6u8,
         ) {
             let needed = needed.min(u8::try_from(n).unwrap());
             let owners: Vec<NodeId> = (0..n).map(NodeId).collect();
             let is_up = |node: NodeId| up[usize::try_from(node.0).unwrap() % up.len()];
-            let stand_ins = || (n..n + spare).map(NodeId).filter(|node| is_up(*node)).collect();
-            let (mut put, mut queue) = PutQuorum::start(needed, &owners, is_up, stand_ins);
+            let fallbacks = || (n..n + spare).map(NodeId).filter(|node| is_up(*node)).collect();
+            let (mut put, mut queue) = PutQuorum::start(needed, &owners, is_up, fallbacks);
             let mut decisions = Vec::new();
-            let mut fates = fates.into_iter().cycle();
+            let mut results = results.into_iter().cycle();
             let nothing_sent = queue.is_empty();
             while let Some(send) = queue.pop() {
-                let step = if fates.next() == Some(true) {
+                let step = if results.next() == Some(true) {
                     put.ack(send.to)
                 } else {
-                    let (step, next) = put.fail(send.to, "failed", true, stand_ins);
+                    let (step, next) = put.fail(send.to, "failed", true, fallbacks);
                     queue.extend(next);
                     step
                 };
                 if step != PutStep::Wait { decisions.push(step); }
             }
             let met = put.acked().count() >= usize::from(needed);
-            let expected = if nothing_sent { vec![] } else if met { vec![PutStep::Answer] } else { vec![PutStep::GiveUp] };
+            let expected = if nothing_sent { vec![] } else if met { vec![PutStep::Succeed] } else { vec![PutStep::GiveUp] };
             // The write may give up before all replies arrive, but only if the quorum is certain to fail.
             prop_assert_eq!(decisions, expected);
             for owner in owners {
                 let direct = put.acked.iter().any(|send| send.to == owner && send.hint.is_none());
-                let stood_in = put.acked.iter().any(|send| send.hint == Some(owner));
-                prop_assert_eq!(direct || stood_in, !put.uncovered().contains(&owner));
+                let via_fallback = put.acked.iter().any(|send| send.hint == Some(owner));
+                prop_assert_eq!(direct || via_fallback, !put.uncovered().contains(&owner));
             }
         }
     }
 
     /// A fallback node counts in each set that contains the owner it replaces.
     #[test]
-    fn while_ownership_changes_a_quorum_of_both_groups_is_needed_and_a_node_in_both_counts_twice() {
+    fn joint_quorum_needs_both_owner_sets() {
         let others = [NodeId(2), NodeId(3), NodeId(4)];
-        let (mut put, sends) = PutQuorum::start_in_both([2; 2], &OWNERS, &others, |_| true, Vec::new);
+        let (mut put, sends) = PutQuorum::start_joint([2; 2], &OWNERS, &others, |_| true, Vec::new);
         assert_eq!(sends, [send(1, None), send(2, None), send(3, None), send(4, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::Wait);
-        assert_eq!(put.ack(NodeId(2)), PutStep::Wait, "the others have one only");
-        assert_eq!(put.ack(NodeId(4)), PutStep::Answer);
+        assert_eq!(put.ack(NodeId(2)), PutStep::Wait, "the second set has only one acknowledgement");
+        assert_eq!(put.ack(NodeId(4)), PutStep::Succeed);
         let (mut put, sends) =
-            PutQuorum::start_in_both([2; 2], &OWNERS, &others, |node| node.0 > 2, || vec![NodeId(8), NodeId(9)]);
+            PutQuorum::start_joint([2; 2], &OWNERS, &others, |node| node.0 > 2, || vec![NodeId(8), NodeId(9)]);
         assert_eq!(sends, [send(8, Some(1)), send(9, Some(2)), send(3, None), send(4, None)]);
         assert_eq!(put.ack(NodeId(8)), PutStep::Wait);
-        assert_eq!(put.ack(NodeId(9)), PutStep::Wait, "only one of them is for one of the others");
-        assert_eq!(put.ack(NodeId(3)), PutStep::Answer);
+        assert_eq!(put.ack(NodeId(9)), PutStep::Wait, "only one of the fallback nodes counts for the second set");
+        assert_eq!(put.ack(NodeId(3)), PutStep::Succeed);
         // The replica count grows from one to three. The first owner alone is a quorum of the old set only.
-        let (mut put, _) = PutQuorum::start_in_both([1, 2], &OWNERS[..1], &OWNERS, |_| true, Vec::new);
-        assert_eq!([put.ack(NodeId(1)), put.ack(NodeId(3))], [PutStep::Wait, PutStep::Answer]);
-        let (put, _) = PutQuorum::start_in_both([2; 2], &OWNERS, &[], |_| true, Vec::new);
+        let (mut put, _) = PutQuorum::start_joint([1, 2], &OWNERS[..1], &OWNERS, |_| true, Vec::new);
+        assert_eq!([put.ack(NodeId(1)), put.ack(NodeId(3))], [PutStep::Wait, PutStep::Succeed]);
+        let (put, _) = PutQuorum::start_joint([2; 2], &OWNERS, &[], |_| true, Vec::new);
         assert!(put.groups.is_empty());
     }
 
@@ -333,40 +334,40 @@ mod tests {
         /// For any sequence of failures, the write succeeds as soon as both sets have a quorum and no earlier. It gives
         /// up only if one set can no longer reach its quorum, and every owner is accounted for.
         #[test]
-        fn in_a_change_every_course_ends_in_a_quorum_of_both_groups_or_in_the_certainty_that_there_is_none(
+        fn joint_quorum_decides_correctly(
             n in 1..6u64, shift in 0..6u64, m in 1..6u64, spare in 0..4u64, needed in prop::array::uniform2(1..6u8),
             up in prop::collection::vec(any::<bool>(), 16),
-            fates in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 24),
+            results in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 24),
         ) {
             let owners: Vec<NodeId> = (0..n).map(NodeId).collect();
             let others: Vec<NodeId> = (shift..shift + m).map(NodeId).collect();
             let last = n.max(shift + m);
             let is_up = |node: NodeId| up[usize::try_from(node.0).unwrap() % up.len()];
-            let stand_ins = || (last..last + spare).map(NodeId).filter(|node| is_up(*node)).collect();
-            let (mut put, mut queue) = PutQuorum::start_in_both(needed, &owners, &others, is_up, stand_ins);
+            let fallbacks = || (last..last + spare).map(NodeId).filter(|node| is_up(*node)).collect();
+            let (mut put, mut queue) = PutQuorum::start_joint(needed, &owners, &others, is_up, fallbacks);
             let groups = [(needed[0], owners.as_slice()), (needed[1], others.as_slice())];
             let is_met = |sends: &[SendTo]| {
                 groups.iter().all(|(needed, group)| have(group, sends.iter()) >= usize::from(*needed).min(group.len()))
             };
             let mut decisions = Vec::new();
-            let mut fates = fates.into_iter().cycle();
+            let mut results = results.into_iter().cycle();
             let any = !queue.is_empty();
             while !queue.is_empty() {
-                let (succeeds, at) = fates.next().unwrap();
+                let (succeeds, at) = results.next().unwrap();
                 let send = queue.swap_remove(at.index(queue.len()));
                 let step = if succeeds {
                     put.ack(send.to)
                 } else {
-                    let (step, next) = put.fail(send.to, "failed", true, stand_ins);
+                    let (step, next) = put.fail(send.to, "failed", true, fallbacks);
                     queue.extend(next);
                     step
                 };
                 let met = is_met(&put.acked);
-                let can_be = is_met(&[put.acked.as_slice(), &queue].concat());
-                prop_assert!(put.decided || !met, "both have a quorum, and it waits");
+                let is_possible = is_met(&[put.acked.as_slice(), &queue].concat());
+                prop_assert!(put.decided || !met, "undecided although both sets have a quorum");
                 match step {
-                    PutStep::Answer => prop_assert!(met, "it answers too early"),
-                    PutStep::GiveUp => prop_assert!(!can_be, "it gives up too early"),
+                    PutStep::Succeed => prop_assert!(met, "succeeded too early"),
+                    PutStep::GiveUp => prop_assert!(!is_possible, "gave up too early"),
                     PutStep::Wait => {}
                 }
                 if step != PutStep::Wait { decisions.push(step); }
@@ -378,8 +379,8 @@ mod tests {
             prop_assert_eq!(receivers.len(), put.acked.len(), "a node counts twice in one group");
             for owner in [owners, others].concat() {
                 let direct = put.acked.iter().any(|send| send.to == owner && send.hint.is_none());
-                let stood_in = put.acked.iter().any(|send| send.hint == Some(owner));
-                prop_assert_eq!(direct || stood_in, !put.uncovered().contains(&owner));
+                let via_fallback = put.acked.iter().any(|send| send.hint == Some(owner));
+                prop_assert_eq!(direct || via_fallback, !put.uncovered().contains(&owner));
             }
         }
     }

@@ -37,14 +37,14 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Runs the loop that drops request IDs.
 pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
-    let replaced = base.replica.replaced();
+    let replaced = base.replica.dedup();
     loop {
         let needed = replaced.lock().needed_until();
         pause(limits::DEADLINE_MAX).await;
         let Some(until) = needed else { continue };
 
         let result = rule_out_duplicates(&base, &sync).await;
-        let names = replaced.lock().sent_twice.len();
+        let names = replaced.lock().persisted.len();
         match result {
             Ok(()) => replaced.lock().release(until),
             Err(why) if names >= limits::RETRY_MARKERS_WARNING => {

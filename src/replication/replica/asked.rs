@@ -1,36 +1,36 @@
-//! When the writes were asked for that this node named last.
+//! The send times of the writes that this node coordinated most recently.
 //!
-//! An overwrite that asks the other owners first is overtaken by writes that need not. It must not replace those: it
-//! may have been acknowledged elsewhere before they were sent. Their stamps do not tell them from writes that waited
-//! ahead of it, which it is to replace.
+//! An overwrite that first reads from the other owners can be overtaken by later writes. It must not replace those,
+//! because it may have been acknowledged elsewhere before they were sent. It must, however, replace the writes that
+//! were queued ahead of it. Stamps cannot distinguish the two cases, but send times can.
 
 use std::collections::VecDeque;
 
 use crate::common::limits;
 use crate::model::version::RequestId;
 
-/// Requests, each with a time of the wall clock by which it had been sent.
+/// Recent request IDs, each with an upper bound on the wall-clock time at which the request was sent.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct SendTimes {
     recent: VecDeque<(RequestId, u64)>,
-    /// The latest time of all that are not among them any more.
-    earlier_ms: u64,
+    /// The latest send time among the evicted entries.
+    evicted_max_ms: u64,
 }
 
-impl Asked {
-    pub(crate) fn note(&mut self, request: RequestId, by_ms: u64) {
+impl SendTimes {
+    pub(crate) fn record(&mut self, request: RequestId, by_ms: u64) {
         if self.recent.len() == limits::SEND_TIMES_MAX
             && let Some((_, oldest_ms)) = self.recent.pop_front()
         {
-            self.earlier_ms = self.earlier_ms.max(oldest_ms);
+            self.evicted_max_ms = self.evicted_max_ms.max(oldest_ms);
         }
         self.recent.push_back((request, by_ms));
     }
 
-    /// Whether a write that this node has named was surely sent by then.
+    /// Checks whether a write that this node coordinated was certainly sent at or before `ms`.
     pub(crate) fn was_sent_by(&self, request: RequestId, ms: u64) -> bool {
-        let known = self.recent.iter().rev().find(|(one, _)| *one == request);
-        known.map_or(self.earlier_ms, |(_, by_ms)| *by_ms) <= ms
+        let known = self.recent.iter().rev().find(|(id, _)| *id == request);
+        known.map_or(self.evicted_max_ms, |(_, by_ms)| *by_ms) <= ms
     }
 }
 
@@ -39,12 +39,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_is_forgotten_never_seems_earlier_than_it_was() {
+    fn evicted_write_never_appears_earlier() {
         let request = |sequence| RequestId { client: 1, sequence };
-        let mut asked = Asked::default();
-        asked.note(request(0), 50);
-        (1..).take(2 * limits::SEND_TIMES_MAX).for_each(|sequence| asked.note(request(sequence), 10));
-        assert_eq!([49, 50].map(|ms| asked.was_sent_by(request(0), ms)), [false, true]);
-        assert_eq!(asked.recent.len(), limits::SEND_TIMES_MAX);
+        let mut times = SendTimes::default();
+        times.record(request(0), 50);
+        (1..).take(2 * limits::SEND_TIMES_MAX).for_each(|sequence| times.record(request(sequence), 10));
+        assert_eq!([49, 50].map(|ms| times.was_sent_by(request(0), ms)), [false, true]);
+        assert_eq!(times.recent.len(), limits::SEND_TIMES_MAX);
     }
 }

@@ -1,7 +1,7 @@
-//! One batch of writes, decided in memory: what was stored and what is asked go in, mutations and outcomes come out.
+//! Plans one write batch in memory: takes the stored records and the operations, and returns mutations and outcomes.
 //!
-//! Pure and synchronous. Operations on one key in one batch see each other's effects in order, and each outcome carries
-//! the state after the whole batch, which contains what the operation did.
+//! Planning is synchronous and does no I/O. Operations on the same key see each other's effects in order. Each outcome
+//! carries the record as it is after the whole batch, which includes the effect of that operation.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,68 +15,62 @@ use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
 use crate::replication::replica::acceptor::Acceptor;
-use crate::replication::replica::asked::Asked;
+use crate::replication::replica::asked::SendTimes;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
-use crate::replication::replica::op::Minting;
+use crate::replication::replica::op::MintResult;
 use crate::replication::replica::op::{
-    Apply, Cleanup, Extent, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Purge, RemoveHint,
+    Apply, Cleanup, OverwriteCutoff, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Purge, RemoveHint,
 };
-use crate::replication::replica::replaced::{Replaced, Storing};
-use crate::replication::replica::sent_twice::{self, Name};
-use crate::replication::replica::stored::{Before, Stored, Unread};
+use crate::replication::replica::replaced::{DedupTable, DedupUpdate};
+use crate::replication::replica::sent_twice::{self, Fingerprint};
+use crate::replication::replica::stored::{PreviousRecord, StoredRecord, HeaderOnlyRecords};
 use crate::replication::replica::system;
 use crate::replication::stats::crowds;
 use crate::storage::{Mutation, StorageKey};
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
-/// Who names versions here, and when.
-pub(crate) struct Minter<'a> {
-    /// The cluster's hashes.
+/// The node state that planning reads and updates.
+pub(crate) struct PlanContext<'a> {
     pub(crate) hash: &'a ClusterHash,
-    /// This node, which counts its versions under this name and the epoch.
+    /// This node. Together with `epoch`, it is the actor of new dots.
     pub(crate) node: NodeId,
-    /// The life of its storage.
     pub(crate) epoch: Epoch,
-    /// Whether that holds all that this node has seen of it.
-    pub(crate) is_whole: bool,
-    /// Its clock, which stamps new versions.
+    /// Whether the store is caught up, which means that it has lost none of the writes that it acknowledged.
+    pub(crate) is_caught_up: bool,
+    /// The hybrid clock that stamps new versions.
     pub(crate) clock: &'a mut Clock,
-    /// The wall clock now, in milliseconds since the Unix epoch.
+    /// The current wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
-    /// What counts begin above since the node was started.
-    pub(crate) since_start: u64,
-    /// When the writes were asked for that it named last.
-    pub(crate) asked: &'a mut Asked,
+    /// The lower bound on dot counters for this process start.
+    pub(crate) start_floor: u64,
+    pub(crate) send_times: &'a mut SendTimes,
     /// The lower bound for the counters of new dots.
     pub(crate) floor: &'a mut DotFloor,
-    /// What it remembers of requests that were replaced.
-    pub(crate) replaced: &'a Replaced,
-    /// Its promises.
+    pub(crate) dedup: &'a DedupTable,
     pub(crate) acceptor: &'a Acceptor,
 }
 
-/// What became of a version that was to be named.
+/// The outcome of planning one [`Mint`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Named {
-    /// It was, or the write was found done; see [`Minted`].
+pub(crate) enum PlannedMint {
+    /// The version was added, or the write was a duplicate. See [`Minted`].
     Done {
-        /// The version's name.
         dot: Dot,
         /// See [`Minted::may_replace`].
         may_replace: bool,
     },
-    /// No version was named: see [`Minting::Behind`].
+    /// No dot was assigned. See [`MintResult::Behind`].
     Behind,
 }
 
-/// What one operation came to.
-pub(crate) enum Outcome {
-    /// What became of each version.
-    Minted(Vec<Result<Named, ServeError>>),
-    /// What became of each record.
+/// The outcome of one operation.
+pub(crate) enum OpOutcome {
+    /// The outcome for each new version.
+    Minted(Vec<Result<PlannedMint, ServeError>>),
+    /// The outcome for each merged record.
     Merged(Vec<Result<Merged, ServeError>>),
     Done,
     /// Whether a record, or some of its versions, was removed.
@@ -88,89 +82,87 @@ pub(crate) enum Outcome {
     Voted(Vec<Result<Vote, ServeError>>),
 }
 
-/// What a batch does to one record, for the hash trees.
+/// A change to one record, as the hash trees need it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Changed {
-    /// The record's place.
+pub(crate) struct RecordChange {
     pub(crate) storage_key: StorageKey,
-    /// What was there.
-    pub(crate) before: Before,
-    /// The digest of what will be there.
+    pub(crate) before: PreviousRecord,
+    /// The digest of the new record, or `None` if the record is deleted.
     pub(crate) after: Option<u64>,
     /// The lifetime of the new record, unless the batch removes the record.
     pub(crate) lifetime: Option<Lifetime>,
 }
 
-/// What a batch came to, before it is stored.
-pub(crate) struct Plan {
-    /// What to store, all or nothing.
+/// A planned batch that has not been stored yet.
+pub(crate) struct BatchPlan {
+    /// The mutations to store atomically.
     pub(crate) mutations: Vec<Mutation>,
-    /// For each of these, the bytes of its record's header; 0 for what is no record.
+    /// The length of the record header in each mutation, or 0 if the mutation does not store a record.
     pub(crate) headers: Vec<usize>,
-    /// Records of which the header was not enough. If there are any, all else is void: the batch is to be decided again
-    /// with their values.
-    pub(crate) lacks_values: Vec<StorageKey>,
+    /// The keys whose header was not sufficient. If there are any, the rest of the plan is invalid, and the batch must
+    /// be planned again with their full records.
+    pub(crate) needs_full_records: Vec<StorageKey>,
     /// One outcome for each operation, in order.
-    pub(crate) outcomes: Vec<Outcome>,
-    /// The records among what is stored.
-    pub(crate) changed: Vec<Changed>,
-    /// What is to be remembered of requests once it is stored.
-    pub(crate) names: Storing,
-    /// A key that has many siblings by now, and how many.
+    pub(crate) outcomes: Vec<OpOutcome>,
+    /// The records that the mutations change.
+    pub(crate) changed: Vec<RecordChange>,
+    /// The update to apply to the deduplication table once the batch is stored.
+    pub(crate) dedup_update: DedupUpdate,
+    /// A key that now has many siblings, with its sibling count.
     pub(crate) crowded: Option<(StorageKey, usize)>,
     /// The new ceiling, if the batch stores one.
     pub(crate) ceiling: Option<Ballot>,
-    cells: BTreeMap<StorageKey, Cell>,
+    entries: BTreeMap<StorageKey, BatchEntry>,
 }
 
-impl Plan {
+impl BatchPlan {
     /// Returns the keys that the batch writes, without those that it drops. The flag is set if watchers must be notified
     /// in any case: the record replaces another one, or is a new proposal.
     pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
-        let written = self.cells.iter().filter(|(_, cell)| cell.dirty && !cell.drop && !cell.is_only_stripped());
-        written.map(|(storage_key, cell)| (storage_key, cell.before != Before::Nothing || cell.is_accepted))
+        let written = self.entries.iter().filter(|(_, entry)| entry.dirty && !entry.drop && !entry.is_only_stripped());
+        written.map(|(storage_key, entry)| (storage_key, entry.before != PreviousRecord::Absent || entry.is_accepted))
     }
 
-    /// What the coordinator gets for a version it minted.
+    /// Returns the coordinator's result for a newly minted version.
     pub(crate) fn minted(&self, storage_key: &StorageKey, dot: Dot, may_replace: bool) -> Option<Minted> {
-        let cell = self.cells.get(storage_key)?;
-        Some(Minted { dot, may_replace, record: cell.record.clone()? })
+        let entry = self.entries.get(storage_key)?;
+        Some(Minted { dot, may_replace, record: entry.record.clone()? })
     }
 }
 
 /// The state of one record or hint within the batch.
 #[derive(Default)]
-struct Cell {
-    /// The record as it is stored, or as it will be; `None` where nothing is, and while it is to be encoded anew.
+struct BatchEntry {
+    /// The encoded record. `None` if there is no record, or if `state` has changed and must be encoded again.
     record: Option<Bytes>,
     /// The decoded record.
     state: Option<Siblings>,
-    /// Why the stored record must not be touched: a later version of the program wrote it.
+    /// Set if a newer release wrote the stored record, which must then be left untouched.
     newer: Option<RecordError>,
-    /// Whether it has to be written.
+    /// Whether the record must be written.
     dirty: bool,
-    /// Whether it has to be deleted.
+    /// Whether the record must be deleted.
     drop: bool,
     /// Whether the batch accepts a proposal for the key.
     is_accepted: bool,
-    /// What is stored, as it was read.
-    before: Before,
+    /// The stored state before the batch.
+    before: PreviousRecord,
 }
 
-impl Cell {
-    /// Whether anything will be there after the batch, as far as it is decided.
-    fn is_there(&self) -> bool {
+impl BatchEntry {
+    /// Checks whether the entry will exist after the operations planned so far.
+    fn exists(&self) -> bool {
         self.record.is_some() && !self.drop
     }
 
-    /// Returns the digest of the valid record that the cell holds, if that record is already encoded.
+    /// Returns the digest of the valid record that the entry holds, if that record is already encoded.
     fn digest(&self) -> Option<u64> {
         self.state.as_ref().and(self.record.as_deref()).and_then(record::digest)
     }
 
     /// Checks whether the batch changes nothing but the presence of expired values, which no reader can notice.
     fn is_only_stripped(&self) -> bool {
-        let is_same = self.digest().is_some_and(|digest| self.before == Before::Digest(digest));
+        let is_same = self.digest().is_some_and(|digest| self.before == PreviousRecord::Digest(digest));
         is_same && self.record.as_deref().is_some_and(record::is_stripped)
     }
 
@@ -188,211 +180,210 @@ impl Cell {
 
     /// Checks whether the stored record is corrupt and the batch has not replaced it yet.
     fn is_corrupt(&self) -> bool {
-        self.before == Before::Unreadable && self.state.is_none()
+        self.before == PreviousRecord::Unreadable && self.state.is_none()
     }
 
-    fn new(stored: Stored) -> Self {
+    fn new(stored: StoredRecord) -> Self {
         let (state, newer) = match stored.state {
             Some(Ok(state)) => (Some(state), None),
             Some(Err(newer @ RecordError::UnknownFormat(_))) => (None, Some(newer)),
-            // A damaged record counts as absent and is overwritten.
+            // A corrupt record is treated as absent and overwritten.
             Some(Err(RecordError::Corrupt | RecordError::Malformed)) | None => (None, None),
         };
 
         let before = match stored.bytes.as_deref().map(record::digest) {
-            None => Before::Nothing,
-            Some(Some(digest)) if state.is_some() || newer.is_some() => Before::Digest(digest),
-            Some(_) => Before::Unreadable,
+            None => PreviousRecord::Absent,
+            Some(Some(digest)) if state.is_some() || newer.is_some() => PreviousRecord::Digest(digest),
+            Some(_) => PreviousRecord::Unreadable,
         };
         Self { record: stored.bytes, state, newer, before, ..Self::default() }
     }
 }
 
-/// Decides a batch. `stored` holds what is at each of `storage_keys`.
-pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored>, minter: &mut Minter<'_>) -> Plan {
-    let unread = Unread::among(&storage_keys, &stored);
-    let cells = storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, Cell::new(stored)));
-    let mut batch = Batch {
-        cells: cells.collect(),
-        minter,
+/// Plans a batch. `stored` holds the current value of each of `storage_keys`.
+pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<StoredRecord>, context: &mut PlanContext<'_>) -> BatchPlan {
+    let unread = HeaderOnlyRecords::new(&storage_keys, &stored);
+    let entries = storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, BatchEntry::new(stored)));
+    let mut batch = Planner {
+        entries: entries.collect(),
+        context,
         forgets: false,
         replaced: Vec::new(),
-        sent_twice: Vec::new(),
+        retried: Vec::new(),
         crowded: None,
         promised: Ballot::NONE,
     };
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
-    let Batch { mut cells, minter, forgets, replaced, mut sent_twice, crowded, promised } = batch;
-    let lacks_values = unread.needed(|storage_key| cells.get(storage_key)?.written_versions());
-    for (storage_key, cell) in &mut cells {
-        if let (None, Some(state)) = (&cell.record, &cell.state) {
-            cell.record = Some(record::encode(minter.hash, &storage_key.key, state));
+    let Planner { mut entries, context, forgets, replaced, mut retried, crowded, promised } = batch;
+    let needs_full_records = unread.needed(|storage_key| entries.get(storage_key)?.written_versions());
+    for (storage_key, entry) in &mut entries {
+        if let (None, Some(state)) = (&entry.record, &entry.state) {
+            entry.record = Some(record::encode(context.hash, &storage_key.key, state));
         }
-        if cell.before == Before::Unreadable && cell.state.is_some() && minter.replaced.sent_twice.len() > 0 {
-            sent_twice.push(sent_twice::damage(minter.hash, storage_key));
+        if entry.before == PreviousRecord::Unreadable && entry.state.is_some() && context.dedup.persisted.len() > 0 {
+            retried.push(sent_twice::corruption_marker(context.hash, storage_key));
         }
     }
-    renew_hints(ops, &mut cells, minter.wall_ms);
+    renew_hints(ops, &mut entries, context.wall_ms);
 
-    let mut mutations = Vec::with_capacity(cells.len());
-    // Also where it is stored already: a storage that was flushed under the node has lost it.
+    let mut mutations = Vec::with_capacity(entries.len());
+    // Write the floor even if it is unchanged: a store that was wiped while the node was running has lost it.
     if forgets {
-        let value = system::encode_floor(minter.hash, minter.floor.get());
-        mutations.push(Mutation::Put { slot: system::floor_key(minter.node), value });
+        let value = system::encode_floor(context.hash, context.floor.get());
+        mutations.push(Mutation::Put { slot: system::floor_key(context.node), value });
     }
 
-    let ceiling = minter.acceptor.ceiling_for(promised, minter.epoch);
+    let ceiling = context.acceptor.ceiling_for(promised, context.epoch);
     if let Some(ceiling) = ceiling {
-        let value = system::encode(minter.hash, &ceiling);
-        mutations.push(Mutation::Put { slot: system::ceiling_key(minter.node), value });
+        let value = system::encode(context.hash, &ceiling);
+        mutations.push(Mutation::Put { slot: system::ceiling_key(context.node), value });
     }
 
-    // A batch that only removes must stay one: a full disk takes no other.
-    let keeps = ops.iter().flat_map(Op::kept).next().is_some();
-    let names = if keeps { minter.replaced.storing(replaced, sent_twice) } else { Storing::default() };
-    mutations.extend(minter.replaced.sent_twice.mutations(minter.hash, minter.node, &names.update));
+    // A delete-only batch must stay delete-only, because a full disk accepts no other batch.
+    let stores_records = ops.iter().flat_map(Op::records_with_hints).next().is_some();
+    let dedup_update = if stores_records { context.dedup.plan_update(replaced, retried) } else { DedupUpdate::default() };
+    mutations.extend(context.dedup.persisted.mutations(context.hash, context.node, &dedup_update.update));
 
-    let mut headers = Vec::with_capacity(mutations.len() + cells.len());
+    let mut headers = Vec::with_capacity(mutations.len() + entries.len());
     headers.resize(mutations.len(), 0);
-    let mut changed = Vec::with_capacity(cells.len());
-    for (storage_key, cell) in &cells {
-        let after = match &cell.record {
-            _ if cell.drop => None,
-            Some(record) if cell.dirty => Some(record),
+    let mut changed = Vec::with_capacity(entries.len());
+    for (storage_key, entry) in &entries {
+        let after = match &entry.record {
+            _ if entry.drop => None,
+            Some(record) if entry.dirty => Some(record),
             _ => continue,
         };
         mutations.push(match after {
             Some(record) => Mutation::Put { slot: storage_key.clone(), value: record.clone() },
             None => Mutation::Delete { slot: storage_key.clone() },
         });
-        headers.push(after.zip(cell.state.as_ref()).map_or(0, |(record, state)| record::header_bytes(record, state)));
+        headers.push(after.zip(entry.state.as_ref()).map_or(0, |(record, state)| record::header_bytes(record, state)));
         if storage_key.bucket != Bucket::SYSTEM {
             let lifetime = after.and_then(|record| record::lifetime(record));
             let after = after.and_then(|record| record::digest(record));
-            changed.push(Changed { storage_key: storage_key.clone(), before: cell.before, after, lifetime });
+            changed.push(RecordChange { storage_key: storage_key.clone(), before: entry.before, after, lifetime });
         }
     }
 
-    Plan { mutations, headers, lacks_values, outcomes, changed, names, crowded, ceiling, cells }
+    BatchPlan { mutations, headers, needs_full_records, outcomes, changed, dedup_update, crowded, ceiling, entries }
 }
 
-/// Makes and renews the hints and bucket hints of this batch, now that their records have their final form.
-fn renew_hints(ops: &[Op], cells: &mut BTreeMap<StorageKey, Cell>, wall_ms: u64) {
-    for (storage_key, hints) in ops.iter().flat_map(Op::kept) {
-        let Some(cell) = cells.get_mut(storage_key).filter(|_| !hints.is_empty()) else { continue };
-        let Some(digest) = cell.record.as_deref().and_then(record::digest) else { continue };
+/// Creates or renews the batch's hints and bucket hints. Must run after the records have their final encoding.
+fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_ms: u64) {
+    for (storage_key, hints) in ops.iter().flat_map(Op::records_with_hints) {
+        let Some(entry) = entries.get_mut(storage_key).filter(|_| !hints.is_empty()) else { continue };
+        let Some(digest) = entry.record.as_deref().and_then(record::digest) else { continue };
 
-        // What was to go with a hint that is done in this batch, before or after this one was asked for, stays for this
-        // one.
-        cell.drop = false;
+        // The new hint needs the record, so cancel any deletion caused by a hint that this batch removes.
+        entry.drop = false;
         for hint in hints {
-            let cell = cells.entry(hint.clone()).or_default();
-            let before = cell.record.as_deref().filter(|_| !cell.drop).and_then(HintRecord::decode);
-            let made_ms = before.map_or(wall_ms, |before| before.made_ms);
-            let is_bucket_hint = hint_record::record_key(&hint.key).is_some_and(|of| hint_record::is_all(&of));
-            let times = || before.map_or(1, |before| before.digest.wrapping_add(1));
-            let digest = if is_bucket_hint { times() } else { digest };
+            let entry = entries.entry(hint.clone()).or_default();
+            let before = entry.record.as_deref().filter(|_| !entry.drop).and_then(HintRecord::decode);
+            let made_ms = before.map_or(wall_ms, |before| before.created_ms);
+            let is_bucket_hint = hint_record::record_key(&hint.key).is_some_and(|record_key| hint_record::is_whole_bucket(&record_key));
+            let renewals = || before.map_or(1, |before| before.digest.wrapping_add(1));
+            let digest = if is_bucket_hint { renewals() } else { digest };
 
-            cell.record = Some(HintRecord { digest, made_ms }.encode());
-            (cell.dirty, cell.drop) = (true, false);
+            entry.record = Some(HintRecord { digest, created_ms: made_ms }.encode());
+            (entry.dirty, entry.drop) = (true, false);
         }
     }
 }
 
-struct Batch<'a, 'b> {
-    cells: BTreeMap<StorageKey, Cell>,
-    minter: &'a mut Minter<'b>,
-    /// Whether counts of this node's own dots go with a record.
+struct Planner<'a, 'b> {
+    entries: BTreeMap<StorageKey, BatchEntry>,
+    context: &'a mut PlanContext<'b>,
+    /// Whether the batch deletes a record, which requires storing the counter floor.
     forgets: bool,
-    /// The requests that are replaced.
-    replaced: Vec<Name>,
-    /// Those that were sent twice and that their records do not name any more.
-    sent_twice: Vec<Name>,
+    /// The requests whose versions the batch replaces.
+    replaced: Vec<Fingerprint>,
+    /// The retried requests that their records no longer list.
+    retried: Vec<Fingerprint>,
     /// The last key with many siblings.
     crowded: Option<(StorageKey, usize)>,
     /// The highest ballot that the stored ceiling must cover after this batch.
     promised: Ballot,
 }
 
-/// What has gone from a record with a change.
-struct Gone {
+/// The request IDs that a change removes from a record.
+struct RemovedRequests {
     replaced: Vec<RequestId>,
-    /// Names of requests that were sent twice.
-    sent_twice: Vec<RequestId>,
+    /// The IDs of retried requests.
+    retried: Vec<RequestId>,
 }
 
-impl Gone {
+impl RemovedRequests {
     fn since(before: Option<&Siblings>, now: &Siblings) -> Self {
-        let sent_twice = before.map_or_else(Vec::new, |before| now.retries_evicted_since(before));
-        Self { replaced: now.replaced_since(before), sent_twice }
+        let retried = before.map_or_else(Vec::new, |before| now.retries_evicted_since(before));
+        Self { replaced: now.replaced_since(before), retried }
     }
 }
 
-impl Batch<'_, '_> {
-    fn apply(&mut self, op: &Op) -> Outcome {
+impl Planner<'_, '_> {
+    fn apply(&mut self, op: &Op) -> OpOutcome {
         match op {
-            Op::Mint(mints, _) => Outcome::Minted(mints.iter().map(|mint| self.mint(mint)).collect()),
-            Op::Apply(applies, _) => Outcome::Merged(applies.iter().map(|apply| self.merge(apply)).collect()),
-            // The hints themselves are made once the records have their final form.
-            Op::Hint(..) => Outcome::Done,
-            Op::RemoveHint(done, _) => {
-                self.remove_hint(done);
-                Outcome::Done
+            Op::Mint(mints, _) => OpOutcome::Minted(mints.iter().map(|mint| self.mint(mint)).collect()),
+            Op::Apply(applies, _) => OpOutcome::Merged(applies.iter().map(|apply| self.merge(apply)).collect()),
+            // `renew_hints` creates the hints once the records have their final encoding.
+            Op::Hint(..) => OpOutcome::Done,
+            Op::RemoveHint(removal, _) => {
+                self.remove_hint(removal);
+                OpOutcome::Done
             }
-            Op::Cleanup(cleanup, _) => Outcome::Removed(self.clean_up(cleanup)),
-            Op::Purge(purge, _) => Outcome::Count(self.purge(purge)),
-            Op::Strip(keys, now_ms, _) => Outcome::Count(keys.iter().filter(|key| self.strip(key, *now_ms)).count()),
-            Op::Forget(forget, _) => Outcome::Removed(self.forget(forget)),
-            Op::Prepare(storage_key, ballot, _) => Outcome::Prepared(self.prepare(storage_key, *ballot)),
+            Op::Cleanup(cleanup, _) => OpOutcome::Removed(self.clean_up(cleanup)),
+            Op::Purge(purge, _) => OpOutcome::Count(self.purge(purge)),
+            Op::Strip(keys, now_ms, _) => OpOutcome::Count(keys.iter().filter(|key| self.strip(key, *now_ms)).count()),
+            Op::Forget(forget, _) => OpOutcome::Removed(self.forget(forget)),
+            Op::Prepare(storage_key, ballot, _) => OpOutcome::Prepared(self.prepare(storage_key, *ballot)),
             Op::Accept(proposals, _) => {
-                Outcome::Voted(proposals.iter().map(|proposal| self.accept(proposal)).collect())
+                OpOutcome::Voted(proposals.iter().map(|proposal| self.accept(proposal)).collect())
             }
             Op::CoverBallot(ballot, _) => {
                 self.promised = self.promised.max(*ballot);
-                Outcome::Done
+                OpOutcome::Done
             }
         }
     }
 
-    /// Returns the cell of a record that may be changed. A corrupt record counts as absent.
-    fn cell(&mut self, storage_key: &StorageKey) -> Result<&mut Cell, ServeError> {
-        let cell = self.cells.entry(storage_key.clone()).or_default();
-        if let Some(newer) = &cell.newer {
+    /// Returns the entry of a record that may be changed. A corrupt record counts as absent.
+    fn entry(&mut self, storage_key: &StorageKey) -> Result<&mut BatchEntry, ServeError> {
+        let entry = self.entries.entry(storage_key.clone()).or_default();
+        if let Some(newer) = &entry.newer {
             return Err(ServeError::Unavailable(newer.to_string()));
         }
-        Ok(cell)
+        Ok(entry)
     }
 
-    fn mint(&mut self, mint: &Mint) -> Result<Named, ServeError> {
-        if mint.needs_whole && !self.minter.is_whole {
-            let text = "this node's storage lost writes while the write waited; another owner can take it";
+    fn mint(&mut self, mint: &Mint) -> Result<PlannedMint, ServeError> {
+        if mint.needs_caught_up && !self.context.is_caught_up {
+            let text = "this node's store lost writes while the request was queued; retry on another owner";
             return Err(ServeError::Unavailable(text.to_owned()));
         }
 
-        let actor = self.own();
-        let floor = self.minter.floor.get().max(self.minter.since_start);
-        let stamp = self.minter.clock.tick(self.minter.wall_ms);
-        let is_named = self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, mint.request);
-        let cell = self.cell(&mint.storage_key)?;
-        let is_corrupt = cell.is_corrupt();
-        let was_replaced = mint.was_replaced || is_named && cell.before != Before::Unreadable;
-        let mut state = cell.state.clone().unwrap_or_default();
+        let actor = self.actor();
+        let floor = self.context.floor.get().max(self.context.start_floor);
+        let stamp = self.context.clock.tick(self.context.wall_ms);
+        let is_known_replaced = self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, mint.request);
+        let entry = self.entry(&mint.storage_key)?;
+        let is_corrupt = entry.is_corrupt();
+        let was_replaced = mint.was_replaced || is_known_replaced && entry.before != PreviousRecord::Unreadable;
+        let mut state = entry.state.clone().unwrap_or_default();
 
         if was_replaced && !state.has_applied(mint.request) {
-            let latest = state.last().map(|latest| Named::Done { dot: latest.dot, may_replace: false });
+            let latest = state.last().map(|latest| PlannedMint::Done { dot: latest.dot, may_replace: false });
             return latest.ok_or_else(|| {
-                let text = "the write was done before, and what replaced it is not stored here any more";
+                let text = "the write was already applied, and the version that replaced it is no longer stored on this node";
                 ServeError::Unavailable(text.to_owned())
             });
         }
 
-        // Where others' clocks are ahead, so are the stamps that it is compared with.
-        let ahead_ms = stamp.wall_ms().saturating_sub(self.minter.wall_ms);
-        let until = Stamp::at(mint.extent.until_ms.saturating_add(ahead_ms));
+        // If other nodes' clocks are ahead, so are the stamps that the cutoff is compared with. Shift it accordingly.
+        let ahead_ms = stamp.wall_ms().saturating_sub(self.context.wall_ms);
+        let until = Stamp::at(mint.cutoff.until_ms.saturating_add(ahead_ms));
         let is_late = mint.replaces_all && stamp > until;
-        if !mint.has_asked && !state.has_applied(mint.request) && (is_late || self.is_behind(mint, &state)) {
-            return Ok(Named::Behind);
+        if !mint.has_read_peers && !state.has_applied(mint.request) && (is_late || self.is_behind(mint, &state)) {
+            return Ok(PlannedMint::Behind);
         }
 
         let mut seen = Cow::Borrowed(&mint.seen);
@@ -402,11 +393,13 @@ impl Batch<'_, '_> {
             seen.to_mut().limit(Actor::REGISTER, state.ballot().0);
         }
         if is_late {
-            let Extent { until_ms, came_late } = mint.extent;
-            let waited_ahead = |version: &Version| {
-                version.dot.actor == actor && !came_late && self.minter.asked.was_sent_by(version.request, until_ms)
+            // A late overwrite replaces only versions written before its cutoff, and writes that were queued ahead of
+            // it.
+            let OverwriteCutoff { until_ms, arrived_late } = mint.cutoff;
+            let was_queued_ahead = |version: &Version| {
+                version.dot.actor == actor && !arrived_late && self.context.send_times.was_sent_by(version.request, until_ms)
             };
-            seen.to_mut().merge(&state.context_of(|version| version.stamp <= until || waited_ahead(version)));
+            seen.to_mut().merge(&state.context_of(|version| version.stamp <= until || was_queued_ahead(version)));
         } else if mint.replaces_all {
             seen.to_mut().merge(state.context());
         }
@@ -425,71 +418,71 @@ impl Batch<'_, '_> {
         };
 
         if is_new {
-            self.minter.asked.note(request, mint.extent.until_ms.min(self.minter.wall_ms));
+            self.context.send_times.record(request, mint.cutoff.until_ms.min(self.context.wall_ms));
         }
         if !state.holds(request) {
-            // Only the record may know that it was replaced, and that will not say so for ever.
-            self.replaced.push(self.name(&mint.storage_key, request));
+            // Only the record may show that this request was replaced, and it does not list old requests forever.
+            self.replaced.push(self.fingerprint(&mint.storage_key, request));
         }
 
         let may_replace = !is_late && !was_replaced && state.last().is_some_and(|last| last.request == request);
-        // The first coordinator of a repeated one may have ended before it replaced what it had missed.
+        // For a duplicate, the first coordinator may have crashed before it replaced the versions that it had missed.
         let is_changed = is_new || mint.replaces_all && may_replace && state.forget_before(request);
         if is_changed {
             check_limits(&state)?;
             if is_corrupt {
-                self.minter.acceptor.mark_corrupt(&mint.storage_key);
+                self.context.acceptor.mark_corrupt(&mint.storage_key);
             }
-            let cell = self.cells.entry(mint.storage_key.clone()).or_default();
-            let gone = Gone::since(cell.state.as_ref(), &state);
+            let entry = self.entries.entry(mint.storage_key.clone()).or_default();
+            let removed = RemovedRequests::since(entry.state.as_ref(), &state);
             let siblings = state.versions().len();
-            *cell = Cell { state: Some(state), dirty: true, before: cell.before, ..Cell::default() };
-            self.note_replaced(&mint.storage_key, gone);
-            if siblings >= crowds::MANY {
+            *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
+            self.record_replaced(&mint.storage_key, removed);
+            if siblings >= crowds::MANY_SIBLINGS {
                 self.crowded = Some((mint.storage_key.clone(), siblings));
             }
         }
 
-        Ok(Named::Done { dot, may_replace })
+        Ok(PlannedMint::Done { dot, may_replace })
     }
 
-    /// Whether the writer has seen what is not here, which it may know by name only. Its stamp is to be later than all
-    /// of that.
+    /// Checks whether the client has seen a version that this replica lacks, either in its context or by request ID.
+    /// The new version's stamp must be later than the stamps of all such versions.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |name: &RequestId| {
-            state.applies(name.plain()) || self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, *name)
+            state.applies(name.plain()) || self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, *name)
         };
         !state.context().includes(&mint.seen) || mint.after.last().is_some_and(|last| !is_known(last))
     }
 
-    /// The name under which a request is remembered once it is replaced.
-    fn name(&self, storage_key: &StorageKey, request: RequestId) -> Name {
-        sent_twice::name(self.minter.hash, storage_key, request)
+    /// Returns the fingerprint that identifies a request in the deduplication table.
+    fn fingerprint(&self, storage_key: &StorageKey, request: RequestId) -> Fingerprint {
+        sent_twice::fingerprint(self.context.hash, storage_key, request)
     }
 
-    fn note_replaced(&mut self, storage_key: &StorageKey, gone: Gone) {
-        let name = |request| sent_twice::name(self.minter.hash, storage_key, request);
-        self.replaced.extend(gone.replaced.into_iter().map(name));
-        self.sent_twice.extend(gone.sent_twice.into_iter().map(name));
+    fn record_replaced(&mut self, storage_key: &StorageKey, removed: RemovedRequests) {
+        let fingerprint = |request| sent_twice::fingerprint(self.context.hash, storage_key, request);
+        self.replaced.extend(removed.replaced.into_iter().map(fingerprint));
+        self.retried.extend(removed.retried.into_iter().map(fingerprint));
     }
 
-    /// Under which name this node counts its versions.
-    fn own(&self) -> Actor {
-        Actor { node: self.minter.node, epoch: self.minter.epoch }
+    /// Returns the actor of the dots that this node assigns.
+    fn actor(&self) -> Actor {
+        Actor { node: self.context.node, epoch: self.context.epoch }
     }
 
-    /// Notes that a record goes with this count of own versions: none is named below again.
+    /// Records that a deleted record held this node's dots up to `count`, so that those dots are never assigned again.
     fn raise_floor(&mut self, count: u64) {
-        self.minter.floor.raise(count);
+        self.context.floor.raise(count);
         self.forgets = true;
     }
 
     fn merge(&mut self, apply: &Apply) -> Result<Merged, ServeError> {
-        let incoming = record::decode(self.minter.hash, &apply.storage_key.key, &apply.record)
-            .map_err(|error| ServeError::Invalid(format!("the record sent by a peer is not valid: {error}")))?;
-        let acceptor = self.minter.acceptor;
-        let cell = self.cell(&apply.storage_key)?;
-        let (accepted, is_corrupt, ballot) = (cell.ballot(), cell.is_corrupt(), incoming.ballot());
+        let incoming = record::decode(self.context.hash, &apply.storage_key.key, &apply.record)
+            .map_err(|error| ServeError::Invalid(format!("invalid record from a peer: {error}")))?;
+        let acceptor = self.context.acceptor;
+        let entry = self.entry(&apply.storage_key)?;
+        let (accepted, is_corrupt, ballot) = (entry.ballot(), entry.is_corrupt(), incoming.ballot());
 
         let merged = self.merge_decoded(apply, incoming)?;
         if ballot > accepted {
@@ -501,48 +494,48 @@ impl Batch<'_, '_> {
         Ok(merged)
     }
 
-    /// Returns the cell of a key that this replica may vote on.
-    fn voting_cell(&mut self, storage_key: &StorageKey) -> Result<&mut Cell, ServeError> {
-        if !self.minter.is_whole {
+    /// Returns the entry of a key that this replica may vote on.
+    fn voting_entry(&mut self, storage_key: &StorageKey) -> Result<&mut BatchEntry, ServeError> {
+        if !self.context.is_caught_up {
             return Err(ServeError::Unavailable("this node does not vote until it has caught up".to_owned()));
         }
-        self.cell(storage_key)
+        self.entry(storage_key)
     }
 
     fn prepare(&mut self, storage_key: &StorageKey, ballot: Ballot) -> Result<PrepareVote, ServeError> {
-        let (hash, acceptor) = (self.minter.hash, self.minter.acceptor);
-        let cell = self.voting_cell(storage_key)?;
-        if cell.is_corrupt() || acceptor.is_corrupt(storage_key) {
+        let (hash, acceptor) = (self.context.hash, self.context.acceptor);
+        let entry = self.voting_entry(storage_key)?;
+        if entry.is_corrupt() || acceptor.is_corrupt(storage_key) {
             return Err(ServeError::Unavailable("this node's record of the key is corrupt".to_owned()));
         }
 
-        let confirmed = match acceptor.prepare(storage_key, cell.ballot(), ballot) {
+        let confirmed = match acceptor.prepare(storage_key, entry.ballot(), ballot) {
             Ok(confirmed) => confirmed,
             Err(floor) => return Ok(PrepareVote::Rejected(floor)),
         };
-        let encode = |state| cell.record.clone().unwrap_or_else(|| record::encode(hash, &storage_key.key, state));
-        let record = cell.state.as_ref().map(encode);
+        let encode = |state| entry.record.clone().unwrap_or_else(|| record::encode(hash, &storage_key.key, state));
+        let record = entry.state.as_ref().map(encode);
         self.promised = self.promised.max(ballot);
         Ok(PrepareVote::Promised { record, confirmed })
     }
 
     fn accept(&mut self, proposal: &Proposal) -> Result<Vote, ServeError> {
         let Proposal { apply, state, base, unprepared } = proposal;
-        let Minter { hash, acceptor, replaced, .. } = *self.minter;
+        let PlanContext { hash, acceptor, dedup, .. } = *self.context;
         let key = &apply.storage_key;
-        let cell = self.voting_cell(key)?;
-        let (accepted, ballot) = (cell.ballot(), state.ballot());
+        let entry = self.voting_entry(key)?;
+        let (accepted, ballot) = (entry.ballot(), state.ballot());
 
         let vote = match unprepared {
             None => acceptor.accept(key, accepted, *base, ballot),
             Some(Unprepared { age_ms, .. }) => {
                 // The proposer has not asked this replica. So reject if its reply would have changed the proposal: it
                 // has versions that the proposer lacks, or cannot rule out that a request was applied before.
-                let is_covered = cell.state.as_ref().is_none_or(|here| state.context().includes(here.context()));
+                let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
-                let is_new = *age_ms <= millis(replaced.history())
-                    && !requests.iter().any(|id| replaced.vouches(hash, key, *id));
-                if is_covered && is_new && !cell.is_corrupt() {
+                let is_new = *age_ms <= millis(dedup.history())
+                    && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
+                if is_covered && is_new && !entry.is_corrupt() {
                     acceptor.accept_unprepared(key, accepted, *base, ballot)
                 } else {
                     Err(acceptor.floor(key, accepted))
@@ -554,12 +547,12 @@ impl Batch<'_, '_> {
             Ok(()) => {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
-                self.cell(key)?.is_accepted = true;
+                self.entry(key)?.is_accepted = true;
                 // Not needed for this vote, but it lets this node propose later without writing first, even if its disk
                 // is full by then.
                 self.promised = self.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
-                self.replaced.extend(displaced.map(|request| sent_twice::name(hash, key, *request)));
+                self.replaced.extend(displaced.map(|request| sent_twice::fingerprint(hash, key, *request)));
                 Ok(Vote::Accepted)
             }
             Err(floor) => Ok(Vote::Rejected(floor)),
@@ -567,121 +560,122 @@ impl Batch<'_, '_> {
     }
 
     fn merge_decoded(&mut self, apply: &Apply, incoming: Siblings) -> Result<Merged, ServeError> {
-        let hash = self.minter.hash;
-        let replaced = self.minter.replaced;
+        let hash = self.context.hash;
+        let dedup = self.context.dedup;
         if let Some(stamp) = incoming.latest_stamp() {
-            self.minter.clock.observe(stamp, self.minter.wall_ms);
+            self.context.clock.observe(stamp, self.context.wall_ms);
         }
 
-        let cell = self.cell(&apply.storage_key)?;
+        let entry = self.entry(&apply.storage_key)?;
         // Digests decide where they exist. A stripped record then equals its original, and two replicas that stripped
         // the same state under different digests still converge.
-        let is_same = match cell.digest() {
+        let is_same = match entry.digest() {
             Some(digest) => record::digest(&apply.record) == Some(digest),
-            None => cell.state.as_ref() == Some(&incoming),
+            None => entry.state.as_ref() == Some(&incoming),
         };
-        if is_same && !cell.drop {
+        if is_same && !entry.drop {
             return Ok(Merged::default());
         }
 
-        // Mostly it has seen all that is here, and is what there will be.
-        let (mut state, sent) = match &cell.state {
-            Some(here) if !incoming.includes(here) => {
-                let mut state = here.clone();
+        // Usually the incoming record includes the local one and can replace it without a merge.
+        let (mut state, sent) = match &entry.state {
+            Some(local) if !incoming.includes(local) => {
+                let mut state = local.clone();
                 state.merge(&incoming);
                 (state, Some(incoming))
             }
             _ => (incoming, None),
         };
-        let is_intact = cell.before != Before::Unreadable;
+        let is_intact = entry.before != PreviousRecord::Unreadable;
         // A delayed duplicate has a dot that is new here. A known dot returns only if the proposal that replaced it lost.
-        let is_new = |version: &Version| cell.state.as_ref().is_none_or(|here| !here.context().covers(version.dot));
-        let corrected = state.forget_replaced(|version| {
-            is_intact && is_new(version) && replaced.vouches(hash, &apply.storage_key, version.request)
+        let is_new = |version: &Version| entry.state.as_ref().is_none_or(|local| !local.context().covers(version.dot));
+        let deduplicated = state.forget_replaced(|version| {
+            is_intact && is_new(version) && dedup.was_replaced(hash, &apply.storage_key, version.request)
         });
         if !state.context().is_valid() || state.value_bytes() > limits::RECORD_MAX - limits::RECORD_OVERHEAD_MAX {
-            return Err(ServeError::Limit("the merged record of this key is beyond the limits of a record".to_owned()));
+            return Err(ServeError::Limit("the merged record for this key exceeds the record size limits".to_owned()));
         }
 
-        // Its bytes can be stored as they are then.
-        let is_as_sent = sent.as_ref().map_or(!corrected, |sent| state == *sent);
+        // If the merge changed nothing, the received bytes can be stored without encoding them again.
+        let is_as_sent = sent.as_ref().map_or(!deduplicated, |sent| state == *sent);
         // Encoding an unchanged record again would give a stripped one a digest that the other replicas do not have.
-        let unchanged = || cell.record.clone().filter(|_| cell.state.as_ref() == Some(&state));
+        let unchanged = || entry.record.clone().filter(|_| entry.state.as_ref() == Some(&state));
         let record = if is_as_sent { Some(apply.record.clone()) } else { unchanged() };
         let unseen = sent.filter(|_| !is_as_sent).and_then(|sent| state.unseen_by(&sent));
 
-        let gone = Gone::since(cell.state.as_ref(), &state);
-        *cell = Cell { record, state: Some(state), dirty: true, drop: false, newer: None, ..*cell };
-        self.note_replaced(&apply.storage_key, gone);
-        Ok(Merged { unseen, corrected })
+        let removed = RemovedRequests::since(entry.state.as_ref(), &state);
+        *entry = BatchEntry { record, state: Some(state), dirty: true, drop: false, newer: None, ..*entry };
+        self.record_replaced(&apply.storage_key, removed);
+        Ok(Merged { unseen, deduplicated })
     }
 
-    fn remove_hint(&mut self, done: &RemoveHint) {
-        if !self.is_hinted(done.target, &done.storage_key) {
+    fn remove_hint(&mut self, removal: &RemoveHint) {
+        if !self.is_hinted(removal.target, &removal.storage_key) {
             return;
         }
 
-        let waits = |owner: &NodeId| *owner != done.target && self.is_hinted(*owner, &done.storage_key);
-        let is_last = done.drop_with.as_ref().is_some_and(|owners| !owners.iter().any(waits));
-        let digest = self.cells.get(&done.storage_key).and_then(|cell| record::digest(cell.record.as_ref()?));
-        // It has changed for another owner, whose hint is gone already: without this one it would lie here for ever.
-        if is_last && done.delivered.is_some() && digest != done.delivered {
+        let has_hint = |owner: &NodeId| *owner != removal.target && self.is_hinted(*owner, &removal.storage_key);
+        let is_last = removal.drop_with.as_ref().is_some_and(|owners| !owners.iter().any(has_hint));
+        let digest = self.entries.get(&removal.storage_key).and_then(|entry| record::digest(entry.record.as_ref()?));
+        // The record changed for another owner, whose hint is already gone. Keep this hint, or the record would never
+        // be removed.
+        if is_last && removal.delivered.is_some() && digest != removal.delivered {
             return;
         }
 
-        if let Some(cell) =
-            self.cells.get_mut(&hint_record::storage_key(done.target, &done.storage_key)).filter(|cell| cell.is_there())
+        if let Some(entry) =
+            self.entries.get_mut(&hint_record::storage_key(removal.target, &removal.storage_key)).filter(|entry| entry.exists())
         {
-            let hint = cell.record.as_deref().and_then(HintRecord::decode);
-            if cell.dirty || hint.is_some_and(|hint| hint.digest != done.hint_digest) {
+            let hint = entry.record.as_deref().and_then(HintRecord::decode);
+            if entry.dirty || hint.is_some_and(|hint| hint.digest != removal.hint_digest) {
                 return;
             }
-            (cell.drop, cell.dirty) = (true, false);
+            (entry.drop, entry.dirty) = (true, false);
         }
 
-        // A bucket hint of this target need not be looked at: it has the record, as it is here, and the hint stays for
-        // others.
-        let own = self.own();
-        let Some(cell) = self.cells.get_mut(&done.storage_key).filter(|cell| is_last && !cell.dirty) else { return };
+        // A bucket hint for this target does not keep the record alive, because the target now has the current record.
+        // The bucket hint itself stays for the other records.
+        let own = self.actor();
+        let Some(entry) = self.entries.get_mut(&removal.storage_key).filter(|entry| is_last && !entry.dirty) else { return };
 
-        let handed_over = done.delivered.is_some();
-        let count = cell.state.as_ref().map_or(0, |state| state.context().count(own));
-        if (handed_over || cell.before == Before::Unreadable) && count <= limits::REAP_COUNT_MAX {
-            cell.drop = true;
+        let handed_over = removal.delivered.is_some();
+        let count = entry.state.as_ref().map_or(0, |state| state.context().count(own));
+        if (handed_over || entry.before == PreviousRecord::Unreadable) && count <= limits::REAP_COUNT_MAX {
+            entry.drop = true;
             self.raise_floor(count);
         }
     }
 
-    /// Whether it is kept in mind that this target lacks a record, or all that a bucket holds.
+    /// Checks whether there is a hint for this target and record, or a bucket hint that covers the record.
     fn is_hinted(&self, target: NodeId, storage_key: &StorageKey) -> bool {
-        hint_record::either(target, storage_key).iter().any(|place| self.cells.get(place).is_some_and(Cell::is_there))
+        hint_record::hint_and_bucket_hint_keys(target, storage_key).iter().any(|key| self.entries.get(key).is_some_and(BatchEntry::exists))
     }
 }
 
-impl Batch<'_, '_> {
+impl Planner<'_, '_> {
     /// Removes a record that was handed over, unless it has changed or has a hint. Returns whether it was removed.
     fn clean_up(&mut self, cleanup: &Cleanup) -> bool {
         // Bucket hints need no check, because every owner has already received the record.
         let has_hint = |target: &NodeId| {
-            self.cells.get(&hint_record::storage_key(*target, &cleanup.storage_key)).is_some_and(Cell::is_there)
+            self.entries.get(&hint_record::storage_key(*target, &cleanup.storage_key)).is_some_and(BatchEntry::exists)
         };
         !cleanup.hint_targets.iter().any(has_hint) && self.remove(&cleanup.storage_key, cleanup.digest).is_some()
     }
 
     /// Removes the dead records that have not changed, and returns their number.
     fn purge(&mut self, purge: &Purge) -> usize {
-        let wall_ms = self.minter.wall_ms;
+        let wall_ms = self.context.wall_ms;
         let mut removed = 0;
         for (storage_key, digest) in &purge.records {
             // The caller has seen only an unverified header.
-            let state = self.cells.get(storage_key).and_then(|cell| cell.state.as_ref());
+            let state = self.entries.get(storage_key).and_then(|entry| entry.state.as_ref());
             if !state.is_some_and(|state| state.is_dead(wall_ms)) {
                 continue;
             }
             let Some(state) = self.remove(storage_key, *digest) else { continue };
 
             // Another owner may still hold the tombstone, which would win over a proposal with a lower ballot.
-            self.minter.acceptor.fence(state.ballot());
+            self.context.acceptor.fence(state.ballot());
             self.promised = self.promised.max(state.ballot());
             self.advance_frontier(purge.frontier.clone(), state.latest_stamp().unwrap_or_default());
             removed += 1;
@@ -691,80 +685,80 @@ impl Batch<'_, '_> {
 
     /// Removes a record that has the given digest and that this batch has not changed, and returns its state.
     fn remove(&mut self, storage_key: &StorageKey, digest: u64) -> Option<Siblings> {
-        let own = self.own();
-        let cell = self.cells.get_mut(storage_key)?;
-        let count = cell.state.as_ref()?.context().count(own);
+        let own = self.actor();
+        let entry = self.entries.get_mut(storage_key)?;
+        let count = entry.state.as_ref()?.context().count(own);
         // A client can put any count into a context, and the floor of all keys must not follow an absurd one.
-        if cell.dirty || cell.drop || cell.before != Before::Digest(digest) || count > limits::REAP_COUNT_MAX {
+        if entry.dirty || entry.drop || entry.before != PreviousRecord::Digest(digest) || count > limits::REAP_COUNT_MAX {
             return None;
         }
 
-        let state = cell.state.take();
-        (cell.drop, cell.record) = (true, None);
+        let state = entry.state.take();
+        (entry.drop, entry.record) = (true, None);
         self.raise_floor(count);
         state
     }
 
     /// Strips the values from a record that has expired by `now_ms`. Returns whether it did.
     fn strip(&mut self, storage_key: &StorageKey, now_ms: u64) -> bool {
-        let hash = self.minter.hash;
-        let Some(cell) = self.cells.get_mut(storage_key).filter(|cell| !cell.drop) else { return false };
-        let expired = cell.record.as_deref().filter(|_| cell.state.as_ref().is_some_and(|state| state.is_dead(now_ms)));
+        let hash = self.context.hash;
+        let Some(entry) = self.entries.get_mut(storage_key).filter(|entry| !entry.drop) else { return false };
+        let expired = entry.record.as_deref().filter(|_| entry.state.as_ref().is_some_and(|state| state.is_dead(now_ms)));
         let Some(stripped) = expired.and_then(|record| record::strip(hash, &storage_key.key, record)) else {
             return false;
         };
         let Ok(state) = record::decode_checked(&stripped) else { return false };
 
-        (cell.record, cell.state, cell.dirty) = (Some(stripped), Some(state), true);
+        (entry.record, entry.state, entry.dirty) = (Some(stripped), Some(state), true);
         true
     }
 
-    /// Notes, in the batch that drops it, how late the latest is of what was dropped.
+    /// Raises a garbage collection frontier, in the same batch that removes the record.
     fn advance_frontier(&mut self, storage_key: StorageKey, latest: Stamp) {
-        let hash = self.minter.hash;
-        let cell = self.cells.entry(storage_key).or_default();
-        let before = system::decode_frontier(hash, cell.record.as_ref());
+        let hash = self.context.hash;
+        let entry = self.entries.entry(storage_key).or_default();
+        let before = system::decode_frontier(hash, entry.record.as_ref());
         if latest > before {
-            (cell.record, cell.dirty) = (Some(system::encode_frontier(hash, latest)), true);
+            (entry.record, entry.dirty) = (Some(system::encode_frontier(hash, latest)), true);
         }
     }
 
-    /// Removes versions, and the record with its last. Returns whether any were there.
+    /// Removes versions, and deletes the record if none remain. Returns whether any version was removed.
     fn forget(&mut self, forget: &Forget) -> bool {
-        let own = self.own();
-        let Some(cell) = self.cells.get_mut(&forget.storage_key) else { return false };
-        let Some(mut state) = cell.state.clone().filter(|_| !cell.drop) else { return false };
+        let own = self.actor();
+        let Some(entry) = self.entries.get_mut(&forget.storage_key) else { return false };
+        let Some(mut state) = entry.state.clone().filter(|_| !entry.drop) else { return false };
         if !state.forget(&forget.dots) {
             return false;
         }
 
         if state.versions().is_empty() {
-            (cell.drop, cell.dirty, cell.state, cell.record) = (true, false, None, None);
+            (entry.drop, entry.dirty, entry.state, entry.record) = (true, false, None, None);
             self.raise_floor(state.context().count(own));
         } else {
-            *cell = Cell { state: Some(state), dirty: true, before: cell.before, ..Cell::default() };
+            *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
         }
         true
     }
 }
 
-/// Refuses a state, as it would be after a put, that is beyond the limits of a key.
+/// Rejects a put whose resulting state exceeds the per-key limits.
 fn check_limits(state: &Siblings) -> Result<(), ServeError> {
-    let remedy = "read it and write with the context you got, or `set` it: both replace them";
+    let remedy = "read the key and write with the returned context, or overwrite it with `set`";
     let (writes, bytes) = state.writes();
     if writes > limits::SIBLINGS_MAX {
-        let most = limits::SIBLINGS_MAX;
-        return Err(ServeError::Limit(format!("the key has {most} siblings, the most there may be: {remedy}")));
+        let max = limits::SIBLINGS_MAX;
+        return Err(ServeError::Limit(format!("the key has reached the limit of {max} siblings: {remedy}")));
     }
 
-    let most = limits::SIBLINGS_BYTES_MAX;
-    if bytes > most {
-        let text = format!("the key's siblings would hold {bytes} bytes, the limit is {most}: {remedy}");
+    let max = limits::SIBLINGS_BYTES_MAX;
+    if bytes > max {
+        let text = format!("the key's siblings would total {bytes} bytes, above the limit of {max}: {remedy}");
         return Err(ServeError::Limit(text));
     }
 
     if !state.context().is_valid() {
-        let text = "the key's causal context is beyond its limits: use a context that a read of this cluster returned";
+        let text = "the key's causal context exceeds its limits: use a context returned by a read from this cluster";
         return Err(ServeError::Limit(text.to_owned()));
     }
     Ok(())

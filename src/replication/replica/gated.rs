@@ -1,4 +1,4 @@
-//! What a replica tells and gives only as far as its [`ReadGate`] allows.
+//! The replica operations that depend on its [`ReadGate`].
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -11,79 +11,80 @@ use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
 impl Replica {
-    /// Lets reads through, or not.
     pub(crate) fn gate(&self) -> &ReadGate {
         &self.gate
     }
 
-    /// Waits until it is known whether this node answers reads, and refuses them when it does not. Returns the epoch of
-    /// what is read; [`Replica::still_reads`] says afterwards whether it was that.
+    /// Waits for the startup check, and fails if this node does not serve reads. Returns the current epoch, which the
+    /// caller must pass to [`Replica::check_still_readable`] after reading.
     pub(crate) async fn wait_until_readable(&self, deadline: Instant) -> Result<Epoch, ServeError> {
         let epoch = self.epoch();
-        if self.gate.answers(epoch) {
+        if self.gate.serves_reads(epoch) {
             return Ok(epoch);
         }
 
-        self.gate.decided(deadline).await;
+        self.gate.wait_for_check(deadline).await;
         let epoch = self.epoch();
-        if self.gate.answers(epoch) { Ok(epoch) } else { Err(self.gate.no_reads()) }
+        if self.gate.serves_reads(epoch) { Ok(epoch) } else { Err(self.gate.read_rejection()) }
     }
 
-    /// Refuses what was read of a storage that has begun another epoch meanwhile: it may have lost what it held.
-    pub(crate) fn still_reads(&self, epoch: Epoch) -> Result<(), ServeError> {
-        if self.gate.answers(epoch) && self.epoch() == epoch { Ok(()) } else { Err(self.gate.no_reads()) }
+    /// Fails if the epoch changed during a read, because the store may have lost data.
+    pub(crate) fn check_still_readable(&self, epoch: Epoch) -> Result<(), ServeError> {
+        if self.gate.serves_reads(epoch) && self.epoch() == epoch { Ok(()) } else { Err(self.gate.read_rejection()) }
     }
 
-    /// A record, if this node answers reads now and memory alone can tell it.
-    pub(crate) fn recall(&self, storage_key: &StorageKey) -> Option<Held> {
-        let epoch = Some(self.epoch()).filter(|epoch| self.gate.answers(*epoch))?;
+    /// Returns a record if this node serves reads and the record is available without I/O.
+    pub(crate) fn read_cached(&self, storage_key: &StorageKey) -> Option<Held> {
+        let epoch = Some(self.epoch()).filter(|epoch| self.gate.serves_reads(*epoch))?;
         let held = self.engine.recall(std::slice::from_ref(storage_key))?.pop();
         let _span = tracing::debug_span!("storage_read", keys = 1);
-        self.still_reads(epoch).ok().and(held)
+        self.check_still_readable(epoch).ok().and(held)
     }
 
-    /// Reads records that are to be given to others. Refused while this node catches up, since others may have dropped
-    /// them.
-    pub(crate) async fn fetch_to_give(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
+    /// Reads records in order to send them to other nodes. Fails while this node is catching up, because it may still
+    /// hold records that the other owners have collected.
+    pub(crate) async fn fetch_for_peer(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let epoch = self.epoch();
         let records = self.fetch(storage_keys).await?;
-        self.still_reads(epoch).map(|()| records)
+        self.check_still_readable(epoch).map(|()| records)
     }
 
-    /// The epoch in which what a tree holds may be given to others, if it may: not while it may hold what they have
-    /// dropped. What was read then counts if this says the same afterwards.
-    pub(crate) fn offers(&self, tree: TreeId) -> Option<Epoch> {
+    /// Returns the current epoch if the records of a tree may be sent to other nodes. They may not while the tree could
+    /// hold records that the other owners have collected. Call this before and after a read, and use the data only if
+    /// both results are equal.
+    pub(crate) fn offer_epoch(&self, tree: TreeId) -> Option<Epoch> {
         let epoch = self.epoch();
         self.gate.may_offer(tree, epoch).then_some(epoch)
     }
 
-    /// Waits until it is known how far this storage had come: nothing may be named before.
-    pub(crate) async fn decided(&self, deadline: Instant) -> Result<(), ServeError> {
-        if self.gate.is_asking() {
-            self.gate.decided(deadline).await;
-            if self.gate.lacks_room() {
+    /// Waits until the startup check is complete and recorded. No dot may be assigned before then.
+    pub(crate) async fn wait_for_startup_check(&self, deadline: Instant) -> Result<(), ServeError> {
+        if self.gate.is_checking() {
+            self.gate.wait_for_check(deadline).await;
+            if self.gate.is_blocked_by_full_disk() {
                 let text =
-                    "storage: there is no room to note that this node has started; it takes writes once there is";
+                    "storage: the disk is too full to record that this node has started; writes resume when space \
+                     is freed";
                 return Err(ServeError::Unavailable(text.to_owned()));
             }
-            if self.gate.is_asking() {
-                return Err(self.gate.no_reads());
+            if self.gate.is_checking() {
+                return Err(self.gate.read_rejection());
             }
         }
         Ok(())
     }
 
-    /// Whether the storage holds all that this node has seen of it.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.gate.answers(self.epoch())
+    /// Checks whether the store is caught up, which means that it has lost none of the writes that it acknowledged.
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.gate.serves_reads(self.epoch())
     }
 
-    /// Whether the storage may have been written to after its last checkpoint.
+    /// Checks whether the store may have been written to after its last checkpoint.
     pub(crate) fn was_left_open(&self) -> bool {
         self.engine.was_left_open()
     }
 
-    /// Renews the epoch of a storage that holds what it held.
+    /// Starts a new epoch for a store that has not lost any data.
     ///
     /// # Errors
     /// As [`Engine::renew_epoch`](crate::storage::Engine::renew_epoch).

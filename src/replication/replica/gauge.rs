@@ -1,5 +1,5 @@
-//! How much the storage holds, for whoever asks: counted by one task at a time, and not anew for every question, since
-//! counting may read thousands of keys. Who asks and what becomes of it is not known here.
+//! A cache of the store's size. Measuring may read thousands of keys, so concurrent callers share one measurement and
+//! the result is reused for a while.
 
 use std::sync::Arc;
 
@@ -11,21 +11,21 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::storage::{StoreError, StoreSize};
 
-/// The size as it was last counted.
+/// The most recently measured size of the store.
 #[derive(Debug, Default)]
 pub(crate) struct SizeGauge {
-    state: Mutex<State>,
+    state: Mutex<GaugeState>,
     counted: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// When the last count ended, and its outcome.
+struct GaugeState {
+    /// The end time and result of the last measurement.
     last: Option<(Instant, Option<StoreSize>)>,
     counting: bool,
 }
 
-impl State {
+impl GaugeState {
     fn fresh(&self) -> Option<Option<StoreSize>> {
         let (at, size) = self.last?;
         (at.elapsed() < limits::STORE_SIZE_CACHE_TTL).then_some(size)
@@ -33,21 +33,21 @@ impl State {
 }
 
 impl SizeGauge {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, GaugeState> {
         self.state.lock()
     }
 
-    /// The size, of this moment or of shortly before. `None` when the storage does not say in time; its count goes on
-    /// then, and no other begins beside it.
+    /// Returns a recent size, or `None` if the measurement fails or times out. After a timeout the measurement
+    /// continues in the background, and no second one is started.
     pub(crate) async fn read<F>(self: &Arc<Self>, env: &Env, count: impl FnOnce() -> F) -> Option<StoreSize>
     where
         F: Future<Output = Result<StoreSize, StoreError>> + Send + 'static,
     {
         let mut counted = std::pin::pin!(self.counted.notified());
-        // From here on no outcome is missed.
+        // Register before checking the state, so that no notification is missed.
         counted.as_mut().enable();
 
-        let begins = {
+        let should_start = {
             let mut state = self.lock();
             if let Some(size) = state.fresh() {
                 return size;
@@ -55,22 +55,22 @@ impl SizeGauge {
             !std::mem::replace(&mut state.counting, true)
         };
 
-        if begins {
+        if should_start {
             let gauge = self.clone();
             let count = count();
             env.spawn("size", async move { gauge.on_count(count.await) });
         }
         if timeout(limits::STORE_SIZE_TIMEOUT, counted).await.is_err() {
-            tracing::debug!("the storage did not tell its size in time");
+            tracing::debug!("timed out measuring the size of the store");
         }
         self.lock().fresh().flatten()
     }
 
     fn on_count(&self, outcome: Result<StoreSize, StoreError>) {
         if let Err(error) = &outcome {
-            tracing::debug!(%error, "the storage's size is not known");
+            tracing::debug!(%error, "failed to measure the size of the store");
         }
-        *self.lock() = State { last: Some((Instant::now(), outcome.ok())), counting: false };
+        *self.lock() = GaugeState { last: Some((Instant::now(), outcome.ok())), counting: false };
         self.counted.notify_waiters();
     }
 }
@@ -82,38 +82,38 @@ mod tests {
 
     use super::*;
 
-    /// A storage that takes its time, and counts how often it was asked.
-    fn slow(asked: &Arc<AtomicU64>, takes: Duration) -> impl Future<Output = Result<StoreSize, StoreError>> + use<> {
-        let keys = asked.fetch_add(1, Ordering::Relaxed) + 1;
+    /// Simulates a slow measurement and counts its calls.
+    fn slow(calls: &Arc<AtomicU64>, delay: Duration) -> impl Future<Output = Result<StoreSize, StoreError>> + use<> {
+        let keys = calls.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
-            tokio::time::sleep(takes).await;
+            tokio::time::sleep(delay).await;
             Ok(StoreSize { keys, system: 0, bytes: 7 })
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_who_ask_at_once_share_one_count_that_lasts_a_while() {
+    async fn concurrent_callers_share_a_cached_measurement() {
         let gauge = Arc::new(SizeGauge::default());
         let env = Env::real();
-        let asked = Arc::new(AtomicU64::new(0));
-        let read = || gauge.read(&env, || slow(&asked, Duration::from_millis(10)));
+        let calls = Arc::new(AtomicU64::new(0));
+        let read = || gauge.read(&env, || slow(&calls, Duration::from_millis(10)));
         let sizes = futures_util::future::join_all((0..100).map(|_| read())).await;
         assert!(sizes.iter().all(|size| size.is_some_and(|size| size.keys == 1)), "{sizes:?}");
         assert_eq!(read().await.map(|size| size.keys), Some(1));
         tokio::time::advance(limits::STORE_SIZE_CACHE_TTL).await;
-        assert_eq!(read().await.map(|size| size.keys), Some(2), "an old count was told");
+        assert_eq!(read().await.map(|size| size.keys), Some(2), "a stale size was returned");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_count_that_takes_too_long_is_not_begun_again_beside_itself() {
+    async fn slow_measurement_is_not_started_twice() {
         let gauge = Arc::new(SizeGauge::default());
         let env = Env::real();
-        let asked = Arc::new(AtomicU64::new(0));
-        let takes = limits::STORE_SIZE_TIMEOUT * 5 / 2;
+        let calls = Arc::new(AtomicU64::new(0));
+        let delay = limits::STORE_SIZE_TIMEOUT * 5 / 2;
         for _ in 0..2 {
-            assert_eq!(gauge.read(&env, || slow(&asked, takes)).await.map(|size| size.keys), None);
+            assert_eq!(gauge.read(&env, || slow(&calls, delay)).await.map(|size| size.keys), None);
         }
-        assert_eq!(gauge.read(&env, || slow(&asked, takes)).await.map(|size| size.keys), Some(1));
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
+        assert_eq!(gauge.read(&env, || slow(&calls, delay)).await.map(|size| size.keys), Some(1));
+        assert_eq!(calls.load(Ordering::Relaxed), 1);
     }
 }

@@ -1,8 +1,8 @@
-//! Whether all work that had begun by some time has ended.
+//! Tracks in-flight work, so that a caller can wait for everything that started before a given moment.
 //!
-//! Work is whatever may hold a record in memory that it read or was sent: requests, what they leave to the background,
-//! deliveries of hints, exchanges of anti-entropy. Each piece belongs to the generation in which it began, also what it
-//! leaves behind. Nothing is cancelled or held up here.
+//! Work is anything that may hold a record in memory: requests and their background replication, hint deliveries and
+//! anti-entropy exchanges. Each piece of work, including its follow-up work, belongs to the generation in which it
+//! started. Tracking never cancels or delays work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,52 +10,52 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-/// The work of one node. Clones share it.
+/// A shared tracker of in-flight work.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct InFlight(Arc<Shared>);
+pub(crate) struct InFlight(Arc<Tracker>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    open: Mutex<Open>,
+struct Tracker {
+    generations: Mutex<Generations>,
     ended: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct Generations {
     generation: u64,
-    /// Pieces of work under way, by generation; none where there is none.
-    pieces: BTreeMap<u64, u64>,
+    /// The number of live guards per generation. Generations without guards are removed.
+    guards: BTreeMap<u64, u64>,
 }
 
 impl InFlight {
-    fn open(&self) -> MutexGuard<'_, Open> {
-        self.0.open.lock()
+    fn generations(&self) -> MutexGuard<'_, Generations> {
+        self.0.generations.lock()
     }
 
-    /// Begins a piece of work, which ends when what is returned, and every clone of it, is dropped.
-    pub(crate) fn begin(&self) -> Work {
-        let generation = self.open().generation;
+    /// Registers a piece of work, which ends when the returned guard and all its clones are dropped.
+    pub(crate) fn begin(&self) -> WorkGuard {
+        let generation = self.generations().generation;
         self.join(generation)
     }
 
-    fn join(&self, generation: u64) -> Work {
-        *self.open().pieces.entry(generation).or_default() += 1;
-        Work { works: self.clone(), generation }
+    fn join(&self, generation: u64) -> WorkGuard {
+        *self.generations().guards.entry(generation).or_default() += 1;
+        WorkGuard { tracker: self.clone(), generation }
     }
 
-    /// Waits until all work has ended that began before this was called.
+    /// Waits until all work that started before this call has ended.
     pub(crate) async fn drained(&self) {
         let before = {
-            let mut open = self.open();
-            open.generation += 1;
-            open.generation
+            let mut generations = self.generations();
+            generations.generation += 1;
+            generations.generation
         };
 
         loop {
             let mut ended = std::pin::pin!(self.0.ended.notified());
-            // From here on no end is missed.
+            // Register before checking the state, so that no notification is missed.
             ended.as_mut().enable();
-            if self.open().pieces.first_key_value().is_none_or(|(generation, _)| *generation >= before) {
+            if self.generations().guards.first_key_value().is_none_or(|(generation, _)| *generation >= before) {
                 return;
             }
             ended.await;
@@ -63,28 +63,28 @@ impl InFlight {
     }
 }
 
-/// A piece of work that is under way. Its clones are as old as it is.
+/// A guard for one piece of in-flight work. Its clones belong to the same generation.
 #[derive(Debug)]
-pub(crate) struct Work {
-    works: InFlight,
+pub(crate) struct WorkGuard {
+    tracker: InFlight,
     generation: u64,
 }
 
-impl Clone for Work {
+impl Clone for WorkGuard {
     fn clone(&self) -> Self {
-        self.works.join(self.generation)
+        self.tracker.join(self.generation)
     }
 }
 
-impl Drop for Work {
+impl Drop for WorkGuard {
     fn drop(&mut self) {
-        let mut open = self.works.open();
-        let Some(pieces) = open.pieces.get_mut(&self.generation) else { return };
-        *pieces -= 1;
-        if *pieces == 0 {
-            open.pieces.remove(&self.generation);
-            drop(open);
-            self.works.0.ended.notify_waiters();
+        let mut generations = self.tracker.generations();
+        let Some(guards) = generations.guards.get_mut(&self.generation) else { return };
+        *guards -= 1;
+        if *guards == 0 {
+            generations.guards.remove(&self.generation);
+            drop(generations);
+            self.tracker.0.ended.notify_waiters();
         }
     }
 }
@@ -96,19 +96,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_began_before_is_waited_for_with_what_it_left_behind_and_nothing_else() {
-        let works = InFlight::default();
-        works.drained().await;
-        let old = works.begin();
-        let mut drained = std::pin::pin!(works.drained());
+    async fn drain_waits_only_for_earlier_work_and_its_clones() {
+        let tracker = InFlight::default();
+        tracker.drained().await;
+        let old = tracker.begin();
+        let mut drained = std::pin::pin!(tracker.drained());
         assert!(drained.as_mut().now_or_never().is_none());
-        let later = works.begin();
-        let rest = old.clone();
+        let later = tracker.begin();
+        let clone = old.clone();
         drop(old);
-        assert!(drained.as_mut().now_or_never().is_none(), "its rest is under way");
-        drop(rest);
+        assert!(drained.as_mut().now_or_never().is_none(), "a clone is still in flight");
+        drop(clone);
         assert!(drained.as_mut().now_or_never().is_some());
         drop(later);
-        assert!(works.open().pieces.is_empty(), "nothing is remembered of work that has ended");
+        assert!(tracker.generations().guards.is_empty(), "finished generations are removed");
     }
 }

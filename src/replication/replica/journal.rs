@@ -1,8 +1,9 @@
-//! What has changed here of late, for those who watch keys: places of records in the order in which they were written,
-//! in memory only, and only while somebody watches.
+//! An in-memory journal of recently written keys, in write order. It serves watches and is kept only while a watcher
+//! exists.
 //!
-//! Whoever asks for more than is remembered has the records read instead (see [`crate::replication::coordinate::changes`]). So this
-//! may forget whenever it is in doubt, and never needs to be complete; it must only never seem to be.
+//! A watcher whose offset is no longer in the journal falls back to scanning the records (see
+//! [`crate::replication::coordinate::changes`]). The journal may therefore be reset whenever it could be incomplete,
+//! but it must never appear complete when it is not.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,243 +15,242 @@ use tokio::time::Instant;
 use crate::common::limits;
 use crate::model::types::{Bucket, Epoch};
 use crate::model::version::Stamp;
-use crate::replication::replica::errors::leaves_open;
+use crate::replication::replica::errors::is_uncertain;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::changes::{JournalOffset, Watermark};
 
-/// How long changes are remembered after the last question: whoever was away for so long need not have all records
-/// read.
-const LINGERS: Duration = Duration::from_secs(600);
-/// How long a batch may still be stored after nobody could say whether it was.
-const DOUBT_LASTS: Duration = Duration::from_secs(30);
-/// Bytes that a remembered change takes beside its key.
-const AROUND: usize = 96;
-/// Changes that are looked through in one go.
-const LOOKED_AT: usize = 16 * 1024;
+/// How long the journal is kept after the last poll. A watcher that returns within this time needs no scan.
+const RETENTION: Duration = Duration::from_secs(600);
+/// How long a batch with an unknown outcome may still appear in the store.
+const UNCERTAIN_BATCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The memory used by an entry in addition to its key.
+const ENTRY_OVERHEAD: usize = 96;
+/// The maximum number of entries examined per poll.
+const ENTRIES_PER_POLL_MAX: usize = 16 * 1024;
 
-/// The latest changes of one node.
+/// The recent changes on one node.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    state: Mutex<State>,
-    news: Notify,
-    /// Room for those who wait for more.
-    pub(crate) room: Semaphore,
+    state: Mutex<JournalState>,
+    changed: Notify,
+    /// Limits the number of waiting watchers.
+    pub(crate) watcher_permits: Semaphore,
 }
 
 #[derive(Debug)]
-struct State {
-    /// Where the next change comes.
+struct JournalState {
+    /// The offset of the next entry.
     next: JournalOffset,
-    entries: VecDeque<Entry>,
+    entries: VecDeque<JournalEntry>,
     bytes: usize,
-    /// Until when changes are remembered; `None` while nobody watches.
-    wanted: Option<Instant>,
-    /// What was coordinated here before the batch that is being written now.
-    under_way: Option<Watermark>,
-    /// The same for one of which nobody could say whether it was stored, and until when it may be.
-    doubt: Option<(Watermark, Instant)>,
-    /// The latest stamp that nothing new may have, since somebody was told that all up to it is known.
-    promised: Stamp,
+    /// The time until which changes are recorded. `None` if there is no watcher.
+    watched_until: Option<Instant>,
+    /// This node's watermark from before the batch that is being written.
+    in_flight: Option<Watermark>,
+    /// The watermark from before a batch with an unknown outcome, and the time until which that batch may still appear.
+    uncertain: Option<(Watermark, Instant)>,
+    /// The highest watermark given to any watcher. New versions must have a later stamp.
+    max_watermark: Stamp,
 }
 
-/// A change that is remembered.
+/// One recorded change.
 #[derive(Debug, Clone)]
-pub(crate) struct Entry {
-    /// Where the record lies.
+pub(crate) struct JournalEntry {
     pub(crate) storage_key: StorageKey,
-    /// Whether anything was there before.
+    /// Whether the key had a record before.
     pub(crate) replaces: bool,
-    /// What this node had coordinated before the batch in which it was written.
+    /// This node's watermark from before the batch that made the change.
     pub(crate) before: Watermark,
 }
 
-/// What is remembered of changes from a place on.
+/// A page of journal entries.
 #[derive(Debug)]
-pub(crate) struct Since {
-    /// Each with its place.
-    pub(crate) entries: Vec<(JournalOffset, Entry)>,
-    /// Where the next ones come.
+pub(crate) struct JournalPage {
+    pub(crate) entries: Vec<(JournalOffset, JournalEntry)>,
+    /// The offset at which the next page starts.
     pub(crate) next: JournalOffset,
-    /// What this node has coordinated before that.
+    /// This node's watermark at `next`.
     pub(crate) reach: Watermark,
-    /// Whether there are more already.
+    /// Whether more entries are already available.
     pub(crate) more: bool,
 }
 
-/// A batch on its way into the storage.
+/// A guard for a batch that is being written.
 #[derive(Debug)]
-pub(crate) struct Batch<'a> {
+pub(crate) struct JournalBatch<'a> {
     journal: &'a Journal,
-    /// The wall clock when it was begun.
+    /// The wall-clock time at which the batch started.
     pub(crate) wall_ms: u64,
-    /// What the clock that stamps it must have passed.
-    pub(crate) promised: Stamp,
+    /// The batch's stamps must be later than this one.
+    pub(crate) max_watermark: Stamp,
 }
 
-/// The writes that a node has coordinated before this time, if it names new ones in this epoch and start from then on.
-fn before(epoch: Epoch, floor: u64, wall_ms: u64) -> Watermark {
+/// Returns the watermark that covers the writes coordinated before `wall_ms`, given the current epoch and counter
+/// floor.
+fn watermark_before(epoch: Epoch, floor: u64, wall_ms: u64) -> Watermark {
     let stamp = Stamp(Stamp::at(wall_ms).0.saturating_sub(1));
     Watermark { epoch, start: floor >> limits::COUNTS_PER_START_BITS, stamp }
 }
 
 impl Journal {
-    /// An empty one. The number tells it from those of other starts.
+    /// Creates an empty journal. The ID distinguishes it from the journals of earlier process starts.
     pub(crate) fn new(journal_id: u64) -> Self {
-        let state = State {
+        let state = JournalState {
             next: JournalOffset { journal_id, number: 0 },
             entries: VecDeque::new(),
             bytes: 0,
-            wanted: None,
-            under_way: None,
-            doubt: None,
-            promised: Stamp::default(),
+            watched_until: None,
+            in_flight: None,
+            uncertain: None,
+            max_watermark: Stamp::default(),
         };
-        Self { state: Mutex::new(state), news: Notify::new(), room: Semaphore::new(limits::KEY_WATCHERS_MAX) }
+        Self { state: Mutex::new(state), changed: Notify::new(), watcher_permits: Semaphore::new(limits::KEY_WATCHERS_MAX) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, JournalState> {
         self.state.lock()
     }
 
-    /// Announces a batch before anything in it is named, in this epoch and above this count.
-    pub(crate) fn begin(&self, epoch: Epoch, floor: u64, wall_ms: impl FnOnce() -> u64) -> Batch<'_> {
+    /// Announces a batch. Must be called before any of its dots are assigned.
+    pub(crate) fn begin(&self, epoch: Epoch, floor: u64, wall_ms: impl FnOnce() -> u64) -> JournalBatch<'_> {
         let mut state = self.lock();
-        // Read under the lock: whoever asks from now on is told of nothing that is named in this batch.
+        // Read the clock under the lock, so that no later poll returns a watermark that covers this batch.
         let wall_ms = wall_ms();
-        state.under_way = Some(before(epoch, floor, wall_ms));
-        Batch { journal: self, wall_ms, promised: state.promised }
+        state.in_flight = Some(watermark_before(epoch, floor, wall_ms));
+        JournalBatch { journal: self, wall_ms, max_watermark: state.max_watermark }
     }
 
-    /// Where the next change comes, and what this node has coordinated before. Changes are remembered from now on.
+    /// Returns the next offset and this node's watermark, and starts recording changes.
     pub(crate) fn now(&self, epoch: Epoch, floor: u64, wall_ms: impl FnOnce() -> u64) -> (JournalOffset, Watermark) {
         let mut state = self.lock();
-        state.want();
-        (state.next, state.reach(before(epoch, floor, wall_ms())))
+        state.mark_watched();
+        (state.next, state.issue_watermark(watermark_before(epoch, floor, wall_ms())))
     }
 
-    /// The changes from a place on whose namespaced keys begin with the prefix; `None` when they are not all
-    /// remembered.
+    /// Returns the changes from `offset` on whose namespaced keys start with `prefix`, or `None` if the journal does
+    /// not cover that offset.
     pub(crate) fn since(
         &self,
-        place: JournalOffset,
+        offset: JournalOffset,
         prefix: &[u8],
         (epoch, floor): (Epoch, u64),
         wall_ms: impl FnOnce() -> u64,
-    ) -> Option<Since> {
+    ) -> Option<JournalPage> {
         let mut state = self.lock();
-        state.want();
+        state.mark_watched();
 
         let count = u64::try_from(state.entries.len()).unwrap_or(u64::MAX);
         let first = state.next.number.saturating_sub(count);
-        if place.journal_id != state.next.journal_id || !(first..=state.next.number).contains(&place.number) {
+        if offset.journal_id != state.next.journal_id || !(first..=state.next.number).contains(&offset.number) {
             return None;
         }
 
-        let skipped = usize::try_from(place.number - first).unwrap_or(usize::MAX);
+        let skipped = usize::try_from(offset.number - first).unwrap_or(usize::MAX);
         let mut entries = Vec::new();
-        let mut number = place.number;
-        for entry in state.entries.iter().skip(skipped).take(LOOKED_AT) {
+        let mut number = offset.number;
+        for entry in state.entries.iter().skip(skipped).take(ENTRIES_PER_POLL_MAX) {
             if entries.len() >= limits::CHANGES_MAX {
                 break;
             }
             if entry.storage_key.key.starts_with(prefix) {
-                entries.push((JournalOffset { number, ..place }, entry.clone()));
+                entries.push((JournalOffset { number, ..offset }, entry.clone()));
             }
             number += 1;
         }
 
         let rest = usize::try_from(number - first).ok().and_then(|at| state.entries.get(at)).map(|entry| entry.before);
         let more = rest.is_some();
-        let reach = rest.unwrap_or_else(|| before(epoch, floor, wall_ms()));
-        let reach = state.reach(reach);
-        Some(Since { entries, next: JournalOffset { number, ..place }, reach, more })
+        let reach = rest.unwrap_or_else(|| watermark_before(epoch, floor, wall_ms()));
+        let reach = state.issue_watermark(reach);
+        Some(JournalPage { entries, next: JournalOffset { number, ..offset }, reach, more })
     }
 
-    /// Waits for the next change; made before one looks, none is missed.
-    pub(crate) fn news(&self) -> tokio::sync::futures::Notified<'_> {
-        self.news.notified()
+    /// Waits for the next change. Create the future before polling, so that no change is missed.
+    pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
+        self.changed.notified()
     }
 }
 
-impl State {
-    /// Somebody watches.
-    fn want(&mut self) {
+impl JournalState {
+    /// Records that a watcher is active.
+    fn mark_watched(&mut self) {
         let now = Instant::now();
-        if self.doubt.is_some_and(|(_, until)| until <= now) {
-            // What was stored meanwhile, unseen, is later than all that was told.
-            self.doubt = None;
-            self.forget();
+        if self.uncertain.is_some_and(|(_, until)| until <= now) {
+            // The uncertain batch may have been stored after watchers read its keys, so make them scan. Its versions
+            // are later than every watermark given out.
+            self.uncertain = None;
+            self.reset();
         }
-        self.wanted = Some(now + LINGERS);
+        self.watched_until = Some(now + RETENTION);
     }
 
-    /// Begins anew: whoever asks for what was before has the records read.
-    fn forget(&mut self) {
+    /// Starts a new journal. Watchers with an offset into the old one fall back to a scan.
+    fn reset(&mut self) {
         self.next = JournalOffset { journal_id: self.next.journal_id.wrapping_add(1), number: 0 };
         self.entries = VecDeque::new();
         self.bytes = 0;
     }
 
-    /// What may be said to be known: nothing that is still on its way.
-    fn reach(&mut self, known: Watermark) -> Watermark {
-        let doubt = self.doubt.map(|(before, _)| before);
-        let reach = [self.under_way, doubt].into_iter().flatten().fold(known, Watermark::min);
-        self.promised = self.promised.max(reach.stamp);
+    /// Limits a watermark so that it excludes in-flight and uncertain batches, and records it as given out.
+    fn issue_watermark(&mut self, known: Watermark) -> Watermark {
+        let uncertain = self.uncertain.map(|(before, _)| before);
+        let reach = [self.in_flight, uncertain].into_iter().flatten().fold(known, Watermark::min);
+        self.max_watermark = self.max_watermark.max(reach.stamp);
         reach
     }
 
     fn add(&mut self, storage_key: &StorageKey, replaces: bool, before: Watermark) {
         let storage_key = storage_key.detached();
-        self.bytes += storage_key.key.len() + AROUND;
-        self.entries.push_back(Entry { storage_key, replaces, before });
+        self.bytes += storage_key.key.len() + ENTRY_OVERHEAD;
+        self.entries.push_back(JournalEntry { storage_key, replaces, before });
         self.next.number += 1;
 
         while self.bytes > limits::JOURNAL_BYTES_MAX
             && let Some(oldest) = self.entries.pop_front()
         {
-            self.bytes -= oldest.storage_key.key.len() + AROUND;
+            self.bytes -= oldest.storage_key.key.len() + ENTRY_OVERHEAD;
         }
     }
 }
 
-impl Batch<'_> {
-    /// Says what became of it, which records it has written, and whether there was anything before.
+impl JournalBatch<'_> {
+    /// Ends the batch with its result and its keys. Each key has a flag that is set if it had a record before.
     pub(crate) fn end<'s>(
         self,
         written: &Result<(), StoreError>,
         storage_keys: impl Iterator<Item = (&'s StorageKey, bool)>,
     ) {
         let mut state = self.journal.lock();
-        let Some(before) = state.under_way.take() else { return };
-        let open = match written {
+        let Some(before) = state.in_flight.take() else { return };
+        let is_uncertain = match written {
             Ok(()) => false,
-            Err(error) if leaves_open(error) => true,
+            Err(error) if is_uncertain(error) => true,
             Err(_) => return,
         };
 
-        if state.wanted.is_none_or(|until| until <= Instant::now()) {
-            if state.wanted.take().is_some() {
-                state.forget();
+        if state.watched_until.is_none_or(|until| until <= Instant::now()) {
+            if state.watched_until.take().is_some() {
+                state.reset();
             }
             return;
         }
 
-        if open {
-            let earliest = state.doubt.map_or(before, |(doubt, _)| doubt.min(before));
-            state.doubt = Some((earliest, Instant::now() + DOUBT_LASTS));
+        if is_uncertain {
+            let earliest = state.uncertain.map_or(before, |(uncertain, _)| uncertain.min(before));
+            state.uncertain = Some((earliest, Instant::now() + UNCERTAIN_BATCH_TIMEOUT));
         }
 
         let records = storage_keys.filter(|(storage_key, _)| storage_key.bucket != Bucket::SYSTEM);
         records.for_each(|(storage_key, replaces)| state.add(storage_key, replaces, before));
         drop(state);
-        self.journal.news.notify_waiters();
+        self.journal.changed.notify_waiters();
     }
 }
 
-impl Drop for Batch<'_> {
+impl Drop for JournalBatch<'_> {
     fn drop(&mut self) {
-        // Given up before anything was written; otherwise this was taken already.
-        self.journal.lock().under_way = None;
+        // Covers a batch that was abandoned before writing. Otherwise `end` has already cleared the field.
+        self.journal.lock().in_flight = None;
     }
 }
 
@@ -271,64 +271,64 @@ mod tests {
         journal.begin(EPOCH, 0, || wall_ms).end(&Ok(()), storage_keys.iter().map(|storage_key| (storage_key, false)));
     }
 
-    fn since(journal: &Journal, place: JournalOffset, prefix: &str) -> Option<Since> {
-        journal.since(place, prefix.as_bytes(), (EPOCH, 0), || 1_000)
+    fn since(journal: &Journal, offset: JournalOffset, prefix: &str) -> Option<JournalPage> {
+        journal.since(offset, prefix.as_bytes(), (EPOCH, 0), || 1_000)
     }
 
-    fn keys(since: &Since) -> Vec<&[u8]> {
+    fn keys(since: &JournalPage) -> Vec<&[u8]> {
         since.entries.iter().map(|(_, entry)| &entry.storage_key.key[..]).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn changes_are_remembered_in_order_once_somebody_watches() {
+    async fn records_changes_in_order_while_watched() {
         let journal = Journal::new(7);
         write(&journal, 10, &["a/0"]);
-        let (place, reach) = journal.now(EPOCH, 0, || 20);
-        assert_eq!((place, reach), (JournalOffset { journal_id: 7, number: 0 }, before(EPOCH, 0, 20)));
+        let (offset, reach) = journal.now(EPOCH, 0, || 20);
+        assert_eq!((offset, reach), (JournalOffset { journal_id: 7, number: 0 }, watermark_before(EPOCH, 0, 20)));
 
         write(&journal, 30, &["a/1", "b/1"]);
         write(&journal, 40, &["a/2"]);
-        let found = since(&journal, place, "a/").unwrap();
-        assert_eq!(keys(&found), [b"a/1", b"a/2"]);
-        assert_eq!((found.next.number, found.more, found.reach), (3, false, before(EPOCH, 0, 1_000)));
-        assert!(since(&journal, found.next, "a/").unwrap().entries.is_empty());
-        assert!(since(&journal, JournalOffset { journal_id: 8, number: 0 }, "").is_none(), "it is another memory");
-        assert!(since(&journal, JournalOffset { journal_id: 7, number: 4 }, "").is_none(), "it has not come so far");
+        let page = since(&journal, offset, "a/").unwrap();
+        assert_eq!(keys(&page), [b"a/1", b"a/2"]);
+        assert_eq!((page.next.number, page.more, page.reach), (3, false, watermark_before(EPOCH, 0, 1_000)));
+        assert!(since(&journal, page.next, "a/").unwrap().entries.is_empty());
+        assert!(since(&journal, JournalOffset { journal_id: 8, number: 0 }, "").is_none(), "the offset belongs to another journal");
+        assert!(since(&journal, JournalOffset { journal_id: 7, number: 4 }, "").is_none(), "the offset is in the future");
 
-        tokio::time::advance(LINGERS * 2).await;
+        tokio::time::advance(RETENTION * 2).await;
         write(&journal, 50, &["a/3"]);
-        assert!(since(&journal, found.next, "").is_none(), "nobody had watched, and something was missed");
+        assert!(since(&journal, page.next, "").is_none(), "a change was missed while there was no watcher");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_that_is_on_its_way_or_in_doubt_is_said_to_be_known() {
+    async fn watermark_excludes_in_flight_and_uncertain_batches() {
         let journal = Journal::new(7);
-        let (place, _) = journal.now(EPOCH, 0, || 20);
+        let (offset, _) = journal.now(EPOCH, 0, || 20);
         let batch = journal.begin(EPOCH, 0, || 30);
-        assert_eq!(journal.now(EPOCH, 0, || 60).1, before(EPOCH, 0, 30));
+        assert_eq!(journal.now(EPOCH, 0, || 60).1, watermark_before(EPOCH, 0, 30));
         batch.end(&Err(StoreError::Timeout(String::new())), [(&storage_key("a"), false)].into_iter());
-        assert_eq!(journal.now(EPOCH, 0, || 70).1, before(EPOCH, 0, 30));
-        assert_eq!(keys(&since(&journal, place, "").unwrap()), [b"a"], "it may have been stored");
+        assert_eq!(journal.now(EPOCH, 0, || 70).1, watermark_before(EPOCH, 0, 30));
+        assert_eq!(keys(&since(&journal, offset, "").unwrap()), [b"a"], "the batch may have been stored");
 
-        tokio::time::advance(DOUBT_LASTS).await;
-        assert!(since(&journal, place, "").is_none(), "it may have been stored after it was looked at");
-        assert_eq!(journal.now(EPOCH, 0, || 80).1, before(EPOCH, 0, 80));
-        assert!(journal.begin(EPOCH, 0, || 60).promised >= Stamp::at(80).min(Stamp(Stamp::at(80).0 - 1)));
+        tokio::time::advance(UNCERTAIN_BATCH_TIMEOUT).await;
+        assert!(since(&journal, offset, "").is_none(), "the batch may have been stored after the last poll");
+        assert_eq!(journal.now(EPOCH, 0, || 80).1, watermark_before(EPOCH, 0, 80));
+        assert!(journal.begin(EPOCH, 0, || 60).max_watermark >= Stamp::at(80).min(Stamp(Stamp::at(80).0 - 1)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_many_changes_the_oldest_are_forgotten_and_that_shows() {
+    async fn evicted_offsets_are_rejected() {
         let journal = Journal::new(7);
-        let (place, _) = journal.now(EPOCH, 0, || 20);
+        let (offset, _) = journal.now(EPOCH, 0, || 20);
         let long = "k".repeat(limits::KEY_MAX);
         let enough = limits::JOURNAL_BYTES_MAX / limits::KEY_MAX;
         write(&journal, 30, &[&long]);
-        let found = since(&journal, place, "").unwrap();
+        let page = since(&journal, offset, "").unwrap();
         (0..enough).for_each(|_| write(&journal, 40, &[&long]));
-        assert!(since(&journal, place, "").is_none());
-        let late = JournalOffset { number: found.next.number + 100, ..place };
-        let found = since(&journal, late, "").unwrap();
-        assert!(found.more && found.entries.len() == limits::CHANGES_MAX && found.reach == before(EPOCH, 0, 40));
+        assert!(since(&journal, offset, "").is_none());
+        let late = JournalOffset { number: page.next.number + 100, ..offset };
+        let page = since(&journal, late, "").unwrap();
+        assert!(page.more && page.entries.len() == limits::CHANGES_MAX && page.reach == watermark_before(EPOCH, 0, 40));
         assert!(journal.lock().bytes <= limits::JOURNAL_BYTES_MAX);
     }
 }

@@ -1,7 +1,6 @@
-//! The records that this node saw last in each other storage.
+//! The last writes that this node knows each peer to have stored. A restarted peer uses them to detect data loss.
 //!
-//! Kept in memory only, and one of each kind for each node, so it costs a write next to nothing. It goes with this
-//! process.
+//! Only one write of each kind is kept per peer, in memory, so tracking adds almost no cost to a write.
 
 use std::collections::BTreeMap;
 
@@ -12,48 +11,48 @@ use crate::model::types::NodeId;
 use crate::model::version::Dot;
 use crate::storage::StorageKey;
 
-/// What was seen last.
+/// The last known writes of each peer.
 #[derive(Debug, Default)]
-pub(crate) struct LastSeenWrites(Mutex<BTreeMap<NodeId, Seen>>);
+pub(crate) struct LastSeenWrites(Mutex<BTreeMap<NodeId, PeerWrites>>);
 
-/// What was seen in one storage.
+/// The last known writes of one peer.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Seen {
-    /// A version that the node acknowledged as an owner.
-    pub(crate) took: Option<(StorageKey, Dot)>,
-    /// Where the node itself wrote something, of which this one has a copy.
-    pub(crate) wrote: Option<StorageKey>,
+pub(crate) struct PeerWrites {
+    /// A version that the peer acknowledged as an owner.
+    pub(crate) acknowledged: Option<(StorageKey, Dot)>,
+    /// A key that the peer wrote itself and that this node has a copy of.
+    pub(crate) coordinated: Option<StorageKey>,
 }
 
 impl LastSeenWrites {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<NodeId, Seen>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerWrites>> {
         self.0.lock()
     }
 
-    fn change(&self, node: NodeId, change: impl FnOnce(&mut Seen)) {
-        let mut all = self.all();
+    fn update(&self, node: NodeId, update: impl FnOnce(&mut PeerWrites)) {
+        let mut all = self.lock();
         if all.len() < limits::MEMBERS_MAX || all.contains_key(&node) {
-            change(all.entry(node).or_default());
+            update(all.entry(node).or_default());
         }
     }
 
-    /// What was seen last in the storage of a node.
-    pub(crate) fn seen(&self, node: NodeId) -> Seen {
-        self.all().get(&node).cloned().unwrap_or_default()
+    /// Returns the last known writes of a peer.
+    pub(crate) fn seen(&self, node: NodeId) -> PeerWrites {
+        self.lock().get(&node).cloned().unwrap_or_default()
     }
 
-    /// An owner has acknowledged a version.
-    pub(crate) fn took(&self, node: NodeId, storage_key: &StorageKey, dot: Dot) {
-        self.change(node, |seen| seen.took = Some((storage_key.detached(), dot)));
+    /// Records that an owner acknowledged a version.
+    pub(crate) fn record_acknowledged(&self, node: NodeId, storage_key: &StorageKey, dot: Dot) {
+        self.update(node, |seen| seen.acknowledged = Some((storage_key.detached(), dot)));
     }
 
-    /// An owner has sent what may be a write of its own, and this node has stored it.
-    pub(crate) fn wrote(&self, node: NodeId, storage_key: &StorageKey) {
-        self.change(node, |seen| seen.wrote = Some(storage_key.detached()));
+    /// Records that this node stored a record from an owner that may have coordinated the write.
+    pub(crate) fn record_coordinated(&self, node: NodeId, storage_key: &StorageKey) {
+        self.update(node, |seen| seen.coordinated = Some(storage_key.detached()));
     }
 
-    /// Forgets all: records are about to be dropped, and checkpoints are written for that.
+    /// Forgets all writes. Called before tombstones are collected, when checkpoints take over their role.
     pub(crate) fn clear(&self) {
-        self.all().clear();
+        self.lock().clear();
     }
 }

@@ -1,8 +1,10 @@
-//! The only door into the storage: one loop that writes records, one that reads.
+//! The local replica, through which all access to the store goes. It runs one write loop and one read loop.
 //!
-//! The write loop takes what is waiting, reads the records concerned, decides in memory ([`batch`]), and stores the
-//! result as one atomic batch. So the read-merge-write of a key is never interleaved with another, storage is asked in
-//! batches, and no lock is needed. Coordinated puts, replicated puts, read repair and hints all come through here.
+//! The write loop takes the queued operations, reads the affected records, plans the changes in memory ([`batch`]) and
+//! stores them as one atomic batch. The read-merge-write cycles of a key therefore never interleave, and no per-key
+//! lock is needed. Coordinated puts, replicated puts, read repair and hints all take this path.
+//!
+//! Start with [`op`] (the operations), then read `writes` (the loop) and [`batch`] (the rules).
 
 pub(crate) mod acceptor;
 mod asked;
@@ -43,7 +45,7 @@ use bytes::Bytes;
 pub(crate) use errors::storage_error;
 use futures_util::future::join_all;
 use rand::Rng;
-pub(crate) use storage::grade;
+pub(crate) use storage::health_status;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -55,56 +57,56 @@ use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
 use crate::replication::replica::acceptor::Acceptor;
-use crate::replication::replica::asked::Asked;
+use crate::replication::replica::asked::SendTimes;
 pub(crate) use crate::replication::replica::errors::stopped_midway;
-use crate::replication::replica::errors::stopping;
+use crate::replication::replica::errors::shutting_down;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::gauge::SizeGauge;
 use crate::replication::replica::hints::HintBudget;
-use crate::replication::replica::journal::{Journal, Since};
+use crate::replication::replica::journal::{Journal, JournalPage};
 use crate::replication::replica::last_seen_writes::LastSeenWrites;
 pub(crate) use crate::replication::replica::op::{
-    Apply, Cleanup, Extent, Forget, Merged, Mint, Minted, Minting, PURGED_KEYS_MAX, Proposal, RemoveHint, Room,
+    Apply, Cleanup, OverwriteCutoff, Forget, Merged, Mint, Minted, MintResult, PURGED_KEYS_MAX, Proposal, RemoveHint, OpCapacity,
     STRIPPED_KEYS_MAX,
 };
 use crate::replication::replica::op::{Op, Purge, ReplyTo};
-use crate::replication::replica::places::Places;
+use crate::replication::replica::places::KeyLocator;
 use crate::replication::replica::read_gate::ReadGate;
-use crate::replication::replica::reads::{Read, serve_reads};
-use crate::replication::replica::replaced::Shared;
+use crate::replication::replica::reads::{QueuedRead, serve_reads};
+use crate::replication::replica::replaced::SharedDedupTable;
 use crate::replication::replica::trees::Trees;
-use crate::replication::replica::walk::{Over, Walk};
-use crate::replication::replica::writes::{Write, Writer};
+use crate::replication::replica::walk::{WalkRange, Walk};
+use crate::replication::replica::writes::{QueuedWrite, Writer};
 use crate::replication::stats::Meters;
 use crate::storage::{Engine, Held, ScanPage, StorageKey, StoreError};
 use crate::wire::changes::{JournalOffset, Watermark};
 use crate::wire::rpc::ServeError;
 
-/// A handle on this node's storage. Clones share it.
+/// A cheaply cloneable handle to the local replica.
 #[derive(Debug, Clone)]
 pub(crate) struct Replica {
     engine: Engine,
-    places: Places,
+    locator: KeyLocator,
     node: NodeId,
     env: Env,
-    writes: mpsc::Sender<Write>,
-    reads: mpsc::Sender<Read>,
+    writes: mpsc::Sender<QueuedWrite>,
+    reads: mpsc::Sender<QueuedRead>,
     meters: Arc<Meters>,
     trees: Arc<Trees>,
     gate: Arc<ReadGate>,
     journal: Arc<Journal>,
     size: Arc<SizeGauge>,
-    replaced: Shared,
+    dedup: SharedDedupTable,
     acceptor: Arc<Acceptor>,
     hint_budget: Arc<HintBudget>,
     last_seen_writes: Arc<LastSeenWrites>,
 }
 
 impl Replica {
-    /// Starts both loops in the scope of `env`; they end, once it is stopped, after what was asked before.
+    /// Starts both loops in the scope of `env`. When the scope stops, they finish the queued operations and exit.
     pub(crate) fn start(
         engine: Engine,
-        (places, node): (Places, NodeId),
+        (locator, node): (KeyLocator, NodeId),
         drift: Duration,
         meters: Arc<Meters>,
         trees: Arc<Trees>,
@@ -114,15 +116,15 @@ impl Replica {
         let gate = Arc::new(ReadGate::new(engine.epoch()));
         let journal = Arc::new(Journal::new(env.rng("journal").next_u64()));
         let clock = Clock::new(millis(drift));
-        let replaced = Shared::new(engine.epoch());
+        let dedup = SharedDedupTable::new(engine.epoch());
         let acceptor = Arc::new(Acceptor::new(env.wall_ms()));
         let hint_budget = Arc::new(HintBudget::new(hints_max));
         let (writes, inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
-        let (reads, reading) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
+        let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
 
         let writer = Writer {
             engine: engine.clone(),
-            hash: *places.hash(),
+            hash: *locator.hash(),
             node,
             clock,
             env: env.clone(),
@@ -131,21 +133,21 @@ impl Replica {
             gate: gate.clone(),
             journal: journal.clone(),
             hint_budget: hint_budget.clone(),
-            asked: Asked::default(),
+            send_times: SendTimes::default(),
             floor: DotFloor::default(),
-            replaced: replaced.clone(),
+            dedup: dedup.clone(),
             acceptor: acceptor.clone(),
             floor_known: false,
-            names_read: None,
+            dedup_epoch: None,
             unsynced: false,
         };
 
         env.spawn("replica-writes", writer.run(inbox));
-        env.spawn("replica-reads", serve_reads(engine.clone(), reading, meters.clone(), env.clone()));
+        env.spawn("replica-reads", serve_reads(engine.clone(), read_inbox, meters.clone(), env.clone()));
 
         Self {
             engine,
-            places,
+            locator,
             node,
             env: env.clone(),
             writes,
@@ -155,50 +157,48 @@ impl Replica {
             gate,
             journal,
             size: Arc::default(),
-            replaced,
+            dedup,
             acceptor,
             hint_budget,
             last_seen_writes: Arc::default(),
         }
     }
 
-    /// What was seen last in the storages of other nodes.
     pub(crate) fn last_seen_writes(&self) -> &LastSeenWrites {
         &self.last_seen_writes
     }
 
-    /// What has changed here of late.
     pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    /// Where the next change comes here, and what this node has coordinated before. Changes are remembered from now on.
+    /// Returns the next journal offset and this node's watermark, and starts recording changes.
     pub(crate) fn changes_now(&self) -> (JournalOffset, Watermark) {
-        let (epoch, floor) = self.identity();
+        let (epoch, floor) = self.dot_origin();
         self.journal.now(epoch, floor, || self.env.wall_ms())
     }
 
-    /// What is remembered of changes from a place on, as [`Journal::since`] does.
-    pub(crate) fn changes_since(&self, place: JournalOffset, prefix: &[u8]) -> Option<Since> {
-        self.journal.since(place, prefix, self.identity(), || self.env.wall_ms())
+    /// Returns the changes from an offset on. See [`Journal::since`].
+    pub(crate) fn changes_since(&self, offset: JournalOffset, prefix: &[u8]) -> Option<JournalPage> {
+        self.journal.since(offset, prefix, self.dot_origin(), || self.env.wall_ms())
     }
 
-    /// Under which epoch new versions are named here now, and above which count.
-    fn identity(&self) -> (Epoch, u64) {
-        // In this order: what is named in a later epoch is later than what is told of this one.
+    /// Returns the epoch and the counter floor of the dots that this node currently assigns.
+    fn dot_origin(&self) -> (Epoch, u64) {
+        // Read the epoch first: a version minted in a later epoch is then later than any watermark given for this one.
         let epoch = self.epoch();
         (epoch, self.gate.start_floor())
     }
 
-    /// Writes and reads that wait.
-    pub(crate) fn waiting(&self) -> [usize; 2] {
+    /// Returns the lengths of the write queue and the read queue.
+    pub(crate) fn queue_lengths(&self) -> [usize; 2] {
         let length = |capacity: usize| limits::REPLICA_QUEUE_MAX - capacity.min(limits::REPLICA_QUEUE_MAX);
         [length(self.writes.capacity()), length(self.reads.capacity())]
     }
 
-    /// Names and stores new versions that have [`Room`] in one operation, unless this replica is behind their writers;
-    /// one outcome each, in order.
-    pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<Minting, ServeError>>, ServeError> {
+    /// Assigns dots to new versions and stores them, unless this replica is behind the client. The versions must fit
+    /// into one operation (see [`OpCapacity`]). Returns one outcome per version, in order.
+    pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<MintResult, ServeError>>, ServeError> {
         self.submit(|reply| Op::Mint(mints, reply)).await
     }
 
@@ -207,86 +207,83 @@ impl Replica {
         self.merge(vec![apply]).await.into_iter().try_for_each(|merged| merged.map(drop))
     }
 
-    /// Merges records that came together, as one operation as far as they fit into one; one outcome each, in order.
+    /// Merges records in as few operations as possible. Returns one outcome per record, in order.
     pub(crate) async fn merge(&self, mut applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
         let merge = |part: Vec<Apply>| async {
             let count = part.len();
             let merged = self.submit(|reply| Op::Apply(part, reply)).await;
             merged.unwrap_or_else(|error| vec![Err(error); count])
         };
-        if !applies.is_empty() && op::fitting(&applies) == applies.len() {
+        if !applies.is_empty() && op::fitting_len(&applies) == applies.len() {
             return merge(applies).await;
         }
 
         let mut parts = Vec::new();
         while !applies.is_empty() {
-            let rest = applies.split_off(op::fitting(&applies));
+            let rest = applies.split_off(op::fitting_len(&applies));
             parts.push(merge(std::mem::replace(&mut applies, rest)));
         }
         join_all(parts).await.into_iter().flatten().collect()
     }
 
-    /// Whether a write of this key was replaced here. If its name says that it was sent twice, the next batch stores
-    /// that.
+    /// Checks whether this request was applied and then replaced on this replica. If the request is marked as a retry,
+    /// also queues its retry marker for the next batch.
     pub(crate) fn was_replaced(&self, storage_key: &StorageKey, request: RequestId) -> Result<bool, ServeError> {
-        let hash = self.places.hash();
-        let mut replaced = self.replaced.lock();
+        let hash = self.locator.hash();
+        let mut dedup = self.dedup.lock();
         if request.is_sent_twice() {
-            replaced.give_notice(sent_twice::name(hash, storage_key, request))?;
+            dedup.queue_retry_marker(sent_twice::fingerprint(hash, storage_key, request))?;
         }
-        Ok(replaced.is_of(self.epoch()) && replaced.vouches(hash, storage_key, request))
+        Ok(dedup.is_for_epoch(self.epoch()) && dedup.was_replaced(hash, storage_key, request))
     }
 
-    /// What is remembered of requests.
-    pub(crate) fn replaced(&self) -> &Shared {
-        &self.replaced
+    pub(crate) fn dedup(&self) -> &SharedDedupTable {
+        &self.dedup
     }
 
-    /// How many hints are kept for whom.
     pub(crate) fn hint_budget(&self) -> &HintBudget {
         &self.hint_budget
     }
 
-    /// Where to keep in mind that these targets lack a record: hints of its own, as far as there is room, and bucket
-    /// hints.
-    pub(crate) fn hint_places(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
-        let place = |target: &NodeId| {
+    /// Returns the hint key to write for each target: an individual hint if the budget allows, or else a bucket hint.
+    pub(crate) fn hint_keys(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
+        let hint_key = |target: &NodeId| {
             if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {
                 return hint_record::storage_key(*target, storage_key);
             }
             self.meters.hints_collapsed.increment();
-            hint_record::storage_key(*target, &hint_record::all_of(storage_key.bucket))
+            hint_record::storage_key(*target, &hint_record::whole_bucket(storage_key.bucket))
         };
-        targets.iter().map(place).collect()
+        targets.iter().map(hint_key).collect()
     }
 
-    /// Stores that these targets lack a record that is on this node.
-    pub(crate) async fn hint_for(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
-        let places = self.hint_places(&storage_key, targets);
-        self.hint(storage_key, places).await
+    /// Stores hints that these targets lack a local record.
+    pub(crate) async fn store_hints(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
+        let hint_keys = self.hint_keys(&storage_key, targets);
+        self.hint(storage_key, hint_keys).await
     }
 
-    /// The same for a write that is acknowledged whatever comes of it.
-    pub(crate) async fn keep_hints(&self, storage_key: StorageKey, targets: Vec<NodeId>) {
+    /// Like [`Self::store_hints`], but only logs a failure. Used for writes that are acknowledged in any case.
+    pub(crate) async fn store_hints_or_log(&self, storage_key: StorageKey, targets: Vec<NodeId>) {
         if targets.is_empty() {
             return;
         }
 
         self.meters.hints_kept.count(targets.len());
-        if let Err(error) = self.hint_for(storage_key, &targets).await {
+        if let Err(error) = self.store_hints(storage_key, &targets).await {
             self.meters.hints_refused.increment();
-            tracing::warn!(%error, "a hint could not be kept; anti-entropy has to find what the owner missed");
+            tracing::warn!(%error, "failed to store a hint; anti-entropy will repair the owner");
         }
     }
 
-    /// Makes hints or bucket hints, at these places, for a record that is here.
+    /// Writes the given hint keys for a local record.
     pub(crate) async fn hint(&self, storage_key: StorageKey, hints: Vec<StorageKey>) -> Result<(), ServeError> {
         self.submit(|reply| Op::Hint(storage_key, hints, reply)).await
     }
 
-    /// Forgets a hint that was delivered.
-    pub(crate) async fn remove_hint(&self, done: RemoveHint) -> Result<(), ServeError> {
-        self.submit(|reply| Op::RemoveHint(done, reply)).await
+    /// Removes a delivered hint.
+    pub(crate) async fn remove_hint(&self, removal: RemoveHint) -> Result<(), ServeError> {
+        self.submit(|reply| Op::RemoveHint(removal, reply)).await
     }
 
     /// Removes a record that was handed over to its owners. Returns `false` if it has changed or has a hint.
@@ -317,66 +314,66 @@ impl Replica {
         self.submit(|reply| Op::CoverBallot(Ballot::NONE, reply)).await
     }
 
-    /// Removes versions that the other owners have dropped. Returns whether any were here.
+    /// Removes versions that the other owners have collected. Returns whether any version was removed.
     pub(crate) async fn forget(&self, storage_key: StorageKey, dots: Vec<Dot>) -> Result<bool, ServeError> {
         self.submit(|reply| Op::Forget(Forget { storage_key, dots }, reply)).await
     }
 
-    /// The records of these places as stored, unchecked.
+    /// Reads records without verifying them.
     pub(crate) async fn fetch(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let held = self.fetch_held(storage_keys, None).await?;
         Ok(held.into_iter().map(|held| held.value).collect())
     }
 
-    /// The same, with whether they need to be checked, for somebody who waits only so long: what has not begun by then
-    /// is not done.
+    /// Like [`Self::fetch`], but also reports whether each record is already verified. The read is dropped if it has
+    /// not started by `deadline`.
     pub(crate) async fn fetch_held(
         &self,
         storage_keys: Vec<StorageKey>,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> Result<Vec<Held>, ServeError> {
         let span = tracing::debug_span!("storage_read", keys = storage_keys.len());
-        // Whoever asks for nothing wants to know whether the storage is there.
+        // An empty read is a health check, so it must reach the store.
         if !storage_keys.is_empty()
             && let Some(records) = self.engine.recall(&storage_keys)
         {
             return Ok(records);
         }
 
-        let (reply, answer) = oneshot::channel();
-        let read = Read { storage_keys, since: Instant::now(), until, reply };
-        let answered = async {
-            self.reads.send(read).await.map_err(|_| stopping())?;
-            answer.await.map_err(|_| stopping())?
+        let (reply, response) = oneshot::channel();
+        let read = QueuedRead { storage_keys, queued_at: Instant::now(), deadline, reply };
+        let result = async {
+            self.reads.send(read).await.map_err(|_| shutting_down())?;
+            response.await.map_err(|_| shutting_down())?
         };
-        // Boxed, since reads from memory need no room for it.
-        Box::pin(answered.instrument(span)).await
+        // Boxed to keep the future small for reads that are served from memory.
+        Box::pin(result.instrument(span)).await
     }
 
-    /// Goes through the records of a partition.
+    /// Iterates over the records of a partition.
     pub(crate) fn walk(&self, partition: PartitionId, page: (usize, usize)) -> Walk<'_> {
-        Walk::new(&self.engine, Over::Partition(&self.places, partition), page)
+        Walk::new(&self.engine, WalkRange::Partition(&self.locator, partition), page)
     }
 
-    /// Goes through the records of a bucket whose keys begin like this.
+    /// Iterates over the records of a bucket whose keys start with `prefix`.
     pub(crate) fn walk_bucket(&self, bucket: Bucket, prefix: &[u8], page: (usize, usize)) -> Walk<'_> {
-        Walk::new(&self.engine, Over::Bucket(bucket, Bytes::copy_from_slice(prefix)), page)
+        Walk::new(&self.engine, WalkRange::Bucket(bucket, Bytes::copy_from_slice(prefix)), page)
     }
 
-    /// Goes through the hints whose places begin like this.
-    pub(crate) fn walk_hints(&self, prefix: &[u8], most: usize) -> Walk<'_> {
-        Walk::system(&self.engine, prefix, most)
+    /// Iterates over the entries of the system bucket whose keys start with `prefix`.
+    pub(crate) fn walk_hints(&self, prefix: &[u8], limit: usize) -> Walk<'_> {
+        Walk::system(&self.engine, prefix, limit)
     }
 
-    /// One page of a partition, for those who keep their place themselves: see [`walk::page`].
+    /// Reads one page of a partition, for callers that keep their own cursor. See [`walk::page`].
     pub(crate) async fn scan(
         &self,
         partition: PartitionId,
         prefix: &[u8],
         after: Option<&[u8]>,
-        most: (usize, usize),
+        limit: (usize, usize),
     ) -> Result<ScanPage, StoreError> {
-        walk::page(&self.engine, &self.places, partition, prefix, after, most, None).await
+        walk::page(&self.engine, &self.locator, partition, prefix, after, limit, None).await
     }
 
     /// Like [`Self::scan`], but a record that has expired by `wall_ms` may be returned as its header alone.
@@ -388,45 +385,45 @@ impl Replica {
         size: (usize, usize),
         wall_ms: u64,
     ) -> Result<ScanPage, StoreError> {
-        walk::page(&self.engine, &self.places, partition, prefix, after, size, Some(wall_ms)).await
+        walk::page(&self.engine, &self.locator, partition, prefix, after, size, Some(wall_ms)).await
     }
 
-    /// Checks a record that was read. An unreadable one is counted and reported as if the replica could not answer.
+    /// Verifies a record's checksum. A corrupt record is counted, and reported as if the replica were unavailable.
     pub(crate) fn verify(&self, key: &[u8], record: &Bytes) -> Result<(), ServeError> {
-        record::check(self.places.hash(), key, record).map_err(|error| self.unreadable(key, &error))
+        record::check(self.locator.hash(), key, record).map_err(|error| self.unreadable(key, &error))
     }
 
-    /// Decodes a record that was read, with the same care.
+    /// Decodes a record, and handles corruption like [`Self::verify`].
     pub(crate) fn decode(&self, key: &[u8], record: &Bytes) -> Result<Siblings, ServeError> {
-        record::decode(self.places.hash(), key, record).map_err(|error| self.unreadable(key, &error))
+        record::decode(self.locator.hash(), key, record).map_err(|error| self.unreadable(key, &error))
     }
 
     fn unreadable(&self, key: &[u8], error: &RecordError) -> ServeError {
-        self.note_unreadable(self.trees.partition_of(key), error);
-        ServeError::Unavailable(format!("the record stored here cannot be read: {error}"))
+        self.report_unreadable(self.trees.partition_of(key), error);
+        ServeError::Unavailable(format!("the local record is unreadable: {error}"))
     }
 
-    /// Counts and logs a record that cannot be read.
-    pub(crate) fn note_unreadable(&self, partition: PartitionId, error: &RecordError) {
+    /// Counts and logs an unreadable record, and marks its hash tree for a rebuild.
+    pub(crate) fn report_unreadable(&self, partition: PartitionId, error: &RecordError) {
         self.meters.records_damaged.increment();
         self.trees.suspect(partition);
-        tracing::warn!(%partition, %error, "a record cannot be read; the other replicas repair it");
+        tracing::warn!(%partition, %error, "found an unreadable record; it will be repaired from the other replicas");
     }
 
     async fn submit<T>(&self, op: impl FnOnce(ReplyTo<T>) -> Op) -> Result<T, ServeError> {
-        let (reply, answer) = oneshot::channel();
-        let write = Write { op: op(reply), since: Instant::now() };
+        let (reply, response) = oneshot::channel();
+        let write = QueuedWrite { op: op(reply), queued_at: Instant::now() };
         let span = tracing::debug_span!("storage_write", op = write.op.label());
 
-        let answered = async {
-            // Boxed, since there is mostly room: the write itself is in the future that waits for some.
+        let result = async {
+            // The send future holds the whole write and is rarely needed, so it is boxed to keep this future small.
             match self.writes.try_send(write) {
                 Ok(()) => {}
-                Err(TrySendError::Full(write)) => Box::pin(self.writes.send(write)).await.map_err(|_| stopping())?,
-                Err(TrySendError::Closed(_)) => return Err(stopping()),
+                Err(TrySendError::Full(write)) => Box::pin(self.writes.send(write)).await.map_err(|_| shutting_down())?,
+                Err(TrySendError::Closed(_)) => return Err(shutting_down()),
             }
-            answer.await.map_err(|_| stopped_midway())?
+            response.await.map_err(|_| stopped_midway())?
         };
-        answered.instrument(span).await
+        result.instrument(span).await
     }
 }

@@ -1,4 +1,4 @@
-//! What may be asked of a replica's write loop, and what it answers.
+//! The operations of the write loop and their results.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -12,30 +12,30 @@ use crate::storage::StorageKey;
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
-/// Places that one operation touches at most.
+/// The maximum number of storage keys that one operation touches.
 pub(crate) const KEYS_MAX: usize = 128;
 /// The maximum number of records in a purge, which also writes a frontier.
 pub(crate) const PURGED_KEYS_MAX: usize = KEYS_MAX - 1;
 /// The maximum number of records that one operation strips.
 pub(crate) const STRIPPED_KEYS_MAX: usize = KEYS_MAX;
-/// Bytes that records which came together hold at most to be one operation.
-const TOGETHER_BYTES: usize = 1024 * 1024;
+/// The maximum total size of the records in one operation.
+const OP_BYTES_MAX: usize = 1024 * 1024;
 const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with hints for all must fit");
 const _: () = assert!(limits::PROPOSALS_PER_MESSAGE_MAX <= KEYS_MAX, "the proposals of a message must fit");
 
-/// Where an outcome goes. The receiver may have given up; the work was done all the same.
+/// The channel for an operation's result. The operation takes effect even if the receiver has been dropped.
 pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, ServeError>>;
 
 /// A write to this replica.
 #[derive(Debug)]
 pub(crate) enum Op {
-    /// Coordinate new versions here; one outcome each, in order.
-    Mint(Vec<Mint>, ReplyTo<Vec<Result<Minting, ServeError>>>),
-    /// Merge records of another replica that came together; one outcome each, in order.
+    /// Assign dots to new versions and store them; one outcome each, in order.
+    Mint(Vec<Mint>, ReplyTo<Vec<Result<MintResult, ServeError>>>),
+    /// Merge records from another replica; one outcome each, in order.
     Apply(Vec<Apply>, ReplyTo<Vec<Result<Merged, ServeError>>>),
-    /// Make hints or bucket hints, at these places, for a record that is here already.
+    /// Write these hint keys for a record that is already stored.
     Hint(StorageKey, Vec<StorageKey>, ReplyTo<()>),
-    /// A hint was delivered.
+    /// Remove a delivered hint.
     RemoveHint(RemoveHint, ReplyTo<()>),
     /// Remove a record that was handed over to its owners.
     Cleanup(Cleanup, ReplyTo<bool>),
@@ -43,7 +43,7 @@ pub(crate) enum Op {
     Purge(Purge, ReplyTo<usize>),
     /// Strip the values from those of these records that have expired by the given time, and return their number.
     Strip(Vec<StorageKey>, u64, ReplyTo<usize>),
-    /// Remove versions that the other owners have dropped.
+    /// Remove versions that the other owners have collected.
     Forget(Forget, ReplyTo<bool>),
     /// Vote on a prepare.
     Prepare(StorageKey, Ballot, ReplyTo<Result<PrepareVote, ServeError>>),
@@ -76,7 +76,7 @@ pub(crate) enum PrepareVote {
     Rejected(Ballot),
 }
 
-/// Versions that the other owners have dropped.
+/// Versions that the other owners have collected.
 #[derive(Debug)]
 pub(crate) struct Forget {
     pub(crate) storage_key: StorageKey,
@@ -102,86 +102,84 @@ pub(crate) struct Purge {
     pub(crate) records: Vec<(StorageKey, u64)>,
 }
 
-/// A new version to be named and stored.
+/// A new version that needs a dot and has to be stored.
 #[derive(Debug)]
 pub(crate) struct Mint {
     pub(crate) storage_key: StorageKey,
-    /// What its writer has seen.
+    /// The client's causal context.
     pub(crate) seen: Context,
-    /// Whether it supersedes all that is here as well.
+    /// Whether the version also replaces the versions stored here, up to `cutoff`.
     pub(crate) replaces_all: bool,
-    /// What counts as that.
-    pub(crate) extent: Extent,
-    /// The client's name for the write.
+    pub(crate) cutoff: OverwriteCutoff,
     pub(crate) request: RequestId,
-    /// The writer's own write before this one.
+    /// The IDs of earlier writes that this write replaces.
     pub(crate) after: Vec<RequestId>,
-    /// Milliseconds since the Unix epoch from which on it is gone.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub(crate) expires_at: Option<u64>,
-    /// The value; `None` deletes.
+    /// The value, or `None` for a delete.
     pub(crate) value: Option<Bytes>,
-    /// Whether another owner knows that it was done, and replaced.
+    /// Whether another owner reported that this request was already applied and replaced.
     pub(crate) was_replaced: bool,
-    /// Whether the other owners were asked for what this node may lack.
-    pub(crate) has_asked: bool,
-    /// Whether it is refused if the storage has gone back by the time it is named: others would get what was dropped
-    /// with it.
-    pub(crate) needs_whole: bool,
-    /// Places of the hints or bucket hints for the owners, when this node is none of them and stands in for all.
+    /// Whether the other owners' records were read and merged first.
+    pub(crate) has_read_peers: bool,
+    /// Whether to reject the write if the store has lost data by the time it is planned. Replicating such a record
+    /// could resurrect versions that the other owners have collected.
+    pub(crate) needs_caught_up: bool,
+    /// The hint keys for the owners, if this node is a fallback node for all of them.
     pub(crate) hints: Vec<StorageKey>,
 }
 
 impl Mint {
-    /// Bytes it holds in memory.
+    /// Returns the approximate size in memory.
     fn weight(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len) + self.storage_key.key.len()
     }
 }
 
-/// What an overwrite replaces. One that was long on its way may have been sent to another node as well, and its client
-/// have gone on from there: what was written since then stays.
+/// Limits the versions that an overwrite replaces. The client may have retried a delayed overwrite on another node and
+/// then made further writes, which the delayed copy must not replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Extent {
-    /// By the wall clock. Until then it replaces all there is, afterwards only what was written by then.
+pub(crate) struct OverwriteCutoff {
+    /// A wall-clock time. Before it, the overwrite replaces all versions; after it, only those written by that time.
     pub(crate) until_ms: u64,
-    /// Whether it was so long on its way here. Otherwise it also replaces what waited here ahead of it, however long
-    /// both have waited.
-    pub(crate) came_late: bool,
+    /// Whether the request was already late when it arrived. If not, it also replaces the writes that were queued ahead
+    /// of it on this node, however long they waited.
+    pub(crate) arrived_late: bool,
 }
 
-impl Extent {
-    /// Of a write that nobody sends twice.
-    pub(crate) const ALL: Self = Self { until_ms: u64::MAX, came_late: false };
+impl OverwriteCutoff {
+    /// No cutoff, for a write that is never retried.
+    pub(crate) const NONE: Self = Self { until_ms: u64::MAX, arrived_late: false };
 }
 
-/// What came of merging a record.
+/// The result of merging a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Merged {
-    /// The versions here that a write would have to know to replace them (see [`Siblings::unseen_by`]).
+    /// The local versions that the incoming record did not cover (see [`Siblings::unseen_by`]).
     pub(crate) unseen: Option<Context>,
-    /// Whether the record held late twins (see [`crate::replication::replica::replaced`]), which were left out. Others may have
-    /// them, too.
-    pub(crate) corrected: bool,
+    /// Whether deduplication removed versions from the record. Other replicas may hold those duplicates too.
+    pub(crate) deduplicated: bool,
 }
 
-/// What came of a version that was to be named.
+/// The result of a [`Mint`].
 #[derive(Debug)]
-pub(crate) enum Minting {
-    /// It was.
+pub(crate) enum MintResult {
+    /// The version was stored, or the write was a duplicate.
     Done(Minted),
-    /// It has no name yet, since its writer has seen what is not here, or it is an overwrite that took long and will
-    /// replace nothing but what is here: the other owners are to be asked first.
+    /// No dot was assigned, and the coordinator must read from the other owners first. Either the client has seen a
+    /// version that this replica lacks, or the write is a late overwrite, which replaces only versions stored here.
     Behind(Box<Mint>),
 }
 
-/// A version that was named and stored.
+/// A version that has a dot and is stored.
 #[derive(Debug, Clone)]
 pub(crate) struct Minted {
-    /// Its name; where the write had been replaced before, that of a version which is here now.
+    /// The version's dot. If the write was already replaced, the dot of a current version.
     pub(crate) dot: Dot,
-    /// Whether it may replace what others hold. Not if it came late, or was done before and something later is here.
+    /// Whether the write may also replace versions on other replicas. False for a late write, and for a duplicate that
+    /// has been superseded.
     pub(crate) may_replace: bool,
-    /// The key's record, as it is to be on every replica.
+    /// The encoded record to replicate.
     pub(crate) record: Bytes,
 }
 
@@ -190,64 +188,64 @@ pub(crate) struct Minted {
 pub(crate) struct Apply {
     pub(crate) storage_key: StorageKey,
     pub(crate) record: Bytes,
-    /// Places of the hints or bucket hints for the owners that this node stands in for.
+    /// The hint keys for the owners that this node is a fallback for.
     pub(crate) hints: Vec<StorageKey>,
-    /// Whether it is done before it is on disk: whoever wants it there flushes the storage.
+    /// Whether the merge may complete before it is on disk. The caller must then flush the store for durability.
     pub(crate) unsynced: bool,
 }
 
 impl Apply {
-    /// Bytes it holds in memory.
+    /// Returns the approximate size in memory.
     pub(crate) fn weight(&self) -> usize {
         self.record.len() + self.storage_key.key.len()
     }
 }
 
-/// How many of these records, from the first on, fit into one operation: one at least.
-pub(crate) fn fitting(applies: &[Apply]) -> usize {
-    let mut room = Room::default();
-    let fits = |apply: &&Apply| room.fill(apply.hints.len(), apply.weight());
+/// Returns the length of the longest prefix of `applies` that fits into one operation. The first record always fits.
+pub(crate) fn fitting_len(applies: &[Apply]) -> usize {
+    let mut capacity = OpCapacity::default();
+    let fits = |apply: &&Apply| capacity.fill(apply.hints.len(), apply.weight());
     applies.iter().take_while(fits).count().max(1).min(applies.len())
 }
 
-/// How full one operation is.
+/// Tracks how full one operation is.
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct OpCapacity {
     storage_keys: usize,
     bytes: usize,
 }
 
-impl Room {
-    /// Counts a version. False when it does not fit: then nothing more does.
-    pub(crate) fn take(&mut self, mint: &Mint) -> bool {
+impl OpCapacity {
+    /// Adds a version. Returns `false` if it does not fit, after which nothing else fits either.
+    pub(crate) fn try_add(&mut self, mint: &Mint) -> bool {
         self.fill(mint.hints.len(), mint.weight())
     }
 
     fn fill(&mut self, hints: usize, bytes: usize) -> bool {
         self.storage_keys += 1 + hints;
         self.bytes += bytes;
-        self.storage_keys <= KEYS_MAX && self.bytes <= TOGETHER_BYTES
+        self.storage_keys <= KEYS_MAX && self.bytes <= OP_BYTES_MAX
     }
 }
 
-/// A hint that reached its owner, by its own hint or by a bucket hint.
+/// The removal of a hint or bucket hint after its delivery.
 #[derive(Debug)]
 pub(crate) struct RemoveHint {
-    /// The place of the record; [all of a bucket](hint_record::all_of) when all that its bucket hint speaks of has
-    /// arrived.
+    /// The record's key, or the [whole bucket](hint_record::whole_bucket) once all its records were delivered.
     pub(crate) storage_key: StorageKey,
-    /// The owner that has it now.
+    /// The owner that received the record.
     pub(crate) target: NodeId,
-    /// The digest in the hint when the record was read for delivery; a renewed hint stays.
+    /// The hint's digest when the record was read for delivery. A hint that was renewed since then is kept.
     pub(crate) hint_digest: u64,
-    /// The digest of the record that was delivered, `None` where there was none; a later record stays, with a hint.
+    /// The digest of the delivered record, or `None` if there was no record. A newer record is kept, with a hint.
     pub(crate) delivered: Option<u64>,
-    /// All owners, when this node is none of them: the record goes with its last hint, also one that cannot be read.
+    /// All owners, if this node is not one of them. The record is then deleted with its last hint, even if it is
+    /// corrupt.
     pub(crate) drop_with: Option<Vec<NodeId>>,
 }
 
 impl Op {
-    /// What it is, for traces.
+    /// Returns the operation's name for traces.
     pub(crate) fn label(&self) -> &'static str {
         match self {
             Self::Mint(..) => "mint",
@@ -265,8 +263,8 @@ impl Op {
         }
     }
 
-    /// The records that it makes or keeps, each with the places of the hints or bucket hints that go with it.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = (&StorageKey, &[StorageKey])> {
+    /// Returns the records that the operation writes or keeps, each with its hint keys.
+    pub(crate) fn records_with_hints(&self) -> impl Iterator<Item = (&StorageKey, &[StorageKey])> {
         let mints = if let Self::Mint(mints, _) = self { &mints[..] } else { &[] };
         let applies = if let Self::Apply(applies, _) = self { &applies[..] } else { &[] };
         let proposals = if let Self::Accept(proposals, _) = self { &proposals[..] } else { &[] };
@@ -277,7 +275,7 @@ impl Op {
         mints.chain(applies.map(|apply| (&apply.storage_key, &*apply.hints))).chain(hinted)
     }
 
-    /// How many operations it counts as.
+    /// Returns the number of items in the operation.
     pub(crate) fn count(&self) -> usize {
         match self {
             Self::Mint(mints, _) => mints.len(),
@@ -289,13 +287,13 @@ impl Op {
         }
     }
 
-    /// Whether it is of puts that nobody waits for any more.
+    /// Checks whether the operation holds puts whose coordinator has stopped waiting.
     pub(crate) fn is_abandoned(&self) -> bool {
         matches!(self, Self::Mint(_, reply) if reply.is_closed())
     }
 
-    /// Whether it may be done before it is on disk. What is dropped since others own it is dropped again if it comes
-    /// back.
+    /// Checks whether the operation may complete before it is on disk. A lost cleanup of a record that moved to other
+    /// owners is simply repeated.
     pub(crate) fn may_be_unsynced(&self) -> bool {
         match self {
             Self::Apply(applies, _) => applies.iter().all(|apply| apply.unsynced),
@@ -304,21 +302,21 @@ impl Op {
         }
     }
 
-    /// Places this operation reads at most.
+    /// Returns the maximum number of storage keys that the operation reads.
     pub(crate) fn storage_keys(&self) -> usize {
-        let beside = match self {
+        let extra = match self {
             Self::Mint(mints, _) => mints.iter().map(|mint| mint.hints.len()).sum(),
             Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
             Self::Hint(_, hints, _) => hints.len(),
             Self::Cleanup(cleanup, _) => cleanup.hint_targets.len(),
             Self::Purge(..) => 1,
             Self::Strip(..) | Self::Forget(..) | Self::Prepare(..) | Self::Accept(..) | Self::CoverBallot(..) => 0,
-            Self::RemoveHint(done, _) => 2 + done.drop_with.as_ref().map_or(0, |owners| 2 * owners.len()),
+            Self::RemoveHint(removal, _) => 2 + removal.drop_with.as_ref().map_or(0, |owners| 2 * owners.len()),
         };
-        self.count() + beside
+        self.count() + extra
     }
 
-    /// Bytes this operation holds in memory.
+    /// Returns the approximate size in memory.
     pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Mint(mints, _) => mints.iter().map(Mint::weight).sum(),
@@ -326,7 +324,7 @@ impl Op {
             Self::Accept(proposals, _) => proposals.iter().map(|proposal| proposal.apply.weight()).sum(),
             Self::CoverBallot(..) => 0,
             Self::Hint(storage_key, ..) | Self::Prepare(storage_key, ..) => storage_key.key.len(),
-            Self::RemoveHint(done, _) => done.storage_key.key.len(),
+            Self::RemoveHint(removal, _) => removal.storage_key.key.len(),
             Self::Cleanup(cleanup, _) => cleanup.storage_key.key.len(),
             Self::Purge(purge, _) => purge.records.iter().map(|(key, _)| key.key.len()).sum(),
             Self::Strip(keys, ..) => keys.iter().map(|key| key.key.len()).sum(),

@@ -1,24 +1,22 @@
-//! How fast work in the background may go: fetching and dropping of partitions, anti-entropy, hints, reading for the
-//! trees.
+//! Throttles background work: partition transfer and cleanup, anti-entropy, hinted handoff and hash tree builds.
 //!
-//! One share of the time for all of it, however many pieces are worked on at once; it works by resting after each
-//! piece, in proportion to what that took. Its rules (Dynamo §6.5), applied every half second, or every few where
-//! requests are few:
+//! All background work shares one fraction of the time, however many tasks run at once. After each step, a task sleeps
+//! in proportion to the time that the step took. The share adapts to foreground latency (Dynamo §6.5) every half
+//! second, or every few seconds if there are few requests:
 //!
-//! 1. While nobody asks for anything the share doubles, so that soon it is all of the time.
-//! 2. When requests come, and where work begins beside them, the share is at its floor, at which everything still ends.
-//! 3. While there is hardly any work, or no more than the floor, requests take what they take undisturbed: the 99th
-//!    percentiles of each kind are kept, of the last five to ten seconds.
-//! 4. While more than one in a hundred takes longer than that by a quarter, or longer than the configured target, the
-//!    share is halved; one alone says nothing.
-//! 5. Otherwise it grows by a quarter.
+//! 1. While there are no requests, the share doubles until it is 100%.
+//! 2. When requests appear, or background work starts on a busy node, the share drops to its floor, which still
+//!    guarantees progress.
+//! 3. While background work is negligible or at the floor, the 99th percentile latency of each request kind over the
+//!    last five to ten seconds is recorded as the baseline.
+//! 4. If more than 1% of the requests, and more than one request, exceed the baseline by a quarter or exceed the
+//!    configured target, the share is halved.
+//! 5. Otherwise the share grows by a quarter.
 //!
-//! A node that others fetch from, and one that fetches, each keep to their own share; so a change goes at the pace of
-//! the slower.
+//! The source and the destination of a transfer each apply their own share, so the slower node sets the pace.
 //!
-//! Filling a copy that is missing comes before all that: until it is there, one more failure may cost a read or a
-//! record. It has half of the time, whatever requests take. So a piece is followed by a rest as long as itself, and as
-//! pieces are small, requests wait for one of them at most.
+//! Restoring a missing replica is urgent, because one more failure could fail a read or lose a record. Urgent work gets
+//! at least half of the time regardless of latency. Steps are small, so a request waits for at most one of them.
 
 use std::future::Future;
 use std::time::Duration;
@@ -31,202 +29,199 @@ use crate::common::meter::Distribution;
 use crate::replication::stats::Meters;
 use crate::wire::properties::RequestKind;
 
-/// All of the time.
+/// A share of 100%, in thousandths.
 const FULL: u32 = 1_000;
-/// The least share, in thousandths.
+/// The minimum share.
 const FLOOR: u32 = 50;
-/// The least share of what fills a copy that is missing.
+/// The minimum share for urgent work.
 const URGENT: u32 = 500;
-/// The requests that are watched: those of clients, and what other nodes ask for theirs.
-const WATCHED: [RequestKind; 4] = [RequestKind::Put, RequestKind::Get, RequestKind::Apply, RequestKind::Fetch];
-/// How long requests are watched before the share is changed.
+/// The request kinds whose latency is monitored: client requests and the replica requests that they cause.
+const MONITORED: [RequestKind; 4] = [RequestKind::Put, RequestKind::Get, RequestKind::Apply, RequestKind::Fetch];
+/// The interval between adjustments.
 const WINDOW: Duration = Duration::from_millis(500);
-/// For how long more requests are waited for where there are few.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Fewer requests have no percentile.
-const ENOUGH: u64 = 100;
-/// One in so many may take longer.
-const LATE: u64 = 100;
-/// One part in so many of the time is hardly any work.
-const HARDLY: u32 = 100;
-/// After so long what requests took undisturbed begins to be forgotten.
-const MEMORY: Duration = Duration::from_secs(5);
-/// How much slower than undisturbed requests may be.
-const SLOWER: (u32, u32) = (5, 4);
-/// Longest rest of one piece of work, for itself and for others before it.
-const REST_MAX: Duration = Duration::from_secs(2);
+/// The longest interval between adjustments while there are too few samples.
+const WINDOW_MAX: Duration = Duration::from_secs(2);
+/// The minimum number of samples for a percentile.
+const SAMPLES_MIN: u64 = 100;
+/// One request in this many may be slow.
+const SLOW_ONE_IN: u64 = 100;
+/// Background work is negligible if it takes less than the reciprocal of this of the time.
+const NEGLIGIBLE_ONE_IN: u32 = 100;
+/// The age at which baseline samples start to expire.
+const BASELINE_AGE: Duration = Duration::from_secs(5);
+/// The tolerated ratio of latency to the baseline.
+const SLOWDOWN_MAX: (u32, u32) = (5, 4);
+/// The longest sleep after one step, including the sleep owed by other tasks.
+const SLEEP_MAX: Duration = Duration::from_secs(2);
 
-/// What requests of each kind took.
-type Requests = [Distribution; WATCHED.len()];
+/// The latency distribution of each monitored request kind.
+type Latencies = [Distribution; MONITORED.len()];
 
-/// The pace of one node.
+/// The throttle for one node's background work.
 #[derive(Debug)]
 pub(crate) struct Pace {
     target: Duration,
-    state: Mutex<State>,
+    state: Mutex<PaceState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct PaceState {
     share: u32,
-    /// When the present window began, and the requests up to then.
+    /// The start of the current window. `before` holds the latencies up to then.
     since: Instant,
-    before: Requests,
-    /// Work done in it.
+    before: Latencies,
+    /// The time spent on background work in the current window.
     worked: Duration,
-    /// Whether nobody asked for anything in the window before.
-    alone: bool,
-    calm: Calm,
-    /// When the rests of all pieces up to now are over, of the usual ones and of the urgent ones.
-    rested: [Option<Instant>; 2],
+    /// Whether the previous window had no requests.
+    no_requests: bool,
+    baseline: Baseline,
+    /// The times at which all owed sleep ends, for normal and for urgent work.
+    sleep_ends: [Option<Instant>; 2],
 }
 
-/// How soon work in the background is to be done.
+/// The priority of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Haste {
-    /// When it suits those who ask for something.
-    Usual,
-    /// It fills a copy that is missing.
+pub(crate) enum Priority {
+    /// Yields to requests.
+    Normal,
+    /// Restores a missing replica.
     Urgent,
 }
 
-impl Haste {
-    /// Urgent, if that is so.
+impl Priority {
     pub(crate) fn urgent_if(urgent: bool) -> Self {
-        if urgent { Self::Urgent } else { Self::Usual }
+        if urgent { Self::Urgent } else { Self::Normal }
     }
 }
 
-/// Requests that were not disturbed.
+/// The latencies of requests that background work did not disturb.
 #[derive(Debug)]
-struct Calm {
+struct Baseline {
     since: Instant,
-    last: Requests,
-    earlier: Requests,
+    last: Latencies,
+    earlier: Latencies,
 }
 
 impl Pace {
-    /// A pace that keeps the 99th percentile of puts and gets near what it is without work in the background, and below
-    /// `target`, as far as it can.
+    /// Creates a throttle that tries to keep the 99th percentile latency near its baseline and below `target`.
     pub(crate) fn new(target: Duration) -> Self {
         let now = Instant::now();
-        let calm = Calm { since: now, last: Default::default(), earlier: Default::default() };
-        let state = State {
+        let baseline = Baseline { since: now, last: Default::default(), earlier: Default::default() };
+        let state = PaceState {
             share: FULL,
             since: now,
             before: Default::default(),
             worked: Duration::ZERO,
-            alone: true,
-            calm,
-            rested: [None; 2],
+            no_requests: true,
+            baseline,
+            sleep_ends: [None; 2],
         };
         Self { target, state: Mutex::new(state) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PaceState> {
         self.state.lock()
     }
 
-    /// The share of the time that work in the background may take, in thousandths.
+    /// Returns the share of the time that background work may use, in thousandths.
     pub(crate) fn share(&self) -> u32 {
         self.state().share
     }
 
-    /// Looks at requests, also while there is no work: to be called now and then.
-    pub(crate) fn look(&self, meters: &Meters) {
-        self.state().look(Instant::now(), WATCHED.map(|kind| meters.requests(kind).read()), self.target);
+    /// Samples request latencies. Must be called periodically, even while there is no background work.
+    pub(crate) fn adjust(&self, meters: &Meters) {
+        self.state().adjust(Instant::now(), MONITORED.map(|kind| meters.requests(kind).read()), self.target);
     }
 
-    /// Rests after a piece of work, also for the pieces that others did meanwhile: one after the other.
+    /// Sleeps after a step that took `worked`. The sleep is queued behind the sleep owed by other tasks.
     pub(crate) async fn throttle(&self, meters: &Meters, worked: Duration) {
-        self.throttle_with(Haste::Usual, meters, worked).await;
+        self.throttle_with(Priority::Normal, meters, worked).await;
     }
 
-    /// The same for work that may be urgent. What is does not wait for what is not.
-    pub(crate) async fn throttle_with(&self, haste: Haste, meters: &Meters, worked: Duration) {
-        let until = self.count(haste, meters, worked);
+    /// Like [`Self::throttle`], with a priority. Urgent work does not queue behind normal work.
+    pub(crate) async fn throttle_with(&self, priority: Priority, meters: &Meters, worked: Duration) {
+        let until = self.account(priority, meters, worked);
         if until > Instant::now() {
             wait_idle(sleep_until(until)).await;
         }
     }
 
-    /// Does a piece of work that somebody else asks for, once the rests of those before are over. Its own rest comes
-    /// after the answer: whoever goes from node to node with what they ask has the share of each.
-    pub(crate) async fn in_turn<T>(&self, meters: &Meters, work: impl Future<Output = T>) -> T {
-        let rested = self.state().rested[0];
-        if let Some(rested) = rested {
-            sleep_until(rested).await;
+    /// Runs a step on behalf of a remote caller, once the sleep owed by earlier steps is over. The step's own sleep
+    /// comes after the response, so a caller that rotates between nodes can use the share of each.
+    pub(crate) async fn run_throttled<T>(&self, meters: &Meters, work: impl Future<Output = T>) -> T {
+        let sleep_ends = self.state().sleep_ends[0];
+        if let Some(sleep_ends) = sleep_ends {
+            sleep_until(sleep_ends).await;
         }
 
         let began = Instant::now();
-        let done = work.await;
-        self.count(Haste::Usual, meters, began.elapsed());
-        done
+        let output = work.await;
+        self.account(Priority::Normal, meters, began.elapsed());
+        output
     }
 
-    /// Adds the rest that a piece of work is followed by, and returns when it ends.
-    fn count(&self, haste: Haste, meters: &Meters, worked: Duration) -> Instant {
-        self.look(meters);
+    /// Accounts for a step and returns the time at which its sleep ends.
+    fn account(&self, priority: Priority, meters: &Meters, worked: Duration) -> Instant {
+        self.adjust(meters);
 
         let mut state = self.state();
         let now = Instant::now();
         state.worked += worked;
-        let (share, line) = match haste {
-            Haste::Usual => (state.share, 0),
-            Haste::Urgent => (state.share.max(URGENT), 1),
+        let (share, queue) = match priority {
+            Priority::Normal => (state.share, 0),
+            Priority::Urgent => (state.share.max(URGENT), 1),
         };
 
-        let rest = worked.saturating_mul(FULL - share) / share;
-        let until = (state.rested[line].map_or(now, |rested| rested.max(now)) + rest).min(now + REST_MAX);
-        state.rested[line] = Some(until);
+        let sleep = worked.saturating_mul(FULL - share) / share;
+        let until = (state.sleep_ends[queue].map_or(now, |sleep_ends| sleep_ends.max(now)) + sleep).min(now + SLEEP_MAX);
+        state.sleep_ends[queue] = Some(until);
         until
     }
 }
 
-impl State {
-    /// Adapts the share, when enough was watched since the last time.
-    fn look(&mut self, now: Instant, requests: Requests, target: Duration) {
+impl PaceState {
+    /// Adjusts the share if the current window has enough samples.
+    fn adjust(&mut self, now: Instant, requests: Latencies, target: Duration) {
         let passed = now - self.since;
         if passed < WINDOW {
             return;
         }
 
-        let news: Requests = std::array::from_fn(|kind| requests[kind].since(&self.before[kind]));
-        let alone = news.iter().all(|news| news.count() == 0);
-        let idle = self.worked * HARDLY < passed;
-        let (known, late) = self.late(&news, target);
-        if !alone && !self.alone && !idle && known < ENOUGH && passed < PATIENCE {
+        let recent: Latencies = std::array::from_fn(|kind| requests[kind].since(&self.before[kind]));
+        let no_requests = recent.iter().all(|recent| recent.count() == 0);
+        let idle = self.worked * NEGLIGIBLE_ONE_IN < passed;
+        let (known, slow) = self.count_slow(&recent, target);
+        if !no_requests && !self.no_requests && !idle && known < SAMPLES_MIN && passed < WINDOW_MAX {
             return;
         }
 
         if idle || self.share == FLOOR {
-            self.calm.add(&news, now);
+            self.baseline.add(&recent, now);
         }
         self.share = match () {
-            () if alone => (self.share * 2).min(FULL),
-            () if self.alone || idle || known == 0 => FLOOR,
-            () if late > (known / LATE).max(1) => (self.share / 2).max(FLOOR),
+            () if no_requests => (self.share * 2).min(FULL),
+            () if self.no_requests || idle || known == 0 => FLOOR,
+            () if slow > (known / SLOW_ONE_IN).max(1) => (self.share / 2).max(FLOOR),
             () => (self.share + self.share / 4).min(FULL),
         };
 
         self.since = now;
         self.before = requests;
         self.worked = Duration::ZERO;
-        self.alone = alone;
+        self.no_requests = no_requests;
     }
 
-    /// How many requests there were of kinds of which it is known how long they take undisturbed, and how many of them
-    /// took longer than they may.
-    fn late(&self, news: &Requests, target: Duration) -> (u64, u64) {
-        let bearable = |kind| self.calm.p99(kind).map(|calm| target.min(calm * SLOWER.0 / SLOWER.1));
-        let known = news.iter().enumerate().filter_map(|(kind, news)| Some((news, bearable(kind)?)));
-        known.fold((0, 0), |(all, late), (news, most)| (all + news.count(), late + news.longer_than(most)))
+    /// Returns the number of requests whose kind has a baseline, and how many of those were too slow.
+    fn count_slow(&self, recent: &Latencies, target: Duration) -> (u64, u64) {
+        let threshold = |kind| self.baseline.p99(kind).map(|baseline| target.min(baseline * SLOWDOWN_MAX.0 / SLOWDOWN_MAX.1));
+        let known = recent.iter().enumerate().filter_map(|(kind, recent)| Some((recent, threshold(kind)?)));
+        known.fold((0, 0), |(all, slow), (recent, max)| (all + recent.count(), slow + recent.longer_than(max)))
     }
 }
 
-impl Calm {
-    fn add(&mut self, requests: &Requests, now: Instant) {
-        if now - self.since >= MEMORY {
+impl Baseline {
+    fn add(&mut self, requests: &Latencies, now: Instant) {
+        if now - self.since >= BASELINE_AGE {
             self.since = now;
             self.earlier = std::mem::take(&mut self.last);
         }
@@ -236,7 +231,7 @@ impl Calm {
     fn p99(&self, kind: usize) -> Option<Duration> {
         let mut all = self.earlier[kind].clone();
         all.merge(&self.last[kind]);
-        all.per_mille(990).filter(|_| all.count() >= ENOUGH)
+        all.per_mille(990).filter(|_| all.count() >= SAMPLES_MIN)
     }
 }
 
@@ -247,19 +242,19 @@ mod tests {
     const TARGET: Duration = Duration::from_millis(50);
     const WORK: Duration = Duration::from_millis(10);
 
-    /// A window in which somebody works, and so many puts take so long.
-    async fn window(pace: &Pace, meters: &Meters, takes: Duration, puts: u64) {
+    /// Simulates a window with background work and `puts` requests of the given latency.
+    async fn window(pace: &Pace, meters: &Meters, latency: Duration, puts: u64) {
         tokio::time::advance(WINDOW).await;
-        (0..puts).for_each(|_| meters.requests(RequestKind::Put).record(takes));
+        (0..puts).for_each(|_| meters.requests(RequestKind::Put).record(latency));
         pace.state().worked += WINDOW;
-        pace.look(meters);
+        pace.adjust(meters);
     }
 
-    /// Time in which nobody works.
-    async fn calm(pace: &Pace, meters: &Meters, takes: Duration) {
-        tokio::time::advance(MEMORY).await;
-        (0..ENOUGH).for_each(|_| meters.requests(RequestKind::Put).record(takes));
-        pace.look(meters);
+    /// Simulates a period without background work.
+    async fn idle_period(pace: &Pace, meters: &Meters, latency: Duration) {
+        tokio::time::advance(BASELINE_AGE).await;
+        (0..SAMPLES_MIN).for_each(|_| meters.requests(RequestKind::Put).record(latency));
+        pace.adjust(meters);
     }
 
     async fn throttle(pace: &Pace, meters: &Meters, worked: Duration) -> Duration {
@@ -269,24 +264,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn beside_nobody_there_is_no_rest_and_beside_requests_work_begins_at_the_floor() {
+    async fn full_share_when_idle_and_floor_under_load() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         assert_eq!(throttle(&pace, &meters, WORK).await, Duration::ZERO);
         window(&pace, &meters, WORK, 1).await;
-        assert_eq!(pace.share(), FLOOR, "the first request in the midst of work");
+        assert_eq!(pace.share(), FLOOR, "the first request arrived during background work");
         assert_eq!(throttle(&pace, &meters, WORK).await, WORK * (FULL / FLOOR - 1));
-        assert_eq!(throttle(&pace, &meters, Duration::from_secs(1)).await, REST_MAX);
+        assert_eq!(throttle(&pace, &meters, Duration::from_secs(1)).await, SLEEP_MAX);
         for _ in 0..10 {
             window(&pace, &meters, WORK, 0).await;
         }
-        assert_eq!(pace.share(), FULL, "nobody is disturbed any more");
-        calm(&pace, &meters, WORK).await;
-        assert_eq!(pace.share(), FLOOR, "work that has not begun yet");
+        assert_eq!(pace.share(), FULL, "there are no more requests");
+        idle_period(&pace, &meters, WORK).await;
+        assert_eq!(pace.share(), FLOOR, "new background work starts at the floor");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_served_for_another_node_is_somebody_too() {
+    async fn replica_requests_count_as_load() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         meters.requests(RequestKind::Apply).record(WORK);
@@ -295,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_worked_on_at_once_has_one_share_together() {
+    async fn concurrent_tasks_share_one_budget() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         pace.state().share = FLOOR;
@@ -305,65 +300,65 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_somebody_asks_for_is_answered_at_once_and_the_next_piece_waits() {
+    async fn remote_step_returns_at_once_and_delays_the_next() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         pace.state().share = FLOOR;
         let began = Instant::now();
-        let piece = || pace.in_turn(&meters, async { tokio::time::sleep(WORK).await });
-        piece().await;
+        let step = || pace.run_throttled(&meters, async { tokio::time::sleep(WORK).await });
+        step().await;
         assert_eq!(began.elapsed(), WORK);
-        piece().await;
+        step().await;
         assert_eq!(began.elapsed(), WORK * (FULL / FLOOR + 1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_fills_a_missing_copy_has_half_of_the_time_and_waits_for_nothing_else() {
+    async fn urgent_work_gets_half_of_the_time() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         pace.state().share = FLOOR;
         let began = Instant::now();
         let urgent = async {
             for _ in 0..3 {
-                pace.throttle_with(Haste::Urgent, &meters, WORK).await;
+                pace.throttle_with(Priority::Urgent, &meters, WORK).await;
             }
             began.elapsed()
         };
         assert_eq!(tokio::join!(throttle(&pace, &meters, WORK), urgent).1, WORK * 3);
         pace.state().share = FULL;
-        pace.throttle_with(Haste::Urgent, &meters, WORK).await;
-        assert_eq!(began.elapsed(), WORK * (FULL / FLOOR - 1), "beside nobody there is no rest");
+        pace.throttle_with(Priority::Urgent, &meters, WORK).await;
+        assert_eq!(began.elapsed(), WORK * (FULL / FLOOR - 1), "an idle node does not sleep");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_share_grows_while_requests_take_what_they_take_undisturbed_and_shrinks_when_they_take_longer() {
+    async fn share_follows_request_latency() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
-        calm(&pace, &meters, TARGET / 10).await;
+        idle_period(&pace, &meters, TARGET / 10).await;
         for _ in 0..30 {
-            window(&pace, &meters, TARGET / 10, ENOUGH).await;
+            window(&pace, &meters, TARGET / 10, SAMPLES_MIN).await;
         }
         assert_eq!(pace.share(), FULL);
-        window(&pace, &meters, TARGET / 5, ENOUGH).await;
-        assert_eq!(pace.share(), FULL / 2, "twice as slow as before, though below the target");
-        window(&pace, &meters, TARGET / 5, ENOUGH / 2).await;
-        assert_eq!(pace.share(), FULL / 2, "too few to say anything");
-        window(&pace, &meters, TARGET / 5, ENOUGH / 2).await;
-        assert_eq!(pace.share(), FULL / 4, "until more have come");
+        window(&pace, &meters, TARGET / 5, SAMPLES_MIN).await;
+        assert_eq!(pace.share(), FULL / 2, "latency doubled, although it is below the target");
+        window(&pace, &meters, TARGET / 5, SAMPLES_MIN / 2).await;
+        assert_eq!(pace.share(), FULL / 2, "too few samples to adjust");
+        window(&pace, &meters, TARGET / 5, SAMPLES_MIN / 2).await;
+        assert_eq!(pace.share(), FULL / 4, "enough samples have accumulated");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_takes_longer_at_the_floor_too_is_not_the_work_s_doing() {
+    async fn latency_at_the_floor_becomes_the_baseline() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
-        calm(&pace, &meters, TARGET / 10).await;
+        idle_period(&pace, &meters, TARGET / 10).await;
         for _ in 0..30 {
-            window(&pace, &meters, TARGET / 3, ENOUGH).await;
+            window(&pace, &meters, TARGET / 3, SAMPLES_MIN).await;
         }
-        assert!(pace.share() > FLOOR, "what is undisturbed was never learnt anew");
+        assert!(pace.share() > FLOOR, "the baseline was not updated");
         for _ in 0..30 {
-            window(&pace, &meters, TARGET * 2, ENOUGH).await;
+            window(&pace, &meters, TARGET * 2, SAMPLES_MIN).await;
         }
-        assert_eq!(pace.share(), FLOOR, "beyond the target there is more than the floor");
+        assert_eq!(pace.share(), FLOOR, "latency above the target keeps the share at the floor");
     }
 }

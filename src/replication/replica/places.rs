@@ -1,4 +1,4 @@
-//! Where records lie: which bucket of the storages holds a key, which partition it belongs to, and who owns that.
+//! Maps a key to its storage bucket, its partition and its owners.
 
 use bytes::Bytes;
 
@@ -13,24 +13,25 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::{ServeError, StorageKeyRef};
 use crate::wire::sync::TreeId;
 
-/// A key's place: position in the hash space, and where its record lies.
+/// A key's position in the hash space and its storage key.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct KeyLocation {
     pub(crate) position: u64,
     pub(crate) storage_key: StorageKey,
 }
 
-/// Who owns the records of a tree.
+/// The owners of the records in a tree.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Owners<'a> {
-    /// Those whom reads ask, in the order of preference.
+    /// The owners that serve reads, in order of preference.
     pub(crate) read: &'a [NodeId],
-    /// While ownership changes, those of the other layout, whom writes go to as well. A node may be among both.
+    /// During an ownership change, the owners in the other layout, which also receive writes. A node may be in both
+    /// lists.
     pub(crate) other: &'a [NodeId],
 }
 
 impl<'a> Owners<'a> {
-    /// By this view of the cluster.
+    /// Returns the owners of a tree.
     pub(crate) fn of(view: &'a ClusterView, tree: TreeId) -> Self {
         let read = view.ring(tree.copies).map(|ring| ring.preference_list(tree.partition)).unwrap_or_default();
         Self { read, other: view.other_owners(tree.copies, tree.partition) }
@@ -42,7 +43,7 @@ impl<'a> Owners<'a> {
         tree.map_or(Self { read: &[], other: &[] }, |tree| Self::of(view, tree))
     }
 
-    /// Each of them once.
+    /// Returns the owners of both layouts, without duplicates.
     pub(crate) fn all(self) -> Vec<NodeId> {
         let mut all = [self.read, self.other].concat();
         all.sort_unstable();
@@ -55,74 +56,72 @@ impl<'a> Owners<'a> {
     }
 }
 
-/// The places of a cluster's records, which never change.
+/// Maps keys to storage keys. The mapping is fixed for the lifetime of the cluster.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Places {
+pub(crate) struct KeyLocator {
     hash: ClusterHash,
     buckets: Partitions,
 }
 
-impl Places {
-    /// Storages have as many buckets as there were partitions at the founding.
+impl KeyLocator {
+    /// Creates a locator. `buckets` is the partition count that the cluster was created with.
     pub(crate) fn new(hash: ClusterHash, buckets: Partitions) -> Self {
         Self { hash, buckets }
     }
 
-    /// The cluster's hashes.
     pub(crate) fn hash(&self) -> &ClusterHash {
         &self.hash
     }
 
-    /// The buckets that storages have.
     pub(crate) fn buckets(&self) -> Partitions {
         self.buckets
     }
 
-    /// Where a key lies.
-    pub(crate) fn of(&self, namespace: &Namespace, key: &[u8]) -> Place {
+    /// Returns the location of a key.
+    pub(crate) fn locate(&self, namespace: &Namespace, key: &[u8]) -> KeyLocation {
         let position = self.hash.position(namespace, key);
         let bucket = self.buckets.bucket_of(position);
-        Place { position, storage_key: StorageKey { bucket, key: record::namespaced_key(namespace, key) } }
+        KeyLocation { position, storage_key: StorageKey { bucket, key: record::namespaced_key(namespace, key) } }
     }
 
-    /// The storage key of a message.
+    /// Validates and converts a storage key received in a message.
     pub(crate) fn storage_key_of(&self, reference: StorageKeyRef) -> Result<StorageKey, ServeError> {
         if reference.bucket.0 >= self.buckets.count() {
             return Err(self.unknown_part(format!("bucket {}", reference.bucket)));
         }
-        let longest = limits::KEY_MAX + limits::NAMESPACE_NAME_MAX + 1;
-        if reference.key.is_empty() || reference.key.len() > longest {
-            return Err(ServeError::Invalid(format!("a namespaced key of {} bytes", reference.key.len())));
+        let max_len = limits::KEY_MAX + limits::NAMESPACE_NAME_MAX + 1;
+        if reference.key.is_empty() || reference.key.len() > max_len {
+            return Err(ServeError::Invalid(format!("invalid namespaced key length: {} bytes", reference.key.len())));
         }
         Ok(StorageKey { bucket: reference.bucket, key: reference.key.0 })
     }
 
-    /// Returns the bucket that holds the records of a partition.
+    /// Checks whether a record is stored in the bucket that its key belongs to.
     pub(crate) fn bucket_around(&self, partition: PartitionId) -> Result<Bucket, StoreError> {
         let around = self.buckets.around(partition).map(|around| Bucket(around.number()));
         around.ok_or_else(|| StoreError::Misuse(format!("partition {partition} spans several buckets")))
     }
 
-    /// Where a record of this partition lies. `None` when its key belongs to another.
+    /// Returns the storage key of a record, or `None` if its key is not in this partition.
     pub(crate) fn storage_key_in(&self, partition: PartitionId, key: Bytes) -> Option<StorageKey> {
         let position = record::position(&self.hash, &key).filter(|position| partition.holds(*position))?;
         Some(StorageKey { bucket: self.buckets.bucket_of(position), key })
     }
 
-    /// The tree that a record belongs to. `None` when the cluster has no such namespace.
+    /// Returns the tree that a record belongs to, or `None` if its namespace does not exist.
     pub(crate) fn tree_of(&self, view: &ClusterView, storage_key: &StorageKey) -> Option<TreeId> {
         let (namespace, _) = record::split_namespaced_key(&storage_key.key)?;
         let partition = view.partitions().of(record::position(&self.hash, &storage_key.key)?);
         Some(TreeId { partition, copies: view.copies(&namespace)? })
     }
 
-    /// The partition of a record, as a ring has them.
+    /// Returns the partition of a record in the given ring.
     pub(crate) fn partition_in(&self, ring: &Ring, storage_key: &StorageKey) -> PartitionId {
         record::position(&self.hash, &storage_key.key)
             .map_or(PartitionId::NONE, |position| ring.partitions().of(position))
     }
 
-    /// Refuses a partition that this cluster does not have.
+    /// Rejects a partition that this cluster does not have.
     pub(crate) fn check_partition(&self, partition: PartitionId) -> Result<(), ServeError> {
         let is_known = self.buckets.around(partition).is_some() && !partition.is_finer_than_any();
         if is_known { Ok(()) } else { Err(self.unknown_part(format!("partition {partition}"))) }
@@ -130,12 +129,12 @@ impl Places {
 
     fn unknown_part(&self, what: String) -> ServeError {
         let count = self.buckets.count();
-        let text = format!("there is no {what} where there were {count} at the founding");
+        let text = format!("{what} does not exist in a cluster created with {count} partitions");
         ServeError::Invalid(format!("{text}: cluster.partitions must be the same on all nodes"))
     }
 }
 
-/// A storage key in a message.
+/// Converts a storage key to its wire form.
 pub(crate) fn key_ref(storage_key: &StorageKey) -> StorageKeyRef {
     StorageKeyRef { bucket: storage_key.bucket, key: Blob(storage_key.key.clone()) }
 }

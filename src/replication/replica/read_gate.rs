@@ -1,9 +1,9 @@
-//! Whether what this storage holds may be told. A storage that went back in time takes writes and answers no reads
-//! until it has caught up; who finds that out, and how it catches up, is not known here.
+//! Controls whether the store's data may be served. A store that has lost data or was rolled back accepts writes, but
+//! serves no reads until it has caught up. `repair::recovery` detects that case and sets the phase.
 //!
-//! A storage can go back under its running node. Its epoch changes at that moment, and what is known of it is known of
-//! the epoch before. So whatever is read to be told, or given to another node, counts only if the epoch was the same
-//! before and after.
+//! A store can be rolled back while its node is running. Its epoch then changes, and the gate's state describes only
+//! the previous epoch. Data that is read for a client or a peer is therefore valid only if the epoch is the same before
+//! and after the read.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,78 +20,78 @@ use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
-/// What may be asked of this node.
+/// The recovery phase, which determines the requests that this node serves.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Phase {
-    /// The others are being asked what they last saw of it.
-    Asking,
-    /// Reads only: its storage holds all that was seen in it, and has no room to note that this node has started. What
-    /// it named before that, it might name again.
-    Unnoted,
-    /// All.
+pub(crate) enum RecoveryPhase {
+    /// The node is asking its peers for the last state that they saw of its store.
+    Checking,
+    /// Reads only. The store is up to date, but the disk is too full to record this start, so dots assigned now could
+    /// be assigned again after a restart.
+    StartNotRecorded,
+    /// All requests.
     Serving,
-    /// No reads, for this reason.
+    /// No reads, for the given reason.
     CatchingUp(&'static str),
 }
 
-impl Phase {
-    fn answers_reads(&self) -> bool {
-        matches!(self, Self::Serving | Self::Unnoted)
+impl RecoveryPhase {
+    fn serves_reads(&self) -> bool {
+        matches!(self, Self::Serving | Self::StartNotRecorded)
     }
 }
 
-/// Lets reads through, or not.
+/// Admits or rejects reads, depending on the store's recovery phase.
 #[derive(Debug)]
 pub(crate) struct ReadGate {
-    /// The epoch under which reads are answered; zero while they are not.
+    /// The epoch in which reads are served, or zero if they are not.
     serving: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<GateState>,
     changed: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    phase: Phase,
-    /// The epoch of the storage of which all this is said.
+struct GateState {
+    phase: RecoveryPhase,
+    /// The storage epoch that this state describes.
     epoch: Epoch,
-    /// How many renewals, on this node's own request, are under way.
+    /// The number of epoch renewals that this node has started and not finished.
     renewing: u32,
     own: Checkpoint,
-    /// Batches that had been written at the last checkpoint.
+    /// The number of batches written at the last checkpoint.
     batches_at_checkpoint: u64,
-    /// Trees that hold nothing any more that others have dropped. Known for as long as the storage loses nothing: a
-    /// renewal of the epoch on this node's own request changes nothing of it.
+    /// The trees that are known to hold no records that other owners have collected. This stays valid until the store
+    /// loses data, and survives an epoch renewal that this node started.
     checked: BTreeSet<TreeId>,
 }
 
-/// What is known of the storage at one moment.
+/// A snapshot of the gate's state.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Known {
+pub(crate) struct GateSnapshot {
     pub(crate) epoch: Epoch,
-    /// How far it has come.
+    /// The store's own checkpoint.
     pub(crate) own: Checkpoint,
-    /// Whether reads are answered.
+    /// Whether reads are served.
     pub(crate) serves: bool,
-    /// Batches that had been written at the last checkpoint.
+    /// The number of batches written at the last checkpoint.
     pub(crate) batches_at_checkpoint: u64,
     /// Whether this node is renewing the epoch itself.
     pub(crate) is_renewing: bool,
 }
 
-/// A renewal of the epoch is under way until this is dropped.
-struct Renewing<'a>(&'a ReadGate);
+/// Marks an epoch renewal as in progress until it is dropped.
+struct RenewalGuard<'a>(&'a ReadGate);
 
-impl Drop for Renewing<'_> {
+impl Drop for RenewalGuard<'_> {
     fn drop(&mut self) {
         self.0.state().renewing -= 1;
     }
 }
 
 impl ReadGate {
-    /// Of a storage in this epoch, of which nobody was asked yet.
+    /// Creates a gate for a store that has not been checked against its peers yet.
     pub(super) fn new(epoch: Epoch) -> Self {
-        let state = State {
-            phase: Phase::Asking,
+        let state = GateState {
+            phase: RecoveryPhase::Checking,
             epoch,
             renewing: 0,
             own: Checkpoint::default(),
@@ -101,88 +101,88 @@ impl ReadGate {
         Self { serving: AtomicU64::new(0), state: Mutex::new(state), changed: Notify::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, GateState> {
         self.state.lock()
     }
 
-    /// Whether reads of a storage in this epoch are answered.
-    pub(super) fn answers(&self, epoch: Epoch) -> bool {
+    /// Checks whether reads are served in this epoch.
+    pub(super) fn serves_reads(&self, epoch: Epoch) -> bool {
         self.serving.load(Ordering::Acquire) == epoch.0
     }
 
-    /// Why no reads are answered, while the node catches up.
+    /// Returns the reason why the node is catching up, if it is.
     pub(crate) fn catching_up(&self) -> Option<&'static str> {
         match self.state().phase {
-            Phase::CatchingUp(reason) => Some(reason),
-            Phase::Asking | Phase::Unnoted | Phase::Serving => None,
+            RecoveryPhase::CatchingUp(reason) => Some(reason),
+            RecoveryPhase::Checking | RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => None,
         }
     }
 
-    /// Whether it is not known yet, or not noted, what the others last saw of this node.
-    pub(crate) fn is_asking(&self) -> bool {
-        matches!(self.state().phase, Phase::Asking | Phase::Unnoted)
+    /// Checks whether the startup check is incomplete or not yet recorded.
+    pub(crate) fn is_checking(&self) -> bool {
+        matches!(self.state().phase, RecoveryPhase::Checking | RecoveryPhase::StartNotRecorded)
     }
 
-    /// Whether all that is missing is room on the disk.
-    pub(crate) fn lacks_room(&self) -> bool {
-        self.state().phase == Phase::Unnoted
+    /// Checks whether only a full disk keeps the node from serving all requests.
+    pub(crate) fn is_blocked_by_full_disk(&self) -> bool {
+        self.state().phase == RecoveryPhase::StartNotRecorded
     }
 
-    /// How far the storage has come.
+    /// Returns the store's own checkpoint.
     pub(crate) fn own(&self) -> Checkpoint {
         self.state().own
     }
 
-    /// What is known of the storage now.
-    pub(crate) fn known(&self) -> Known {
+    pub(crate) fn snapshot(&self) -> GateSnapshot {
         let state = self.state();
-        Known {
+        GateSnapshot {
             epoch: state.epoch,
             own: state.own,
-            serves: state.phase == Phase::Serving,
+            serves: state.phase == RecoveryPhase::Serving,
             batches_at_checkpoint: state.batches_at_checkpoint,
             is_renewing: state.renewing > 0,
         }
     }
 
-    /// What this node's counts begin above since it was started. What an earlier start from the same copy may have
-    /// named counts below.
+    /// Returns the lower bound on dot counters for this process start. An earlier start from the same copy of the store
+    /// used only lower counters.
     pub(super) fn start_floor(&self) -> u64 {
         self.state().own.starts.saturating_sub(1).min(limits::STARTS_MAX) << limits::COUNTS_PER_START_BITS
     }
 
-    /// Whether what the tree holds in this epoch may be given to others: not while it may hold what they have dropped.
+    /// Checks whether a tree's records may be sent to peers in this epoch. They may not while the tree could hold
+    /// records that other owners have collected.
     pub(super) fn may_offer(&self, tree: TreeId, epoch: Epoch) -> bool {
         let state = self.state();
         state.epoch == epoch
             && match state.phase {
-                Phase::Serving | Phase::Unnoted => true,
-                Phase::Asking => false,
-                Phase::CatchingUp(_) => state.checked.contains(&tree),
+                RecoveryPhase::Serving | RecoveryPhase::StartNotRecorded => true,
+                RecoveryPhase::Checking => false,
+                RecoveryPhase::CatchingUp(_) => state.checked.contains(&tree),
             }
     }
 
-    /// Notes trees that hold nothing any more that others have dropped, as was found in this life of the storage.
-    pub(crate) fn note_checked(&self, start_id: u64, trees: impl IntoIterator<Item = TreeId>) {
+    /// Marks trees as free of records that other owners have collected. Ignored if `start_id` is outdated.
+    pub(crate) fn mark_checked(&self, start_id: u64, trees: impl IntoIterator<Item = TreeId>) {
         let mut state = self.state();
         if state.own.start_id == start_id {
             state.checked.extend(trees);
         }
     }
 
-    /// Those of some trees that may hold what others have dropped.
+    /// Returns those of `trees` that may hold records that other owners have collected.
     pub(crate) fn unchecked(&self, mut trees: Vec<TreeId>) -> Vec<TreeId> {
         let state = self.state();
         trees.retain(|tree| !state.checked.contains(tree));
         trees
     }
 
-    /// Whether this node is renewing the epoch itself just now.
+    /// Checks whether this node is currently renewing the epoch.
     pub(super) fn is_renewing(&self) -> bool {
         self.state().renewing > 0
     }
 
-    /// Renews the epoch of a storage that holds what it held. The trees stay as they are.
+    /// Starts a new epoch for a store that has not lost any data. The hash trees stay valid.
     pub(super) async fn renew(
         &self,
         engine: &Engine,
@@ -191,14 +191,14 @@ impl ReadGate {
         reason: &str,
     ) -> Result<Epoch, StoreError> {
         self.state().renewing += 1;
-        let renewing = Renewing(self);
+        let renewing = RenewalGuard(self);
         let epoch = engine.renew_epoch(from, reason).await?;
         trees.with(|forest| forest.advance_epoch(from, epoch));
 
         let mut state = self.state();
         if state.epoch == from {
             state.epoch = epoch;
-            if state.phase.answers_reads() {
+            if state.phase.serves_reads() {
                 self.serving.store(epoch.0, Ordering::Release);
             }
         }
@@ -207,10 +207,10 @@ impl ReadGate {
         Ok(epoch)
     }
 
-    /// Goes on in this phase, with a storage that has come so far.
-    pub(crate) fn enter(&self, phase: Phase, epoch: Epoch, own: Checkpoint) {
+    /// Enters a phase with the given epoch and checkpoint.
+    pub(crate) fn enter(&self, phase: RecoveryPhase, epoch: Epoch, own: Checkpoint) {
         let mut state = self.state();
-        let serving = if phase.answers_reads() { epoch.0 } else { 0 };
+        let serving = if phase.serves_reads() { epoch.0 } else { 0 };
         if phase != state.phase || own.start_id != state.own.start_id {
             state.checked.clear();
         }
@@ -223,7 +223,7 @@ impl ReadGate {
         self.changed.notify_waiters();
     }
 
-    /// The storage has come further in the same life, after so many batches.
+    /// Advances the checkpoint, unless it belongs to another start.
     pub(crate) fn advance(&self, own: Checkpoint, batches_at_checkpoint: u64) {
         let mut state = self.state();
         if state.own.start_id == own.start_id {
@@ -232,42 +232,42 @@ impl ReadGate {
         }
     }
 
-    /// Stops answering reads at once.
-    pub(crate) fn stop_answering(&self, reason: &'static str) {
+    /// Stops serving reads immediately.
+    pub(crate) fn stop_serving(&self, reason: &'static str) {
         let (epoch, own) = {
             let mut state = self.state();
             state.checked.clear();
             (state.epoch, state.own)
         };
-        self.enter(Phase::CatchingUp(reason), epoch, own);
+        self.enter(RecoveryPhase::CatchingUp(reason), epoch, own);
     }
 
-    /// Waits until the others were asked.
-    pub(super) async fn decided(&self, deadline: Instant) {
-        // Whoever runs out of time is told why below.
-        drop(timeout_at(deadline, self.until(|gate| !gate.is_asking() || gate.lacks_room())).await);
+    /// Waits until the startup check has a result or the deadline passes.
+    pub(super) async fn wait_for_check(&self, deadline: Instant) {
+        // A timeout needs no handling here, because the callers check the phase afterwards.
+        drop(timeout_at(deadline, self.wait_until(|gate| !gate.is_checking() || gate.is_blocked_by_full_disk())).await);
     }
 
-    /// Waits until something holds.
-    pub(crate) async fn until(&self, holds: impl Fn(&Self) -> bool) {
+    /// Waits until `condition` is true.
+    pub(crate) async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // From here on no change is missed.
+            // Register before checking the condition, so that no notification is missed.
             changed.as_mut().enable();
-            if holds(self) {
+            if condition(self) {
                 return;
             }
             changed.await;
         }
     }
 
-    /// What a reader is told that cannot be answered.
-    pub(super) fn no_reads(&self) -> ServeError {
-        let why = self.catching_up().unwrap_or(match self.is_asking() {
-            true => "it is not known yet whether its storage is up to date",
-            false => "its storage began another epoch meanwhile; ask again",
+    /// Returns the error for a read that the gate rejects.
+    pub(super) fn read_rejection(&self) -> ServeError {
+        let reason = self.catching_up().unwrap_or(match self.is_checking() {
+            true => "it has not yet verified that its store is up to date",
+            false => "its storage epoch changed during the read; please retry",
         });
-        ServeError::Unavailable(format!("this node cannot be relied on for what it stores now: {why}"))
+        ServeError::Unavailable(format!("this node cannot serve reads now: {reason}"))
     }
 }
 
@@ -277,21 +277,21 @@ mod tests {
     use crate::model::types::{Copies, PartitionId};
 
     #[test]
-    fn what_a_storage_holds_is_offered_only_in_the_epoch_of_which_it_is_known() {
+    fn trees_are_offered_only_in_the_checked_epoch() {
         let tree = |partition| TreeId { partition: PartitionId(partition), copies: Copies::settled(3) };
         let own = |start_id| Checkpoint { starts: 1, start_id, sequence: 0 };
         let gate = ReadGate::new(Epoch(1));
-        assert!(!gate.may_offer(tree(1), Epoch(1)), "nobody was asked yet");
-        gate.enter(Phase::Serving, Epoch(1), own(1));
+        assert!(!gate.may_offer(tree(1), Epoch(1)), "the startup check has not run");
+        gate.enter(RecoveryPhase::Serving, Epoch(1), own(1));
         assert!(gate.may_offer(tree(1), Epoch(1)));
-        assert!(!gate.may_offer(tree(1), Epoch(2)), "it has gone back since");
+        assert!(!gate.may_offer(tree(1), Epoch(2)), "the store was rolled back");
 
-        gate.enter(Phase::CatchingUp("it went back"), Epoch(2), own(2));
-        gate.note_checked(1, [tree(1)]);
-        assert!(!gate.may_offer(tree(1), Epoch(2)), "what was found before it went back says nothing");
-        gate.note_checked(2, [tree(1)]);
+        gate.enter(RecoveryPhase::CatchingUp("rolled back"), Epoch(2), own(2));
+        gate.mark_checked(1, [tree(1)]);
+        assert!(!gate.may_offer(tree(1), Epoch(2)), "a check from before the rollback is invalid");
+        gate.mark_checked(2, [tree(1)]);
         assert_eq!([1, 2].map(|partition| gate.may_offer(tree(partition), Epoch(2))), [true, false]);
-        gate.enter(Phase::CatchingUp("it went back"), Epoch(3), own(3));
-        assert!(!gate.may_offer(tree(1), Epoch(3)), "it has gone back once more");
+        gate.enter(RecoveryPhase::CatchingUp("rolled back"), Epoch(3), own(3));
+        assert!(!gate.may_offer(tree(1), Epoch(3)), "the store was rolled back again");
     }
 }

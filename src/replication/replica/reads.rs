@@ -1,4 +1,4 @@
-//! The loop that reads: what is asked for at the same time is one call of the storage.
+//! The read loop, which combines concurrent reads into one storage call.
 
 use std::sync::Arc;
 
@@ -10,22 +10,22 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::op::ReplyTo;
-use crate::replication::replica::writes::{EPOCH_TRIES, next};
-use crate::replication::stats::{Call, Meters, Stage};
+use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
+use crate::replication::stats::{StorageCall, Meters, Stage};
 use crate::storage::{Engine, Held, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 
-/// A read of some records.
-pub(super) struct Read {
+/// A queued read.
+pub(super) struct QueuedRead {
     pub(super) storage_keys: Vec<StorageKey>,
-    pub(super) since: Instant,
-    /// When nobody waits for it any more, if that is known.
-    pub(super) until: Option<Instant>,
+    pub(super) queued_at: Instant,
+    /// The caller's deadline, if it has one.
+    pub(super) deadline: Option<Instant>,
     pub(super) reply: ReplyTo<Vec<Held>>,
 }
 
-/// Reads whatever is asked for in one go; while one batch is read, the next gathers.
-pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Read>, meters: Arc<Meters>, env: Env) {
+/// Serves queued reads in batches. The next batch accumulates while one is being read.
+pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<QueuedRead>, meters: Arc<Meters>, env: Env) {
     while let Some(first) = next(&env, &mut inbox).await {
         let now = Instant::now();
         let mut reads = vec![first];
@@ -37,9 +37,9 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Read>,
         }
 
         for read in &reads {
-            meters.passed(Stage::ReadQueue, now.saturating_duration_since(read.since));
+            meters.record_stage(Stage::ReadQueue, now.saturating_duration_since(read.queued_at));
         }
-        let reads = still_wanted(reads, now, &meters);
+        let reads = drop_expired(reads, now, &meters);
         if reads.is_empty() {
             continue;
         }
@@ -47,14 +47,14 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Read>,
         let storage_keys: Vec<StorageKey> = reads.iter().flat_map(|read| read.storage_keys.iter().cloned()).collect();
         let span = tracing::debug_span!("read_batch", keys = storage_keys.len());
         let records = read_all(&engine, &storage_keys).instrument(span).await;
-        meters.stored(Call::Read, now.elapsed(), &records);
+        meters.record_storage_call(StorageCall::Read, now.elapsed(), &records);
 
         match records {
             Ok(records) => {
                 let mut records = records.into_iter();
                 for read in reads {
-                    let own = records.by_ref().take(read.storage_keys.len()).collect();
-                    drop(read.reply.send(Ok(own)));
+                    let values = records.by_ref().take(read.storage_keys.len()).collect();
+                    drop(read.reply.send(Ok(values)));
                 }
             }
             Err(error) => {
@@ -67,27 +67,27 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Read>,
     }
 }
 
-/// Those that somebody still waits for; the others are told, if they can be.
-fn still_wanted(reads: Vec<Read>, now: Instant, meters: &Meters) -> Vec<Read> {
-    let is_wanted = |read: &Read| !read.reply.is_closed() && read.until.is_none_or(|until| now < until);
-    if reads.iter().all(is_wanted) {
+/// Removes the reads whose caller is gone or whose deadline has passed, and fails them.
+fn drop_expired(reads: Vec<QueuedRead>, now: Instant, meters: &Meters) -> Vec<QueuedRead> {
+    let is_live = |read: &QueuedRead| !read.reply.is_closed() && read.deadline.is_none_or(|deadline| now < deadline);
+    if reads.iter().all(is_live) {
         return reads;
     }
 
-    let (wanted, others): (Vec<_>, Vec<_>) = reads.into_iter().partition(is_wanted);
-    meters.reads_dropped.count(others.len());
-    for read in others {
-        let late = ServeError::Deadline("the read waited in the replica's queue until nobody wanted it".to_owned());
-        drop(read.reply.send(Err(late)));
+    let (live, expired): (Vec<_>, Vec<_>) = reads.into_iter().partition(is_live);
+    meters.reads_dropped.count(expired.len());
+    for read in expired {
+        let error = ServeError::Deadline("the read timed out in the replica's queue".to_owned());
+        drop(read.reply.send(Err(error)));
     }
-    wanted
+    live
 }
 
 async fn read_all(engine: &Engine, storage_keys: &[StorageKey]) -> Result<Vec<Held>, StoreError> {
     let mut records = Vec::with_capacity(storage_keys.len());
     for chunk in storage_keys.chunks(limits::STORE_CALL_MAX) {
         let mut result = engine.get_held(chunk).await;
-        for _ in 1..EPOCH_TRIES {
+        for _ in 1..EPOCH_ATTEMPTS {
             if !matches!(result, Err(StoreError::EpochChanged)) {
                 break;
             }

@@ -1,33 +1,36 @@
-//! Which requests were replaced here, so that a late copy of one changes nothing.
+//! Deduplication: remembers which requests were replaced on this replica, so that a delayed duplicate has no effect.
 //!
-//! The problem is a request that is coordinated twice, and one of its versions turns up when the other was replaced
-//! long ago: [`crate::model::version::names`] tells of it, and how the records themselves recognise most of these *late
-//! twins*. What they cannot hold is remembered here. A version that comes with a remembered name is left out of the
-//! record, and its dot counts as seen, so that it goes from every replica that has it. A coordinator that is asked for
-//! a write with such a name answers that it is done.
+//! A retried request can be coordinated twice, and one of its two versions can arrive long after the other was
+//! replaced. Records recognize most such duplicates themselves, because they list recent request IDs. This table holds
+//! the IDs that no longer fit there. A version with a remembered ID is dropped from the record while its dot counts as
+//! seen, which removes it from every replica. A coordinator that receives a write with a remembered ID reports it as
+//! already applied.
 //!
-//! *Why it does not run out.*
+//! # Why every duplicate is caught
 //!
-//! 1. Only a request that was sent twice has a twin. Each copy but the first says so, and its coordinator tells the
-//!    other owners before it writes (`coordinate::learn`). If the first copy is the one that is answered, the client
-//!    sends one more, and reports success only once such a copy is answered (`client::call`). So the coordinator of an
-//!    acknowledged write knows, and each owner that answered it.
-//! 2. They store that *notice* no later than with the write ([`Replaced::storing`]).
-//! 3. They hold the write, so they see it replaced, and store its name in the batch that replaces it.
-//! 4. Stored names go only when it is proven that no copy is left (`repair::names`).
-//! 5. A twin reaches every owner in the end, so it meets one that has its name, unless all of these have lost their
-//!    disks or given up the key meanwhile.
+//! 1. Only a retried request has duplicates. Every attempt but the first carries a retry flag, and its coordinator
+//!    informs the other owners before it writes. If the first attempt is the one that succeeds, the client sends one
+//!    more, and reports success only after a flagged attempt succeeds. So the coordinator of an acknowledged write
+//!    knows about the retry, and so does every owner that responded to it.
+//! 2. Those owners store a *retry marker* no later than the write itself ([`DedupTable::plan_update`]).
+//! 3. They hold the write, so they see it being replaced, and store its ID in the batch that replaces it.
+//! 4. Stored IDs are removed only after repair has proven that no duplicate is left.
+//! 5. A duplicate eventually reaches every owner, so it meets one that has its ID, unless all of those have lost their
+//!    disks or given up the key.
 //!
-//! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in
-//! memory, for [`limits::REPLACED_RETENTION`]. That is also all that helps with a client or a node of 0.1.0, which
-//! know no notice.
+//! A write can be replaced before its retry marker arrives. To cover that gap, the IDs of *all* replaced requests stay
+//! in memory for a limited time. This is also the only protection with clients and nodes of release 0.1.0, which have
+//! no retry flag.
 //!
-//! *Why nothing is lost by it.* A name is here only after the version that replaced its write was stored here, under
-//! this epoch: whoever has that version has seen the write, and the write goes wherever that version comes, with or
-//! without its twin. When the storage may have lost something its epoch changes, and only the names stay that it still
-//! has. A damaged record may have been the only copy of that version, so the batch that overwrites it notes that the
-//! names of its key count no more. Where keys are damaged, too, nobody knows which records are missing, and no name
-//! counts that was stored before that was found.
+//! # Why no write is lost
+//!
+//! An ID is in the table only if the version that replaced its write was stored here in the current epoch. That version
+//! supersedes the write on every replica that it reaches, with or without the duplicate.
+//!
+//! - If the store may have lost data, its epoch changes, and only the IDs that are still stored remain.
+//! - A corrupt record may have been the only copy of the replacing version, so the batch that overwrites it invalidates
+//!   all IDs for its key.
+//! - If keys are corrupt too, the missing records are unknown, so all IDs stored before that discovery are invalid.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,92 +43,92 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::model::version::RequestId;
-use crate::replication::replica::sent_twice::{self, Name, Names, SentTwice, Update, notice};
+use crate::replication::replica::sent_twice::{self, Fingerprint, FingerprintSet, DedupStore, DedupStoreUpdate, retry_marker};
 use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 
-/// The memory of one replica, which its write loop keeps and others ask. Clones share it.
+/// A shared handle to a replica's deduplication table. The write loop updates the table and other tasks query it.
 #[derive(Debug, Clone)]
-pub(crate) struct Shared(Arc<Mutex<Replaced>>);
+pub(crate) struct SharedDedupTable(Arc<Mutex<DedupTable>>);
 
-impl Shared {
+impl SharedDedupTable {
     pub(crate) fn new(epoch: Epoch) -> Self {
-        Self(Arc::new(Mutex::new(Replaced::new(epoch))))
+        Self(Arc::new(Mutex::new(DedupTable::new(epoch))))
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Replaced> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, DedupTable> {
         self.0.lock()
     }
 }
 
-/// Parts of the memory. The oldest goes when the latest is full or old, so none grows so far that moving it takes long.
+/// The number of in-memory sets. The oldest is dropped when the newest is full or old, which keeps rehashing cheap.
 const GENERATIONS: u32 = 8;
 
-/// What is remembered.
+/// The requests that were replaced on this replica.
 #[derive(Debug)]
-pub(crate) struct Replaced {
+pub(crate) struct DedupTable {
     epoch: Epoch,
-    /// The latest first.
-    generations: VecDeque<Names>,
-    /// When each generation began, the latest first.
+    /// The recently replaced requests, newest generation first.
+    generations: VecDeque<FingerprintSet>,
+    /// The start time of each generation, newest first.
     began: VecDeque<Instant>,
-    /// The memory is incomplete for requests that were applied before this moment.
+    /// The table is incomplete for requests that were applied before this moment.
     complete_since: Instant,
-    /// Most names of a generation.
-    most: usize,
-    /// Those that are remembered for longer.
-    pub(crate) sent_twice: SentTwice,
-    /// Requests that were sent twice, as no batch has stored yet.
-    notices: Vec<Name>,
+    /// The maximum number of fingerprints in a generation.
+    generation_max: usize,
+    /// The retried requests, which are persisted and kept longer.
+    pub(crate) persisted: DedupStore,
+    /// The retry markers that no batch has stored yet.
+    pending_markers: Vec<Fingerprint>,
 }
 
-/// What one batch adds to it, once that is stored.
+/// The changes to apply to the table once a batch is stored.
 #[derive(Debug, Default)]
-pub(crate) struct Storing {
-    replaced: Vec<Name>,
-    /// How many of the waiting notices it stores.
-    notices: usize,
-    pub(crate) update: Update,
+pub(crate) struct DedupUpdate {
+    replaced: Vec<Fingerprint>,
+    /// The number of pending retry markers that the batch stores.
+    pending_markers: usize,
+    pub(crate) update: DedupStoreUpdate,
 }
 
-impl Replaced {
+impl DedupTable {
     pub(crate) fn new(epoch: Epoch) -> Self {
-        let most = limits::REPLACED_MIN / (GENERATIONS as usize - 1);
+        let generation_max = limits::REPLACED_MIN / (GENERATIONS as usize - 1);
         Self {
             epoch,
-            generations: VecDeque::from([Names::default()]),
+            generations: VecDeque::from([FingerprintSet::default()]),
             began: VecDeque::from([Instant::now()]),
             complete_since: Instant::now(),
-            most,
-            sent_twice: SentTwice::default(),
-            notices: Vec::new(),
+            generation_max,
+            persisted: DedupStore::default(),
+            pending_markers: Vec::new(),
         }
     }
 
-    /// Forgets what was replaced if the storage has begun another epoch, but for what it remembers itself.
-    pub(crate) fn follow(&mut self, epoch: Epoch, sent_twice: SentTwice) {
+    /// Replaces the persisted part with `persisted`. If the epoch has changed, also clears the in-memory generations.
+    pub(crate) fn reload(&mut self, epoch: Epoch, persisted: DedupStore) {
         if epoch != self.epoch {
-            *self = Self { notices: std::mem::take(&mut self.notices), ..Self::new(epoch) };
+            *self = Self { pending_markers: std::mem::take(&mut self.pending_markers), ..Self::new(epoch) };
         }
-        self.sent_twice = sent_twice;
+        self.persisted = persisted;
     }
 
-    pub(crate) fn has(&self, name: Name) -> bool {
-        self.generations.iter().any(|names| names.contains(&name)) || self.sent_twice.has(name)
+    pub(crate) fn contains(&self, fingerprint: Fingerprint) -> bool {
+        self.generations.iter().any(|fingerprints| fingerprints.contains(&fingerprint)) || self.persisted.contains(fingerprint)
     }
 
-    /// Whether this write of a key was replaced here, by what was not lost since.
-    pub(crate) fn vouches(&self, hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> bool {
-        self.has(sent_twice::name(hash, storage_key, request))
-            && !self.sent_twice.has(sent_twice::damage(hash, storage_key))
+    /// Checks whether this request was replaced here by a version that has not been lost since.
+    pub(crate) fn was_replaced(&self, hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> bool {
+        self.contains(sent_twice::fingerprint(hash, storage_key, request))
+            && !self.persisted.contains(sent_twice::corruption_marker(hash, storage_key))
     }
 
-    /// Whether all this is known of a storage in this epoch: one that has begun another may have lost something.
-    pub(crate) fn is_of(&self, epoch: Epoch) -> bool {
+    /// Checks whether the table describes this epoch. After an epoch change the store may have lost data.
+    pub(crate) fn is_for_epoch(&self, epoch: Epoch) -> bool {
         epoch == self.epoch
     }
 
-    /// Returns how far back the memory is complete.
+    /// Returns how far back the table is complete.
     pub(crate) fn history(&self) -> Duration {
         self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
     }
@@ -135,64 +138,64 @@ impl Replaced {
         self.complete_since = Instant::now();
     }
 
-    /// Has the next batch store that this request was sent twice.
-    pub(crate) fn give_notice(&mut self, name: Name) -> Result<(), ServeError> {
-        let most = limits::PENDING_RETRY_MARKERS_MAX;
-        if self.notices.len() >= most {
-            let text = format!("{most} repeated writes wait for the storage, the limit NOTICES_WAITING_MAX");
+    /// Queues a retry marker for the next batch.
+    pub(crate) fn queue_retry_marker(&mut self, fingerprint: Fingerprint) -> Result<(), ServeError> {
+        let max = limits::PENDING_RETRY_MARKERS_MAX;
+        if self.pending_markers.len() >= max {
+            let text = format!("{max} retried writes are waiting to be stored, which is the limit");
             return Err(ServeError::Overloaded(text));
         }
-        self.notices.push(name);
+        self.pending_markers.push(fingerprint);
         Ok(())
     }
 
-    /// What a batch is to store that replaces these requests. `sent_twice` are replaced ones that records have no room
-    /// for.
-    pub(crate) fn storing(&self, mut replaced: Vec<Name>, mut sent_twice: Vec<Name>) -> Storing {
-        sent_twice.extend(replaced.iter().filter(|name| self.sent_twice.has(notice(**name))));
+    /// Returns the update for a batch that replaces these requests. `retried` lists the replaced retries that their
+    /// records can no longer hold.
+    pub(crate) fn plan_update(&self, mut replaced: Vec<Fingerprint>, mut retried: Vec<Fingerprint>) -> DedupUpdate {
+        retried.extend(replaced.iter().filter(|fingerprint| self.persisted.contains(retry_marker(**fingerprint))));
 
-        if !self.notices.is_empty() {
+        if !self.pending_markers.is_empty() {
             replaced.sort_unstable();
-            let is_replaced = |name: Name| self.has(name) || replaced.binary_search(&name).is_ok();
-            sent_twice.extend(self.notices.iter().map(|name| if is_replaced(*name) { *name } else { notice(*name) }));
+            let is_replaced = |fingerprint: Fingerprint| self.contains(fingerprint) || replaced.binary_search(&fingerprint).is_ok();
+            retried.extend(self.pending_markers.iter().map(|fingerprint| if is_replaced(*fingerprint) { *fingerprint } else { retry_marker(*fingerprint) }));
         }
-        Storing { replaced, notices: self.notices.len(), update: self.sent_twice.update(sent_twice) }
+        DedupUpdate { replaced, pending_markers: self.pending_markers.len(), update: self.persisted.update(retried) }
     }
 
-    /// That batch is stored now.
-    pub(crate) fn commit(&mut self, stored: Storing) {
-        self.notices.drain(..stored.notices);
-        self.sent_twice.commit(stored.update);
+    /// Applies an update after its batch was stored.
+    pub(crate) fn commit(&mut self, stored: DedupUpdate) {
+        self.pending_markers.drain(..stored.pending_markers);
+        self.persisted.commit(stored.update);
         self.remember(stored.replaced);
     }
 
-    /// See [`SentTwice::needed_until`]; the numbers are those of this epoch.
+    /// Returns [`DedupStore::needed_until`] with the epoch that the number belongs to.
     pub(crate) fn needed_until(&self) -> Option<(Epoch, u64)> {
-        self.sent_twice.needed_until().map(|until| (self.epoch, until))
+        self.persisted.needed_until().map(|until| (self.epoch, until))
     }
 
-    /// No copy is left of what was stored when [`Replaced::needed_until`] said this.
+    /// Releases the entries up to a result of [`Self::needed_until`], once no duplicate of their requests is left.
     pub(crate) fn release(&mut self, (epoch, until): (Epoch, u64)) {
         if epoch == self.epoch {
-            self.sent_twice.release(until);
+            self.persisted.release(until);
         }
     }
 
-    fn remember(&mut self, names: Vec<Name>) {
-        if names.is_empty() {
+    fn remember(&mut self, fingerprints: Vec<Fingerprint>) {
+        if fingerprints.is_empty() {
             return;
         }
 
-        let is_full = self.generations.front().is_none_or(|latest| latest.len() >= self.most);
+        let is_full = self.generations.front().is_none_or(|latest| latest.len() >= self.generation_max);
         if is_full || self.began[0].elapsed() >= limits::REPLACED_RETENTION / (GENERATIONS - 1) {
-            self.generations.push_front(Names::default());
+            self.generations.push_front(FingerprintSet::default());
             self.generations.truncate(GENERATIONS as usize);
             self.began.push_front(Instant::now());
             self.began.truncate(GENERATIONS as usize);
         }
 
         if let Some(latest) = self.generations.front_mut() {
-            latest.extend(names);
+            latest.extend(fingerprints);
         }
     }
 }
@@ -202,22 +205,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn as_many_as_promised_are_remembered_as_long_as_promised_and_no_more() {
-        let mut replaced = Replaced { most: 10, ..Replaced::new(Epoch(1)) };
-        (0..1_000).for_each(|name| replaced.remember(vec![name]));
-        let least = 10 * u128::from(GENERATIONS - 1);
-        assert!((1_000 - least..1_000).all(|name| replaced.has(name)) && !replaced.has(1_000 - least - 11));
-        assert!(replaced.generations.iter().map(Names::len).sum::<usize>() <= 10 * GENERATIONS as usize);
+    async fn retention_is_bounded_by_count_and_age() {
+        let mut replaced = DedupTable { generation_max: 10, ..DedupTable::new(Epoch(1)) };
+        (0..1_000).for_each(|fingerprint| replaced.remember(vec![fingerprint]));
+        let min_kept = 10 * u128::from(GENERATIONS - 1);
+        assert!((1_000 - min_kept..1_000).all(|fingerprint| replaced.contains(fingerprint)) && !replaced.contains(1_000 - min_kept - 11));
+        assert!(replaced.generations.iter().map(FingerprintSet::len).sum::<usize>() <= 10 * GENERATIONS as usize);
         for _ in 1..GENERATIONS {
             tokio::time::advance(limits::REPLACED_RETENTION / (GENERATIONS - 1)).await;
-            assert!(replaced.has(999));
+            assert!(replaced.contains(999));
             replaced.remember(vec![1]);
         }
         tokio::time::advance(limits::REPLACED_RETENTION).await;
         replaced.remember(vec![1]);
-        assert!(replaced.has(1) && !replaced.has(999));
-        assert!(replaced.is_of(Epoch(1)) && !replaced.is_of(Epoch(2)));
-        replaced.follow(Epoch(2), SentTwice::default());
-        assert!(!replaced.has(1), "the storage may have lost what replaced it");
+        assert!(replaced.contains(1) && !replaced.contains(999));
+        assert!(replaced.is_for_epoch(Epoch(1)) && !replaced.is_for_epoch(Epoch(2)));
+        replaced.reload(Epoch(2), DedupStore::default());
+        assert!(!replaced.contains(1), "the store may have lost the replacing version");
     }
 }

@@ -1,13 +1,12 @@
-//! What the storage remembers of requests that were sent twice: that they were, and that they were replaced.
+//! The persisted part of the deduplication table: retry markers, and the IDs of retried requests that were replaced.
 //!
-//! A copy of such a request may lie on the disk of a node that is away, for days. So its name is kept as a tombstone
-//! is: neither its age nor the number of others removes it, only the proof that no copy is left (`repair::names`). Why
-//! that is enough says [`replaced`](crate::replication::replica::replaced).
+//! A duplicate can stay for days on the disk of a node that is down. Its ID is therefore kept like a tombstone: it is
+//! never evicted by age or count, only after proof that no duplicate is left. The [`dedup`](super::dedup) module
+//! explains why that is sufficient.
 //!
-//! The names of one batch are one entry of the storage, under a rising number. All of them are in memory, too.
+//! The fingerprints of one batch form one storage entry with an increasing number. All entries are also kept in memory.
 
-// Nothing here is ever walked through, so the order does not matter.
-#![expect(clippy::disallowed_types, reason = "its order is never seen")]
+#![expect(clippy::disallowed_types, reason = "the sets are never iterated, so their order does not matter")]
 
 use std::collections::{HashSet, VecDeque};
 
@@ -19,92 +18,94 @@ use crate::replication::replica::system;
 use crate::replication::replica::walk::Walk;
 use crate::storage::{Engine, Mutation, StorageKey, StoreError};
 
-/// Entries that one batch stores or removes at most.
+/// The maximum number of entries that one batch stores or removes.
 pub(crate) const MUTATIONS_MAX: usize = 128;
 
-/// The name of a request for a key. Where it is remembered, the request was replaced.
-pub(crate) type Name = u128;
+/// A hash of a key and a request ID. Its presence in the table means that the request was replaced.
+pub(crate) type Fingerprint = u128;
 
-pub(crate) type Names = HashSet<Name, AlreadyHashed>;
+pub(crate) type FingerprintSet = HashSet<Fingerprint, AlreadyHashed>;
 
-/// The name under which a request for this key is remembered.
-pub(crate) fn name(hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> Name {
+/// Returns the fingerprint of a request for this key.
+pub(crate) fn fingerprint(hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> Fingerprint {
     let RequestId { client, sequence } = request.plain();
     hash.write(&storage_key.key, client, sequence)
 }
 
-/// What is remembered of a request that was sent twice and is not replaced yet. Names are hashes, so this is nobody's.
-pub(crate) fn notice(name: Name) -> Name {
-    !name
+/// Returns the marker for a retried request that has not been replaced yet. Fingerprints are hashes, so the complement
+/// does not collide with another one.
+pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
+    !fingerprint
 }
 
-/// What is remembered of a key whose record was damaged here: what replaced its requests may have gone with it. No
-/// request has this name, since those that are hashed are plain.
-pub(crate) fn damage(hash: &ClusterHash, storage_key: &StorageKey) -> Name {
+/// Returns the marker for a key whose record was corrupt, so that the versions that replaced its requests may be lost.
+/// No request has this fingerprint, because request IDs are hashed without their flag bits.
+pub(crate) fn corruption_marker(hash: &ClusterHash, storage_key: &StorageKey) -> Fingerprint {
     hash.write(&storage_key.key, u64::MAX, u64::MAX)
 }
 
-/// The stored names and notices.
+/// The persisted fingerprints and markers.
 #[derive(Debug, Default)]
-pub(crate) struct SentTwice {
-    names: Names,
-    /// By number, the earliest first.
-    entries: VecDeque<(u64, Vec<Name>)>,
+pub(crate) struct DedupStore {
+    fingerprints: FingerprintSet,
+    /// The entries with their numbers, oldest first.
+    entries: VecDeque<(u64, Vec<Fingerprint>)>,
     /// The number of the next entry.
     next: u64,
-    /// No copy is left of the requests in entries below this number.
+    /// Entries below this number are no longer needed, because no duplicate of their requests is left.
     needed_from: u64,
-    /// Where the storage has gaps, what ends each entry that was stored since they are known.
-    after_gaps: Option<Name>,
+    /// If the store has gaps, the tag that ends every entry written since they were detected.
+    gap_tag: Option<Fingerprint>,
 }
 
-/// What one batch changes.
+/// The changes that one batch makes to a [`DedupStore`].
 #[derive(Debug, Default)]
-pub(crate) struct Update {
-    added: Vec<Name>,
-    /// How many of the earliest entries go.
+pub(crate) struct DedupStoreUpdate {
+    added: Vec<Fingerprint>,
+    /// The number of oldest entries to remove.
     removed: usize,
 }
 
-impl SentTwice {
+impl DedupStore {
     pub(crate) async fn read(engine: &Engine, hash: &ClusterHash, node: NodeId) -> Result<Self, StoreError> {
-        let after_gaps = engine.gaps().map(|gaps| hash.write(&[], u64::MAX, gaps));
-        let mut names = Self { after_gaps, ..Self::default() };
-        let mut walk = Walk::system(engine, &system::sent_twice_prefix(node), limits::SCAN_PAGE_MAX);
+        let gap_tag = engine.gaps().map(|gaps| hash.write(&[], u64::MAX, gaps));
+        let mut store = Self { gap_tag, ..Self::default() };
+        let mut walk = Walk::system(engine, &system::dedup_prefix(node), limits::SCAN_PAGE_MAX);
         while let Some(page) = walk.next().await? {
-            page.iter().for_each(|(key, value)| names.load(hash, key, value));
+            page.iter().for_each(|(key, value)| store.load(hash, key, value));
         }
-        Ok(names)
+        Ok(store)
     }
 
-    /// Takes in an entry that was found in the storage, behind all others.
+    /// Loads a stored entry. Entries must be loaded in order.
     pub(crate) fn load(&mut self, hash: &ClusterHash, key: &[u8], value: &[u8]) {
-        let Some(number) = system::sent_twice_number(key) else { return };
-        // A damaged one keeps its place, so that its turn to go comes. Other owners have its names, too.
-        let Some(mut names) = system::decode_names(hash, value) else { return self.add(number, Vec::new()) };
+        let Some(number) = system::dedup_entry_number(key) else { return };
+        // Keep a corrupt entry as an empty one, so that it is eventually deleted. Other owners have its fingerprints
+        // too.
+        let Some(mut fingerprints) = system::decode_fingerprints(hash, value) else { return self.add(number, Vec::new()) };
 
-        if self.after_gaps.is_some() && names.pop() != self.after_gaps {
-            // What replaced these requests may be among what is missing, and have been here only.
+        if self.gap_tag.is_some() && fingerprints.pop() != self.gap_tag {
+            // The entry predates the gaps, which may have swallowed the only copy of the replacing versions.
             self.add(number, Vec::new());
             return self.release(self.next);
         }
-        self.add(number, names);
+        self.add(number, fingerprints);
     }
 
-    pub(crate) fn has(&self, name: Name) -> bool {
-        self.names.contains(&name)
+    pub(crate) fn contains(&self, fingerprint: Fingerprint) -> bool {
+        self.fingerprints.contains(&fingerprint)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.names.len()
+        self.fingerprints.len()
     }
 
-    /// How many keys of the storage they take.
+    /// Returns the number of storage keys in use.
     pub(crate) fn entries(&self) -> usize {
         self.entries.len()
     }
 
-    /// A number above those of all entries, if any of them is still needed.
+    /// Returns a number above all current entries, if any entry is still needed.
     pub(crate) fn needed_until(&self) -> Option<u64> {
         (self.next > self.needed_from).then_some(self.next)
     }
@@ -114,38 +115,38 @@ impl SentTwice {
         self.needed_from = until.min(self.next);
     }
 
-    /// What adds those of these names that are new, and removes some that were released.
-    pub(crate) fn update(&self, mut added: Vec<Name>) -> Update {
+    /// Returns an update that adds the new fingerprints in `added` and removes some released entries.
+    pub(crate) fn update(&self, mut added: Vec<Fingerprint>) -> DedupStoreUpdate {
         added.sort_unstable();
         added.dedup();
-        added.retain(|name| !self.has(*name));
+        added.retain(|fingerprint| !self.contains(*fingerprint));
 
         let released = self.entries.partition_point(|(number, _)| *number < self.needed_from);
-        Update { added, removed: released.min(MUTATIONS_MAX - 1) }
+        DedupStoreUpdate { added, removed: released.min(MUTATIONS_MAX - 1) }
     }
 
-    pub(crate) fn mutations(&self, hash: &ClusterHash, node: NodeId, update: &Update) -> Vec<Mutation> {
-        let remove = |(number, _): &(u64, _)| Mutation::Delete { slot: system::sent_twice_key(node, *number) };
+    pub(crate) fn mutations(&self, hash: &ClusterHash, node: NodeId, update: &DedupStoreUpdate) -> Vec<Mutation> {
+        let remove = |(number, _): &(u64, _)| Mutation::Delete { slot: system::dedup_key(node, *number) };
         let add = (!update.added.is_empty()).then(|| Mutation::Put {
-            slot: system::sent_twice_key(node, self.next),
-            value: system::encode_names(hash, &[&update.added[..], self.after_gaps.as_slice()].concat()),
+            slot: system::dedup_key(node, self.next),
+            value: system::encode_fingerprints(hash, &[&update.added[..], self.gap_tag.as_slice()].concat()),
         });
         self.entries.iter().take(update.removed).map(remove).chain(add).collect()
     }
 
-    /// The mutations of this update are stored now.
-    pub(crate) fn commit(&mut self, update: Update) {
-        for name in self.entries.drain(..update.removed).flat_map(|(_, names)| names) {
-            self.names.remove(&name);
+    /// Applies an update after its mutations were stored.
+    pub(crate) fn commit(&mut self, update: DedupStoreUpdate) {
+        for fingerprint in self.entries.drain(..update.removed).flat_map(|(_, fingerprints)| fingerprints) {
+            self.fingerprints.remove(&fingerprint);
         }
         if !update.added.is_empty() {
             self.add(self.next, update.added);
         }
     }
 
-    fn add(&mut self, number: u64, names: Vec<Name>) {
-        self.names.extend(&names);
-        self.entries.push_back((number, names));
+    fn add(&mut self, number: u64, fingerprints: Vec<Fingerprint>) {
+        self.fingerprints.extend(&fingerprints);
+        self.entries.push_back((number, fingerprints));
         self.next = number.saturating_add(1);
     }
 }
@@ -158,13 +159,13 @@ mod tests {
     use crate::model::types::ClusterName;
 
     #[test]
-    fn names_stay_whatever_their_number_until_they_are_released() {
+    fn fingerprints_are_kept_until_released() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        let name = |number| hash.write(b"key", 1, number);
+        let fingerprint = |number| hash.write(b"key", 1, number);
         let mut stored = BTreeMap::new();
-        let mut store = |names: &mut SentTwice, added: Vec<Name>| {
-            let update = names.update(added);
-            let mutations = names.mutations(&hash, NodeId(1), &update);
+        let mut store = |dedup: &mut DedupStore, added: Vec<Fingerprint>| {
+            let update = dedup.update(added);
+            let mutations = dedup.mutations(&hash, NodeId(1), &update);
             assert!(mutations.len() <= MUTATIONS_MAX);
             for mutation in mutations {
                 match mutation {
@@ -172,24 +173,24 @@ mod tests {
                     Mutation::Delete { slot: storage_key } => assert!(stored.remove(&storage_key).is_some()),
                 }
             }
-            names.commit(update);
+            dedup.commit(update);
         };
 
-        let mut names = SentTwice::default();
+        let mut dedup = DedupStore::default();
         for first in (0..100_000).step_by(500) {
-            store(&mut names, (first..first + 500).map(name).collect());
+            store(&mut dedup, (first..first + 500).map(fingerprint).collect());
         }
-        assert!((0..100_000).all(|number| names.has(name(number))));
+        assert!((0..100_000).all(|number| dedup.contains(fingerprint(number))));
 
-        let until = names.needed_until().unwrap();
-        store(&mut names, vec![name(100_000)]);
-        names.release(until);
-        store(&mut names, Vec::new());
-        store(&mut names, Vec::new());
-        assert!(names.len() == 1 && names.has(name(100_000)), "what came after the proof began stays");
+        let until = dedup.needed_until().unwrap();
+        store(&mut dedup, vec![fingerprint(100_000)]);
+        dedup.release(until);
+        store(&mut dedup, Vec::new());
+        store(&mut dedup, Vec::new());
+        assert!(dedup.len() == 1 && dedup.contains(fingerprint(100_000)), "entries added after the proof started are kept");
 
-        let mut read = SentTwice::default();
+        let mut read = DedupStore::default();
         stored.iter().for_each(|(storage_key, value)| read.load(&hash, &storage_key.key, value));
-        assert_eq!(read.entries, names.entries);
+        assert_eq!(read.entries, dedup.entries);
     }
 }

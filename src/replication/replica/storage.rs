@@ -1,4 +1,4 @@
-//! How the storage behind a replica is: its health, its size, its epoch, and the trees of what it holds.
+//! Access to the state of a replica's store: health, size, epoch and hash trees.
 
 use crate::common::env::Env;
 use crate::common::limits;
@@ -13,75 +13,73 @@ use crate::storage::{Health, StorageKey, StoreError, StoreSize, Warning};
 use crate::wire::sync::TreeId;
 
 impl Replica {
-    /// The life of what the storage holds.
+    /// Returns the storage epoch, which changes whenever the store may have lost data.
     pub(crate) fn epoch(&self) -> Epoch {
         self.engine.epoch()
     }
 
-    /// How the storage is.
     pub(crate) fn health(&self) -> Health {
         self.engine.health()
     }
 
-    /// The same as it is spread and shown: a node that catches up has no better one.
-    pub(crate) fn grade(&self) -> StorageHealth {
-        let grade = grade(&self.health());
+    /// Returns the health that is gossiped and displayed. A node that is catching up reports at best `CatchingUp`.
+    pub(crate) fn health_status(&self) -> StorageHealth {
+        let health_status = health_status(&self.health());
         let catching_up = self.gate.catching_up().map_or(StorageHealth::Ok, |_| StorageHealth::CatchingUp);
-        if catching_up.rank() > grade.rank() { catching_up } else { grade }
+        if catching_up.rank() > health_status.rank() { catching_up } else { health_status }
     }
 
-    /// The kind of storage.
     pub(crate) fn engine_name(&self) -> &'static str {
         self.engine.name()
     }
 
-    /// What about the storage may cost data one day.
+    /// Returns warnings about conditions that could cause data loss.
     pub(crate) async fn risks(&self) -> Vec<Warning> {
         self.engine.risks().await
     }
 
-    /// Waits until all that was stored is on disk.
+    /// Waits until all completed writes are on disk.
     pub(crate) async fn flush(&self) -> Result<(), StoreError> {
         self.engine.flush().await
     }
 
-    /// Closes the storage, once nobody writes any more.
+    /// Closes the store. All writes must have finished.
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
-        // One that was left open may be an older copy. If that is not decided yet, the next start has to know it.
-        let is_in_doubt = self.was_left_open() && self.gate().is_asking();
-        self.engine.clone().close_as(!is_in_doubt).await
+        // A store that was not closed cleanly may be an older copy. If that is still unchecked, the next start must
+        // check it.
+        let is_unverified = self.was_left_open() && self.gate().is_checking();
+        self.engine.clone().close_as(!is_unverified).await
     }
 
-    /// How much the storage holds, without what the node keeps there for itself. `None` when it does not say in time.
+    /// Returns the size of the store, excluding the node's system records. Returns `None` on a timeout or an error.
     pub(crate) async fn size(&self, env: &Env) -> Option<StoreSize> {
         let engine = self.engine.clone();
-        let own = system::prefix(self.node);
-        let names = system::sent_twice_prefix(self.node);
-        let replaced = self.replaced.clone();
+        let system_prefix = system::prefix(self.node);
+        let dedup_prefix = system::dedup_prefix(self.node);
+        let dedup = self.dedup.clone();
 
         let count = || async move {
             let size = engine.size().await?;
-            let mut walk = Walk::system(&engine, &own, limits::SCAN_PAGE_MAX);
-            // These may be many, and their number is known.
-            let mut kept = replaced.lock().sent_twice.entries() as u64;
+            let mut walk = Walk::system(&engine, &system_prefix, limits::SCAN_PAGE_MAX);
+            // Deduplication entries can be numerous, so use their known count instead of scanning them.
+            let mut system_keys = dedup.lock().persisted.entries() as u64;
             while let Some(page) = walk.next().await? {
-                let others = page.partition_point(|(key, _)| *key < names);
-                kept += others as u64;
+                let others = page.partition_point(|(key, _)| *key < dedup_prefix);
+                system_keys += others as u64;
                 if others < page.len() {
                     break;
                 }
             }
-            Ok(StoreSize { keys: size.keys.saturating_sub(kept), system: size.system.saturating_sub(kept), ..size })
+            Ok(StoreSize { keys: size.keys.saturating_sub(system_keys), system: size.system.saturating_sub(system_keys), ..size })
         };
         self.size.read(env, count).await
     }
 
-    /// What anti-entropy compares.
     pub(crate) fn trees(&self) -> &Trees {
         &self.trees
     }
 
-    /// Forgets the trees of a storage that has begun another epoch since. Returns whether it has.
+    /// Discards the hash trees if the storage epoch has changed. Returns whether it has.
     pub(crate) fn follow_epoch(&self) -> bool {
         if self.gate.is_renewing() {
             return false;
@@ -90,23 +88,22 @@ impl Replica {
         self.trees.with(|forest| forest.reset(epoch))
     }
 
-    /// The root of a tree; `None` while its partition is not known in the storage's present epoch. Trees of an earlier
-    /// epoch are forgotten first.
+    /// Returns the root hash of a tree, or `None` if the tree has not been built in the current storage epoch.
     pub(crate) fn current_root(&self, tree: TreeId) -> Option<u128> {
         self.follow_epoch();
         self.trees.root(tree)
     }
 
-    /// What the record under a storage key has seen; `None` when it cannot be read.
+    /// Returns the causal context of a record, or `None` if the record is unreadable.
     pub(crate) async fn context(&self, storage_key: &StorageKey) -> Result<Option<Context>, StoreError> {
         let stored = self.engine.get_many(std::slice::from_ref(storage_key)).await?.pop().flatten();
         let Some(stored) = stored else { return Ok(Some(Context::new())) };
-        Ok(record::decode(self.places.hash(), &storage_key.key, &stored).ok().map(|state| state.context().clone()))
+        Ok(record::decode(self.locator.hash(), &storage_key.key, &stored).ok().map(|state| state.context().clone()))
     }
 }
 
-/// The grade of a storage's health, as it is spread and shown.
-pub(crate) fn grade(health: &Health) -> StorageHealth {
+/// Converts the engine's health to the form that is gossiped and displayed.
+pub(crate) fn health_status(health: &Health) -> StorageHealth {
     match health {
         Health::Ok => StorageHealth::Ok,
         Health::Slow { .. } => StorageHealth::Slow,

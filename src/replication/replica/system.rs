@@ -1,6 +1,7 @@
-//! What a node stores of its own: beside the hints, where none of them is, each with a checksum.
+//! The keys and encoding of a node's system records. They share the system bucket with hints, and each has a checksum.
 //!
-//! They go back with the storage when it does, which is the point: the others' do not.
+//! System records are rolled back together with the store, while the peers' copies are not. That difference is how a
+//! rollback is detected.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
@@ -12,153 +13,150 @@ use crate::model::version::Stamp;
 use crate::storage::StorageKey;
 use crate::wire::recovery::Checkpoint;
 
-/// What keeps these checksums apart from those of records.
+/// The checksum domain of system records, which separates their checksums from those of data records.
 const DOMAIN: &[u8] = b"past";
-/// The same for the floor.
+/// The checksum domain of the counter floor.
 const FLOOR: &[u8] = b"floor";
-/// What the keys of requests that were sent twice have in common. They are the last in order, so that counting can stop
-/// there.
-const SENT_TWICE: &[u8] = b"twice";
+/// The key tag of deduplication entries. It sorts after all other tags, so that counting can stop there.
+const DEDUP_TAG: &[u8] = b"twice";
 
-/// What a storage says of itself.
+/// A store's record of its own progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Own {
+pub(crate) struct OwnCheckpoint {
     pub(crate) checkpoint: Checkpoint,
-    /// Its epoch when this was written: another one at the start means that it may have lost something.
+    /// The epoch when this was written. A different epoch at startup means that the store may have lost data.
     pub(crate) epoch: Epoch,
-    /// Whether the node answered reads.
+    /// Whether the node was serving reads.
     pub(crate) served: bool,
 }
 
-fn storage_key(own: NodeId, kind: &[u8], rest: &[u8]) -> StorageKey {
-    let mut key = BytesMut::with_capacity(8 + kind.len() + rest.len());
-    // No node keeps hints for itself, so no hint begins like this.
-    key.put_u64(own.0);
+fn storage_key(node: NodeId, kind: &[u8], suffix: &[u8]) -> StorageKey {
+    let mut key = BytesMut::with_capacity(8 + kind.len() + suffix.len());
+    // A node never stores hints for itself, so this prefix cannot collide with a hint.
+    key.put_u64(node.0);
     key.put_slice(kind);
-    key.put_slice(rest);
+    key.put_slice(suffix);
     StorageKey { bucket: Bucket::SYSTEM, key: key.freeze() }
 }
 
-/// What everything that is kept here begins with.
-pub(crate) fn prefix(own: NodeId) -> Bytes {
-    storage_key(own, b"", b"").key
+/// Returns the key prefix of all system records.
+pub(crate) fn prefix(node: NodeId) -> Bytes {
+    storage_key(node, b"", b"").key
 }
 
-/// Where a storage says how far it has come.
-pub(super) fn own_key(own: NodeId) -> StorageKey {
-    storage_key(own, b"past", b"")
+/// Returns the key of the store's own checkpoint.
+pub(super) fn own_checkpoint_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"past", b"")
 }
 
-/// Where it is kept how far another node's storage had come.
-pub(super) fn seen_key(own: NodeId, of: NodeId) -> StorageKey {
-    storage_key(own, b"seen", &of.0.to_be_bytes())
+/// Returns the key of a peer's last seen checkpoint.
+pub(super) fn peer_checkpoint_key(node: NodeId, peer: NodeId) -> StorageKey {
+    storage_key(node, b"seen", &peer.0.to_be_bytes())
 }
 
-/// What all of these begin with.
-pub(super) fn seen_prefix(own: NodeId) -> Bytes {
-    storage_key(own, b"seen", b"").key
+/// Returns the key prefix of all peer checkpoints.
+pub(super) fn peer_checkpoint_prefix(node: NodeId) -> Bytes {
+    storage_key(node, b"seen", b"").key
 }
 
-/// Whose checkpoint lies at this key.
-pub(super) fn seen_of(key: &[u8]) -> Option<NodeId> {
+/// Returns the peer whose checkpoint is stored under this key.
+pub(super) fn peer_of_checkpoint_key(key: &[u8]) -> Option<NodeId> {
     key.get(12..)?.try_into().ok().map(u64::from_be_bytes).map(NodeId)
 }
 
-/// Where the frontier of a namespace in a partition is kept: of a namespace, since what is dropped in one says nothing
-/// of another that comes to have as many copies later.
-pub(crate) fn frontier_key(own: NodeId, partition: PartitionId, namespace: &str) -> StorageKey {
-    storage_key(own, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
+/// Returns the key of a namespace's garbage collection frontier in a partition. Frontiers are per namespace, because
+/// another namespace may join the same tree later by changing its replica count.
+pub(crate) fn frontier_key(node: NodeId, partition: PartitionId, namespace: &str) -> StorageKey {
+    storage_key(node, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
 }
 
-/// Where the least count of this node's dots is kept: see [`floor`](crate::replication::replica::floor).
-pub(crate) fn floor_key(own: NodeId) -> StorageKey {
-    storage_key(own, b"floor", b"")
+/// Returns the key of the counter floor. This node assigns only dots with a higher counter.
+pub(crate) fn floor_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"floor", b"")
 }
 
 /// Returns the key of the ceiling: a ballot at least as high as any that this node has promised.
-pub(crate) fn ceiling_key(own: NodeId) -> StorageKey {
-    storage_key(own, b"ceiling", b"")
+pub(crate) fn ceiling_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"ceiling", b"")
 }
 
-/// Where the name of a request that was sent twice is kept: see [`sent_twice`](crate::replication::replica::sent_twice).
-pub(crate) fn sent_twice_key(own: NodeId, number: u64) -> StorageKey {
-    storage_key(own, SENT_TWICE, &number.to_be_bytes())
+/// Returns the key of a deduplication entry.
+pub(crate) fn dedup_key(node: NodeId, number: u64) -> StorageKey {
+    storage_key(node, DEDUP_TAG, &number.to_be_bytes())
 }
 
-/// What all of these begin with.
-pub(crate) fn sent_twice_prefix(own: NodeId) -> Bytes {
-    storage_key(own, SENT_TWICE, b"").key
+/// Returns the key prefix of all deduplication entries.
+pub(crate) fn dedup_prefix(node: NodeId) -> Bytes {
+    storage_key(node, DEDUP_TAG, b"").key
 }
 
-/// The number under which a name is kept at this key.
-pub(crate) fn sent_twice_number(key: &[u8]) -> Option<u64> {
-    key.get(8 + SENT_TWICE.len()..)?.try_into().ok().map(u64::from_be_bytes)
+/// Returns the number of the deduplication entry with this key.
+pub(crate) fn dedup_entry_number(key: &[u8]) -> Option<u64> {
+    key.get(8 + DEDUP_TAG.len()..)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// The stored form of names of requests: one behind the other.
-pub(crate) fn encode_names(hash: &ClusterHash, names: &[u128]) -> Bytes {
-    let body = names.iter().try_fold(Vec::new(), |body, name| postcard::to_extend(name, body));
-    with_checksum(hash, &body.expect("plain numbers always encode into memory"))
+/// Encodes request fingerprints as a plain sequence.
+pub(crate) fn encode_fingerprints(hash: &ClusterHash, fingerprints: &[u128]) -> Bytes {
+    let body = fingerprints.iter().try_fold(Vec::new(), |body, fingerprint| postcard::to_extend(fingerprint, body));
+    with_checksum(hash, &body.expect("encoding integers into memory cannot fail"))
 }
 
-/// Reads names of requests; `None` when they are damaged.
-pub(crate) fn decode_names(hash: &ClusterHash, stored: &[u8]) -> Option<Vec<u128>> {
-    let mut body = checked(hash, stored)?;
-    let mut names = Vec::with_capacity(1);
+/// Decodes request fingerprints. Returns `None` if they are corrupt.
+pub(crate) fn decode_fingerprints(hash: &ClusterHash, stored: &[u8]) -> Option<Vec<u128>> {
+    let mut body = verify_checksum(hash, stored)?;
+    let mut fingerprints = Vec::with_capacity(1);
     while !body.is_empty() {
-        let (name, rest) = postcard::take_from_bytes(body).ok()?;
-        names.push(name);
-        body = rest;
+        let (fingerprint, suffix) = postcard::take_from_bytes(body).ok()?;
+        fingerprints.push(fingerprint);
+        body = suffix;
     }
-    Some(names)
+    Some(fingerprints)
 }
 
-/// Where the storage is tried out.
-pub(super) fn check_storage_key(own: NodeId) -> StorageKey {
-    storage_key(own, b"check", b"")
+/// Returns the key that the storage self-test writes.
+pub(super) fn self_test_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"check", b"")
 }
 
-/// Where the number of this cluster is kept: see `node::backup`.
-pub(super) fn lineage_key(own: NodeId) -> StorageKey {
-    storage_key(own, b"lineage", b"")
+/// Returns the key of the cluster's lineage ID. See `node::backup`.
+pub(super) fn lineage_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"lineage", b"")
 }
 
-/// The stored form of a frontier.
 pub(crate) fn encode_frontier(hash: &ClusterHash, frontier: Stamp) -> Bytes {
     encode(hash, &frontier)
 }
 
-/// Reads a frontier; the least where none is, or a damaged one: then nothing can be told to have been dropped.
+/// Decodes a frontier. A missing or corrupt frontier decodes as zero, which claims that nothing was collected.
 pub(crate) fn decode_frontier(hash: &ClusterHash, stored: Option<&Bytes>) -> Stamp {
     stored.and_then(|stored| decode(hash, stored)).unwrap_or_default()
 }
 
-/// The stored form of the floor.
 pub(crate) fn encode_floor(hash: &ClusterHash, floor: u64) -> Bytes {
     let floor = floor.to_be_bytes();
     Bytes::from([floor, hash.checksum(FLOOR, &floor).to_be_bytes()].concat())
 }
 
-/// Reads a stored floor. `None` when it is damaged.
+/// Decodes the counter floor. Returns `None` if it is corrupt.
 pub(crate) fn decode_floor(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
     let (floor, checksum) = stored.split_first_chunk::<8>()?;
     (hash.checksum(FLOOR, floor).to_be_bytes() == checksum).then_some(u64::from_be_bytes(*floor))
 }
 
 pub(super) fn encode<T: Serialize>(hash: &ClusterHash, value: &T) -> Bytes {
-    with_checksum(hash, &postcard::to_stdvec(value).expect("plain numbers always encode into memory"))
+    with_checksum(hash, &postcard::to_stdvec(value).expect("encoding integers into memory cannot fail"))
 }
 
-/// `None` when it is damaged.
+/// Decodes a system record. Returns `None` if it is corrupt.
 pub(super) fn decode<T: DeserializeOwned>(hash: &ClusterHash, stored: &[u8]) -> Option<T> {
-    postcard::from_bytes(checked(hash, stored)?).ok()
+    postcard::from_bytes(verify_checksum(hash, stored)?).ok()
 }
 
 fn with_checksum(hash: &ClusterHash, body: &[u8]) -> Bytes {
     [&hash.checksum(DOMAIN, body).to_be_bytes(), body].concat().into()
 }
 
-fn checked<'a>(hash: &ClusterHash, stored: &'a [u8]) -> Option<&'a [u8]> {
+fn verify_checksum<'a>(hash: &ClusterHash, stored: &'a [u8]) -> Option<&'a [u8]> {
     let (checksum, body) = stored.split_first_chunk::<8>()?;
     (hash.checksum(DOMAIN, body) == u64::from_be_bytes(*checksum)).then_some(body)
 }
@@ -170,57 +168,57 @@ mod tests {
     use crate::replication::replica::hint_record;
 
     #[test]
-    fn what_is_kept_is_read_back_unless_it_is_damaged() {
+    fn records_round_trip_and_detect_corruption() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        let own = Own { checkpoint: Checkpoint { starts: 3, start_id: 4, sequence: 5 }, epoch: Epoch(6), served: true };
+        let own = OwnCheckpoint { checkpoint: Checkpoint { starts: 3, start_id: 4, sequence: 5 }, epoch: Epoch(6), served: true };
         let stored = encode(&hash, &own);
-        assert_eq!(decode::<Own>(&hash, &stored), Some(own));
+        assert_eq!(decode::<OwnCheckpoint>(&hash, &stored), Some(own));
         for at in 0..stored.len() {
-            let mut bent = stored.to_vec();
-            bent[at] ^= 1;
-            assert_eq!(decode::<Own>(&hash, &bent), None, "byte {at}");
+            let mut corrupted = stored.to_vec();
+            corrupted[at] ^= 1;
+            assert_eq!(decode::<OwnCheckpoint>(&hash, &corrupted), None, "byte {at}");
         }
         assert_eq!(decode_frontier(&hash, Some(&encode_frontier(&hash, Stamp(9)))), Stamp(9));
         assert_eq!(decode_frontier(&hash, Some(&Bytes::from_static(b"junk that is long"))), Stamp(0));
     }
 
     #[test]
-    fn a_name_that_an_earlier_version_stored_by_itself_is_a_list_of_one() {
+    fn single_fingerprint_from_older_release_decodes_as_list() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        assert_eq!(decode_names(&hash, &encode(&hash, &u128::MAX)), Some(vec![u128::MAX]));
+        assert_eq!(decode_fingerprints(&hash, &encode(&hash, &u128::MAX)), Some(vec![u128::MAX]));
     }
 
     #[test]
-    fn a_floor_is_read_back_unless_it_is_damaged() {
+    fn floor_round_trips_and_detects_corruption() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
         let stored = encode_floor(&hash, 70_000);
         assert_eq!(decode_floor(&hash, &stored), Some(70_000));
         for at in 0..stored.len() {
-            let mut bent = stored.to_vec();
-            bent[at] ^= 1;
-            assert_eq!(decode_floor(&hash, &bent), None);
+            let mut corrupted = stored.to_vec();
+            corrupted[at] ^= 1;
+            assert_eq!(decode_floor(&hash, &corrupted), None);
             assert_eq!(decode_floor(&hash, &stored[..at]), None);
         }
     }
 
     #[test]
-    fn places_lead_back_to_whom_they_speak_of_and_no_hint_lies_there() {
+    fn system_keys_are_distinct_and_do_not_collide_with_hints() {
         let (own, other) = (NodeId(7), NodeId(9));
-        let seen = seen_key(own, other);
-        assert!(seen.key.starts_with(&seen_prefix(own)));
-        assert_eq!(seen_of(&seen.key), Some(other));
-        let places = [
+        let seen = peer_checkpoint_key(own, other);
+        assert!(seen.key.starts_with(&peer_checkpoint_prefix(own)));
+        assert_eq!(peer_of_checkpoint_key(&seen.key), Some(other));
+        let keys = [
             seen,
-            own_key(own),
+            own_checkpoint_key(own),
             frontier_key(own, PartitionId(17), "default"),
             lineage_key(own),
             floor_key(own),
             ceiling_key(own),
-            check_storage_key(own),
+            self_test_key(own),
         ];
-        let distinct: std::collections::BTreeSet<_> = places.iter().collect();
-        assert_eq!(distinct.len(), places.len());
-        assert!(places.iter().all(|place| place.key < sent_twice_prefix(own)));
-        assert!(places.iter().all(|place| !place.key.starts_with(&hint_record::prefix(other))));
+        let distinct: std::collections::BTreeSet<_> = keys.iter().collect();
+        assert_eq!(distinct.len(), keys.len());
+        assert!(keys.iter().all(|key| key.key < dedup_prefix(own)));
+        assert!(keys.iter().all(|key| !key.key.starts_with(&hint_record::prefix(other))));
     }
 }

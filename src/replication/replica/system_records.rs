@@ -1,4 +1,5 @@
-//! Reading and writing what a node stores of its own; [`system`](crate::replication::replica::system) says where and how.
+//! Reads and writes a node's system records. [`read_system_record`](crate::replication::replica::system) defines their keys and
+//! encoding.
 
 use std::collections::BTreeMap;
 
@@ -10,95 +11,95 @@ use crate::model::types::{Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
 use crate::replication::replica::Replica;
 use crate::replication::replica::system::{
-    Own, check_storage_key, decode, decode_frontier, encode, frontier_key, lineage_key, own_key, seen_key, seen_of,
-    seen_prefix,
+    OwnCheckpoint, self_test_key, decode, decode_frontier, encode, frontier_key, lineage_key, own_checkpoint_key, peer_checkpoint_key, peer_of_checkpoint_key,
+    peer_checkpoint_prefix,
 };
 use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
 
 impl Replica {
-    /// How far this storage had come when it last said so.
-    pub(crate) async fn own_checkpoint(&self) -> Result<Option<Own>, StoreError> {
-        self.system(&own_key(self.node)).await
+    /// Reads the store's own checkpoint.
+    pub(crate) async fn own_checkpoint(&self) -> Result<Option<OwnCheckpoint>, StoreError> {
+        self.read_system_record(&own_checkpoint_key(self.node)).await
     }
 
-    /// Stores how far the storage has come; on disk when this returns.
-    pub(crate) async fn keep_own_checkpoint(&self, own: Own) -> Result<(), StoreError> {
-        let put = Mutation::Put { slot: own_key(self.node), value: encode(self.places.hash(), &own) };
+    /// Writes the store's own checkpoint and syncs it to disk.
+    pub(crate) async fn write_own_checkpoint(&self, own: OwnCheckpoint) -> Result<(), StoreError> {
+        let put = Mutation::Put { slot: own_checkpoint_key(self.node), value: encode(self.locator.hash(), &own) };
         self.engine.write(own.epoch, vec![put]).await?;
         self.engine.flush().await
     }
 
-    /// How far another node's storage had come when it was last seen.
+    /// Reads the last seen checkpoint of a peer.
     pub(crate) async fn checkpoint_of(&self, node: NodeId) -> Result<Option<Checkpoint>, StoreError> {
-        self.system(&seen_key(self.node, node)).await
+        self.read_system_record(&peer_checkpoint_key(self.node, node)).await
     }
 
-    /// All that is kept of other nodes' storages.
+    /// Reads the last seen checkpoints of all peers.
     pub(crate) async fn checkpoints(&self) -> Result<BTreeMap<NodeId, Checkpoint>, StoreError> {
         let mut all = BTreeMap::new();
-        let read = |(key, stored): (Bytes, Bytes)| Some((seen_of(&key)?, decode(self.places.hash(), &stored)?));
-        let mut walk = self.walk_hints(&seen_prefix(self.node), limits::SCAN_PAGE_MAX);
+        let read = |(key, stored): (Bytes, Bytes)| Some((peer_of_checkpoint_key(&key)?, decode(self.locator.hash(), &stored)?));
+        let mut walk = self.walk_hints(&peer_checkpoint_prefix(self.node), limits::SCAN_PAGE_MAX);
         while let Some(page) = walk.next().await? {
             all.extend(page.into_iter().filter_map(read));
         }
         Ok(all)
     }
 
-    /// Keeps how far other nodes' storages have come, in a storage that is still in this epoch.
-    pub(crate) async fn keep_checkpoints(
+    /// Writes peer checkpoints. Fails if the storage epoch is no longer `epoch`.
+    pub(crate) async fn write_checkpoints(
         &self,
         epoch: Epoch,
         checkpoints: &[(NodeId, Checkpoint)],
     ) -> Result<(), StoreError> {
         for checkpoints in checkpoints.chunks(limits::STORE_CALL_MAX) {
             let put = |(node, checkpoint): &(NodeId, Checkpoint)| Mutation::Put {
-                slot: seen_key(self.node, *node),
-                value: encode(self.places.hash(), checkpoint),
+                slot: peer_checkpoint_key(self.node, *node),
+                value: encode(self.locator.hash(), checkpoint),
             };
             self.engine.write(epoch, checkpoints.iter().map(put).collect()).await?;
         }
         Ok(())
     }
 
-    /// The latest frontier of each namespace among those that are kept of it in some partitions.
+    /// Returns the latest frontier of each namespace among the given partitions.
     pub(crate) async fn frontiers(
         &self,
-        of: Vec<(String, PartitionId)>,
+        partitions: Vec<(String, PartitionId)>,
     ) -> Result<BTreeMap<String, Stamp>, StoreError> {
         let storage_keys: Vec<StorageKey> =
-            of.iter().map(|(name, partition)| frontier_key(self.node, *partition, name)).collect();
+            partitions.iter().map(|(name, partition)| frontier_key(self.node, *partition, name)).collect();
         let stored = self.engine.get_many(&storage_keys).await?;
 
         let mut frontiers: BTreeMap<String, Stamp> = BTreeMap::new();
-        for ((name, _), stored) in of.into_iter().zip(stored) {
+        for ((name, _), stored) in partitions.into_iter().zip(stored) {
             let frontier = frontiers.entry(name).or_default();
-            *frontier = decode_frontier(self.places.hash(), stored.as_ref()).max(*frontier);
+            *frontier = decode_frontier(self.locator.hash(), stored.as_ref()).max(*frontier);
         }
         Ok(frontiers)
     }
 
-    /// The number of this cluster in this storage; the one that is offered, where there was none.
+    /// Returns the cluster's lineage ID. If none is stored, stores and returns `offered`.
     pub(crate) async fn lineage(&self, offered: Option<u128>) -> Result<Option<u128>, StoreError> {
         let storage_key = lineage_key(self.node);
         loop {
             let epoch = self.engine.epoch();
-            let known = self.system(&storage_key).await?;
+            let known = self.read_system_record(&storage_key).await?;
             let Some(offered) = offered.filter(|_| known.is_none()) else { return Ok(known) };
 
-            let put = Mutation::Put { slot: storage_key.clone(), value: encode(self.places.hash(), &offered) };
+            let put = Mutation::Put { slot: storage_key.clone(), value: encode(self.locator.hash(), &offered) };
             match self.engine.write(epoch, vec![put]).await {
                 Ok(()) => return Ok(Some(offered)),
-                // The storage has begun another epoch meanwhile.
+                // Retry in the new epoch.
                 Err(StoreError::EpochChanged) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Writes a small record of the node's own and reads it back, which an idle node's other work would not.
-    pub(crate) async fn try_out(&self, value: Bytes) -> Result<(), StoreError> {
-        let storage_key = check_storage_key(self.node);
+    /// Writes a small system record and reads it back. This detects storage failures on an otherwise idle node.
+    pub(crate) async fn self_test(&self, value: Bytes) -> Result<(), StoreError> {
+        let storage_key = self_test_key(self.node);
         let epoch = self.engine.epoch();
         self.engine.write(epoch, vec![Mutation::Put { slot: storage_key.clone(), value: value.clone() }]).await?;
 
@@ -106,12 +107,12 @@ impl Replica {
         match read.as_slice() {
             [Some(found)] if *found == value => Ok(()),
             _ if self.engine.epoch() != epoch => Err(StoreError::EpochChanged),
-            _ => Err(StoreError::Damaged("what the check wrote is not what it read".to_owned())),
+            _ => Err(StoreError::Damaged("the self-test read back different data than it wrote".to_owned())),
         }
     }
 
-    async fn system<T: DeserializeOwned>(&self, storage_key: &StorageKey) -> Result<Option<T>, StoreError> {
+    async fn read_system_record<T: DeserializeOwned>(&self, storage_key: &StorageKey) -> Result<Option<T>, StoreError> {
         let stored = self.engine.get_many(std::slice::from_ref(storage_key)).await?.pop().flatten();
-        Ok(stored.and_then(|stored| decode(self.places.hash(), &stored)))
+        Ok(stored.and_then(|stored| decode(self.locator.hash(), &stored)))
     }
 }

@@ -1,4 +1,4 @@
-//! Batches decided in memory, and what stays true over them.
+//! Tests of batch planning, which run without a write loop or a storage engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,49 +12,50 @@ use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
-use crate::replication::replica::asked::Asked;
-use crate::replication::replica::batch::{Changed, Minter, Named, Outcome, Plan, plan};
+use crate::replication::replica::asked::SendTimes;
+use crate::replication::replica::batch::{RecordChange, PlanContext, PlannedMint, OpOutcome, BatchPlan, plan};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::garbage::{Garbage, NEVER};
-use crate::replication::replica::op::{Apply, Extent, KEYS_MAX, Merged, Mint, Minted, Op, RemoveHint, fitting};
-use crate::replication::replica::replaced::Replaced;
-use crate::replication::replica::stored::{Before, Unread, damaged as count_damaged, decode, storage_keys};
+use crate::replication::replica::op::{
+    Apply, OverwriteCutoff, KEYS_MAX, Merged, Mint, Minted, Op, RemoveHint, fitting_len,
+};
+use crate::replication::replica::replaced::DedupTable;
+use crate::replication::replica::stored::{PreviousRecord, HeaderOnlyRecords, count_corrupt, decode, storage_keys};
 use crate::replication::replica::writes::gather;
-use crate::replication::replica::{Write, hint_record, system};
+use crate::replication::replica::{QueuedWrite, hint_record, system};
 use crate::storage::{Held, Mutation, StorageKey, UNREADABLE};
 use crate::wire::rpc::ServeError;
 
-/// A replica's storage and its planner, without a loop.
-pub(crate) struct Bench {
+/// A batch planner with an in-memory store.
+pub(crate) struct TestReplica {
     pub(crate) hash: ClusterHash,
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     pub(crate) clock: Clock,
     pub(crate) stored: BTreeMap<StorageKey, Bytes>,
-    /// Where the header of each record ends, if batches are decided by these.
+    /// The header length of each record, if batches are planned from headers.
     pub(crate) headers: Option<BTreeMap<StorageKey, usize>>,
-    /// How often a header was not enough.
-    pub(crate) read_whole: usize,
+    /// The number of times a header was not sufficient.
+    pub(crate) full_reads: usize,
     pub(crate) sequence: u64,
-    pub(crate) asked: Asked,
+    pub(crate) send_times: SendTimes,
     pub(crate) floor: DotFloor,
     /// Tracks the writes of all keys as those of `gc::TREE`.
     pub(crate) garbage: Garbage,
-    pub(crate) replaced: Replaced,
-    /// Whether it remembers what was replaced.
-    pub(crate) remembers: bool,
+    pub(crate) dedup: DedupTable,
+    /// Whether the deduplication table is updated.
+    pub(crate) deduplicates: bool,
     /// Whether the last operation that could remove or strip something did so.
     pub(crate) agreed: bool,
-    /// What came of the last record that was merged.
+    /// The result of the last single merge.
     pub(crate) merged: Merged,
-    /// What came of each of the last that came together.
-    pub(crate) together: Vec<Result<Merged, ServeError>>,
-    pub(crate) since_start: u64,
-    /// Whether the storage holds all that the node has seen of it.
-    pub(crate) is_whole: bool,
-    /// Whether the budget for hints is spent.
+    /// The results of the last merge operation.
+    pub(crate) merge_results: Vec<Result<Merged, ServeError>>,
+    pub(crate) start_floor: u64,
+    /// Whether the store is caught up.
+    pub(crate) is_caught_up: bool,
+    /// Whether the hint budget is exhausted.
     pub(crate) bucket_hints: bool,
-    /// The wall clock.
     pub(crate) wall_ms: u64,
 }
 
@@ -62,12 +63,12 @@ pub(crate) fn key(name: &'static str) -> StorageKey {
     StorageKey { bucket: Bucket(1), key: Bytes::from_static(name.as_bytes()) }
 }
 
-/// The operation that names just this version.
-pub(crate) fn alone(mint: Mint) -> Op {
+/// Returns an operation that mints only this version.
+pub(crate) fn single_mint(mint: Mint) -> Op {
     Op::Mint(vec![mint], oneshot::channel().0)
 }
 
-impl Bench {
+impl TestReplica {
     pub(crate) fn new(node: u64) -> Self {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
         let clock = Clock::new(1_000);
@@ -80,66 +81,66 @@ impl Bench {
             clock,
             stored,
             headers: None,
-            read_whole: 0,
+            full_reads: 0,
             sequence,
-            asked: Asked::default(),
+            send_times: SendTimes::default(),
             floor: DotFloor::default(),
             garbage: Garbage::default(),
-            replaced: Replaced::new(Epoch(1)),
-            remembers: true,
+            dedup: DedupTable::new(Epoch(1)),
+            deduplicates: true,
             agreed: false,
             merged: Merged::default(),
-            together: Vec::new(),
-            since_start: 0,
-            is_whole: true,
+            merge_results: Vec::new(),
+            start_floor: 0,
+            is_caught_up: true,
             bucket_hints: false,
             wall_ms: 1,
         }
     }
 
-    /// Where hints for these targets go.
-    pub(crate) fn places(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
-        let of = if self.bucket_hints { hint_record::all_of(storage_key.bucket) } else { storage_key.clone() };
-        targets.iter().map(|target| hint_record::storage_key(*target, &of)).collect()
+    /// Returns the hint keys for these targets.
+    pub(crate) fn hint_keys(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
+        let record_key = if self.bucket_hints { hint_record::whole_bucket(storage_key.bucket) } else { storage_key.clone() };
+        targets.iter().map(|target| hint_record::storage_key(*target, &record_key)).collect()
     }
 
-    /// Decides a batch as the write loop does: with these records read whole.
-    fn plan(&mut self, ops: &[Op], whole: &[StorageKey]) -> Plan {
+    /// Plans a batch like the write loop does, reading the keys in `full_records` completely.
+    fn plan(&mut self, ops: &[Op], full_records: &[StorageKey]) -> BatchPlan {
         let storage_keys = storage_keys(ops);
         let held = |storage_key| {
             let value = self.stored.get(storage_key).cloned();
             let header = self.headers.as_ref().and_then(|headers| headers.get(storage_key));
-            match value.clone().zip(header.filter(|_| Unread::is_allowed(ops) && !whole.contains(storage_key))) {
+            match value.clone().zip(header.filter(|_| HeaderOnlyRecords::is_allowed(ops) && !full_records.contains(storage_key))) {
                 Some((value, &end)) => Held { value: Some(value.slice(..end)), is_checked: true, is_header: true },
                 None => value.into(),
             }
         };
         let stored = decode(&self.hash, &storage_keys, storage_keys.iter().map(held).collect());
-        let mut minter = Minter {
+        let mut context = PlanContext {
             hash: &self.hash,
             node: self.node,
             epoch: self.epoch,
-            is_whole: self.is_whole,
+            is_caught_up: self.is_caught_up,
             clock: &mut self.clock,
             wall_ms: self.wall_ms,
-            since_start: self.since_start,
-            asked: &mut self.asked,
+            start_floor: self.start_floor,
+            send_times: &mut self.send_times,
             floor: &mut self.floor,
-            replaced: &self.replaced,
+            dedup: &self.dedup,
             acceptor: &crate::replication::replica::acceptor::Acceptor::new(0),
         };
-        let plan = plan(ops, storage_keys, stored, &mut minter);
-        if plan.lacks_values.is_empty() {
+        let plan = plan(ops, storage_keys, stored, &mut context);
+        if plan.needs_full_records.is_empty() {
             return plan;
         }
-        self.read_whole += plan.lacks_values.len();
-        self.plan(ops, &[whole, &plan.lacks_values].concat())
+        self.full_reads += plan.needs_full_records.len();
+        self.plan(ops, &[full_records, &plan.needs_full_records].concat())
     }
 
     pub(crate) fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
         let mut plan = self.plan(ops, &[]);
         let before = self.digests();
-        for changed in plan.changed.iter().filter(|changed| changed.after.map(Before::Digest) != Some(changed.before)) {
+        for changed in plan.changed.iter().filter(|changed| changed.after.map(PreviousRecord::Digest) != Some(changed.before)) {
             self.garbage.announce(gc::TREE, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
         }
         for (mutation, &header) in std::mem::take(&mut plan.mutations).into_iter().zip(&plan.headers) {
@@ -151,31 +152,31 @@ impl Bench {
                 Mutation::Delete { slot: storage_key } => drop(self.stored.remove(&storage_key)),
             }
         }
-        assert_eq!(replay(before, std::mem::take(&mut plan.changed)), self.digests(), "the trees would go wrong");
-        if self.remembers {
-            self.replaced.commit(std::mem::take(&mut plan.names));
+        assert_eq!(replay(before, std::mem::take(&mut plan.changed)), self.digests(), "the hash trees would diverge from the store");
+        if self.deduplicates {
+            self.dedup.commit(std::mem::take(&mut plan.dedup_update));
         }
         let outcomes = std::mem::take(&mut plan.outcomes);
         ops.iter()
             .zip(outcomes)
             .map(|(op, outcome)| {
                 Ok(match (op, outcome) {
-                    (Op::Mint(mints, _), Outcome::Minted(named)) => match named[0].clone()? {
-                        Named::Done { dot, may_replace } => plan.minted(&mints[0].storage_key, dot, may_replace),
-                        Named::Behind => None,
+                    (Op::Mint(mints, _), OpOutcome::Minted(named)) => match named[0].clone()? {
+                        PlannedMint::Done { dot, may_replace } => plan.minted(&mints[0].storage_key, dot, may_replace),
+                        PlannedMint::Behind => None,
                     },
-                    (Op::Apply(..), Outcome::Merged(together)) => {
-                        if let [only] = &together[..] {
+                    (Op::Apply(..), OpOutcome::Merged(merge_results)) => {
+                        if let [only] = &merge_results[..] {
                             self.merged = only.clone()?;
                         }
-                        self.together = together;
+                        self.merge_results = merge_results;
                         None
                     }
-                    (_, Outcome::Count(count)) => {
+                    (_, OpOutcome::Count(count)) => {
                         self.agreed = count > 0;
                         None
                     }
-                    (_, Outcome::Removed(agreed)) => {
+                    (_, OpOutcome::Removed(agreed)) => {
                         self.agreed = agreed;
                         None
                     }
@@ -185,18 +186,18 @@ impl Bench {
             .collect()
     }
 
-    /// The digests of what is stored, without hints.
+    /// Returns the digests of the stored records, without hints.
     fn digests(&self) -> BTreeMap<StorageKey, u64> {
         let records = self.stored.iter().filter(|(storage_key, _)| storage_key.bucket != Bucket::SYSTEM);
         records.map(|(storage_key, record)| (storage_key.clone(), record::digest(record).unwrap())).collect()
     }
 
-    /// An operation whose caller waits, as far as the batch can see.
-    pub(crate) fn mint_op(&mut self, storage_key: &StorageKey, seen: Option<Context>, stand_in_for: &[NodeId]) -> Op {
-        alone(self.version(storage_key, seen, stand_in_for))
+    /// Returns an operation that mints one version. Without `seen`, the version is an overwrite.
+    pub(crate) fn mint_op(&mut self, storage_key: &StorageKey, seen: Option<Context>, fallback_for: &[NodeId]) -> Op {
+        single_mint(self.version(storage_key, seen, fallback_for))
     }
 
-    pub(crate) fn version(&mut self, storage_key: &StorageKey, seen: Option<Context>, stand_in_for: &[NodeId]) -> Mint {
+    pub(crate) fn version(&mut self, storage_key: &StorageKey, seen: Option<Context>, fallback_for: &[NodeId]) -> Mint {
         self.sequence += 1;
         Mint {
             storage_key: storage_key.clone(),
@@ -207,15 +208,15 @@ impl Bench {
             expires_at: None,
             value: Some(Bytes::from(self.sequence.to_string())),
             was_replaced: false,
-            has_asked: true,
-            needs_whole: true,
-            extent: Extent::ALL,
-            hints: self.places(storage_key, stand_in_for),
+            has_read_peers: true,
+            needs_caught_up: true,
+            cutoff: OverwriteCutoff::NONE,
+            hints: self.hint_keys(storage_key, fallback_for),
         }
     }
 
-    fn mint(&mut self, storage_key: &StorageKey, stand_in_for: &[NodeId]) -> Minted {
-        let op = self.mint_op(storage_key, Some(Context::new()), stand_in_for);
+    fn mint(&mut self, storage_key: &StorageKey, fallback_for: &[NodeId]) -> Minted {
+        let op = self.mint_op(storage_key, Some(Context::new()), fallback_for);
         self.run(&[op]).pop().unwrap().unwrap().unwrap()
     }
 
@@ -228,7 +229,7 @@ impl Bench {
         let apply = Apply {
             storage_key: storage_key.clone(),
             record: record.clone(),
-            hints: self.places(storage_key, hints),
+            hints: self.hint_keys(storage_key, hints),
             unsynced: false,
         };
         self.run(&[Op::Apply(vec![apply], oneshot::channel().0)]).pop().unwrap().map(drop)
@@ -237,33 +238,33 @@ impl Bench {
     fn remove_hint(&mut self, storage_key: &StorageKey, target: NodeId, owners: &[NodeId]) {
         let hint = self.stored[&hint_record::storage_key(target, storage_key)].clone();
         let hint_digest = hint_record::HintRecord::decode(&hint).unwrap().digest;
-        let done = RemoveHint {
+        let removal = RemoveHint {
             storage_key: storage_key.clone(),
             target,
             hint_digest,
             delivered: self.stored.get(storage_key).and_then(|record| record::digest(record)),
             drop_with: Some(owners.to_vec()),
         };
-        self.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
+        self.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
     }
 
     pub(crate) fn state(&self, storage_key: &StorageKey) -> Siblings {
-        self.found(storage_key).unwrap()
+        self.try_state(storage_key).unwrap()
     }
 
-    /// The state of a record, if there is one.
-    pub(crate) fn found(&self, storage_key: &StorageKey) -> Option<Siblings> {
+    /// Returns the decoded record, if there is one.
+    pub(crate) fn try_state(&self, storage_key: &StorageKey) -> Option<Siblings> {
         self.stored.get(storage_key).map(|record| record::decode(&self.hash, &storage_key.key, record).unwrap())
     }
 }
 
-/// What the trees make of a batch.
-fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<Changed>) -> BTreeMap<StorageKey, u64> {
-    for Changed { storage_key, before, after, .. } in changed {
+/// Applies a batch's changes to the digests, like the hash trees do.
+fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<RecordChange>) -> BTreeMap<StorageKey, u64> {
+    for RecordChange { storage_key, before, after, .. } in changed {
         let old = match before {
-            Before::Nothing => None,
-            Before::Digest(digest) => Some(digest),
-            Before::Unreadable => digests.get(&storage_key).copied(),
+            PreviousRecord::Absent => None,
+            PreviousRecord::Digest(digest) => Some(digest),
+            PreviousRecord::Unreadable => digests.get(&storage_key).copied(),
         };
         assert_eq!(digests.remove(&storage_key), old, "{storage_key:?}");
         digests.extend(after.map(|after| (storage_key, after)));
@@ -282,20 +283,20 @@ mod walk;
 
 #[test]
 fn puts_of_one_batch_see_each_other() {
-    let mut bench = Bench::new(1);
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    let ops = [bench.mint_op(&storage_key, Some(Context::new()), &[]), bench.mint_op(&storage_key, None, &[])];
-    let outcomes = bench.run(&ops);
-    assert_eq!(bench.state(&storage_key).versions().len(), 1, "the second put supersedes all it finds");
+    let ops = [replica.mint_op(&storage_key, Some(Context::new()), &[]), replica.mint_op(&storage_key, None, &[])];
+    let outcomes = replica.run(&ops);
+    assert_eq!(replica.state(&storage_key).versions().len(), 1, "the second put replaces the first");
     for outcome in outcomes {
         let minted = outcome.unwrap().unwrap();
-        assert_eq!(minted.record, bench.stored[&storage_key]);
+        assert_eq!(minted.record, replica.stored[&storage_key]);
     }
 }
 
 #[test]
-fn a_record_merged_twice_or_out_of_order_changes_nothing_more() {
-    let (mut a, mut b) = (Bench::new(1), Bench::new(2));
+fn merge_is_idempotent_and_commutative() {
+    let (mut a, mut b) = (TestReplica::new(1), TestReplica::new(2));
     let storage_key = key("a");
     let first = a.mint(&storage_key, &[]).record;
     let second = a.mint(&storage_key, &[]).record;
@@ -306,127 +307,127 @@ fn a_record_merged_twice_or_out_of_order_changes_nothing_more() {
 }
 
 #[test]
-fn a_damaged_record_from_a_peer_is_refused_and_a_stored_one_is_noticed() {
-    let mut bench = Bench::new(1);
+fn corrupt_records_are_detected() {
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    let mut damaged = bench.mint(&storage_key, &[]).record.to_vec();
+    let mut damaged = replica.mint(&storage_key, &[]).record.to_vec();
     *damaged.last_mut().unwrap() ^= 1;
     let damaged = Bytes::from(damaged);
-    assert!(matches!(bench.apply(&storage_key, &damaged, &[]), Err(ServeError::Invalid(_))));
+    assert!(matches!(replica.apply(&storage_key, &damaged, &[]), Err(ServeError::Invalid(_))));
     let storage_keys = std::slice::from_ref(&storage_key);
     for stored in [damaged, UNREADABLE] {
-        assert_eq!(count_damaged(&decode(&bench.hash, storage_keys, vec![Some(stored)])), 1);
+        assert_eq!(count_corrupt(&decode(&replica.hash, storage_keys, vec![Some(stored)])), 1);
     }
 }
 
 #[test]
-fn siblings_are_bounded_and_a_repeated_request_is_let_through() {
-    let mut bench = Bench::new(1);
+fn sibling_limit_still_allows_retries() {
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
     for _ in 0..crate::common::limits::SIBLINGS_MAX {
-        bench.mint(&storage_key, &[]);
+        replica.mint(&storage_key, &[]);
     }
-    let op = bench.mint_op(&storage_key, Some(Context::new()), &[]);
-    assert!(matches!(bench.run(&[op]).pop().unwrap(), Err(ServeError::Limit(_))));
-    bench.sequence -= 2;
-    let again = bench.mint_op(&storage_key, Some(Context::new()), &[]);
-    assert!(bench.run(&[again]).pop().unwrap().is_ok());
-    let resolving = bench.state(&storage_key).context().clone();
-    bench.sequence += 10;
-    let op = bench.mint_op(&storage_key, Some(resolving), &[]);
-    assert!(bench.run(&[op]).pop().unwrap().is_ok());
-    assert_eq!(bench.state(&storage_key).versions().len(), 1);
+    let op = replica.mint_op(&storage_key, Some(Context::new()), &[]);
+    assert!(matches!(replica.run(&[op]).pop().unwrap(), Err(ServeError::Limit(_))));
+    replica.sequence -= 2;
+    let again = replica.mint_op(&storage_key, Some(Context::new()), &[]);
+    assert!(replica.run(&[again]).pop().unwrap().is_ok());
+    let resolving = replica.state(&storage_key).context().clone();
+    replica.sequence += 10;
+    let op = replica.mint_op(&storage_key, Some(resolving), &[]);
+    assert!(replica.run(&[op]).pop().unwrap().is_ok());
+    assert_eq!(replica.state(&storage_key).versions().len(), 1);
 }
 
 #[test]
-fn what_waited_while_the_storage_went_back_is_named_only_where_nobody_else_can() {
-    let mut bench = Bench::new(1);
+fn mint_after_rollback_respects_needs_caught_up() {
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    bench.mint(&storage_key, &[]);
-    bench.is_whole = false;
-    for needs_whole in [true, false] {
-        let mint = bench.version(&storage_key, Some(Context::new()), &[]);
-        let mint = Mint { needs_whole, ..mint };
-        let before = bench.state(&storage_key);
-        let minted = bench.run(&[alone(mint)]).pop().unwrap();
-        assert_eq!(matches!(minted, Err(ServeError::Unavailable(_))), needs_whole);
-        assert_eq!(bench.state(&storage_key) == before, needs_whole);
+    replica.mint(&storage_key, &[]);
+    replica.is_caught_up = false;
+    for needs_caught_up in [true, false] {
+        let mint = replica.version(&storage_key, Some(Context::new()), &[]);
+        let mint = Mint { needs_caught_up, ..mint };
+        let before = replica.state(&storage_key);
+        let minted = replica.run(&[single_mint(mint)]).pop().unwrap();
+        assert_eq!(matches!(minted, Err(ServeError::Unavailable(_))), needs_caught_up);
+        assert_eq!(replica.state(&storage_key) == before, needs_caught_up);
     }
 }
 
 #[test]
-fn a_replica_that_may_know_less_than_others_names_nothing_until_they_were_asked() {
+fn lagging_replica_reads_peers_before_minting() {
     type Change = fn(&mut Mint, &Context);
-    let mut bench = Bench::new(1);
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    let here = bench.mint(&storage_key, &[]).dot;
+    let local_dot = replica.mint(&storage_key, &[]).dot;
     let mut unknown = Context::new();
     unknown.add(Dot { actor: Actor { node: NodeId(2), epoch: Epoch(1) }, counter: 1 });
     let cases: [(&str, Change); 2] = [
-        ("its writer has seen what is not here", |mint, unknown| mint.seen = unknown.clone()),
-        ("its writer has written what is not here", |mint, _| mint.after = vec![RequestId { client: 9, sequence: 9 }]),
+        ("the context has a version that the replica lacks", |mint, unknown| mint.seen = unknown.clone()),
+        ("the client made a write that the replica lacks", |mint, _| mint.after = vec![RequestId { client: 9, sequence: 9 }]),
     ];
-    for (why, change) in cases {
-        for has_asked in [false, true] {
-            let mut mint = bench.version(&storage_key, Some(Context::new()), &[]);
+    for (case, change) in cases {
+        for has_read_peers in [false, true] {
+            let mut mint = replica.version(&storage_key, Some(Context::new()), &[]);
             change(&mut mint, &unknown);
-            mint.has_asked = has_asked;
-            let before = bench.state(&storage_key);
-            let minted = bench.run(&[alone(mint)]).pop().unwrap().unwrap();
-            assert_eq!((minted.is_some(), bench.state(&storage_key) != before), (has_asked, has_asked), "{why}");
+            mint.has_read_peers = has_read_peers;
+            let before = replica.state(&storage_key);
+            let minted = replica.run(&[single_mint(mint)]).pop().unwrap().unwrap();
+            assert_eq!((minted.is_some(), replica.state(&storage_key) != before), (has_read_peers, has_read_peers), "{case}");
         }
     }
-    assert!(bench.state(&storage_key).context().covers(here));
+    assert!(replica.state(&storage_key).context().covers(local_dot));
 }
 
 #[test]
-fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sent() {
-    let left = |came_late, own_until_ms| {
-        let mut bench = Bench::new(1);
+fn late_overwrite_replaces_only_earlier_versions() {
+    let survivors = |arrived_late, own_until_ms| {
+        let mut replica = TestReplica::new(1);
         let storage_key = key("a");
         let mut write = |at, node| {
-            let mut other = Bench { wall_ms: at, ..Bench::new(node) };
+            let mut other = TestReplica { wall_ms: at, ..TestReplica::new(node) };
             other.sequence += at;
             let record = other.mint(&storage_key, &[]).record;
-            bench.apply(&storage_key, &record, &[]).unwrap();
+            replica.apply(&storage_key, &record, &[]).unwrap();
         };
         write(10, 2);
         write(30, 3);
-        bench.wall_ms = 40;
-        bench.sequence = 40;
-        let own = bench.version(&storage_key, Some(Context::new()), &[]);
-        let own = Mint { extent: Extent { until_ms: own_until_ms, came_late: false }, ..own };
-        bench.run(&[alone(own)]).pop().unwrap().unwrap();
-        bench.wall_ms = 50;
-        let mint = bench.version(&storage_key, None, &[]);
-        let late = Mint { extent: Extent { until_ms: 20, came_late }, ..mint };
-        let minted = bench.run(&[alone(late)]).pop().unwrap().unwrap().unwrap();
+        replica.wall_ms = 40;
+        replica.sequence = 40;
+        let own = replica.version(&storage_key, Some(Context::new()), &[]);
+        let own = Mint { cutoff: OverwriteCutoff { until_ms: own_until_ms, arrived_late: false }, ..own };
+        replica.run(&[single_mint(own)]).pop().unwrap().unwrap();
+        replica.wall_ms = 50;
+        let mint = replica.version(&storage_key, None, &[]);
+        let late = Mint { cutoff: OverwriteCutoff { until_ms: 20, arrived_late }, ..mint };
+        let minted = replica.run(&[single_mint(late)]).pop().unwrap().unwrap().unwrap();
         assert!(!minted.may_replace);
-        bench.state(&storage_key).versions().iter().map(|version| version.request.sequence).collect::<BTreeSet<u64>>()
+        replica.state(&storage_key).versions().iter().map(|version| version.request.sequence).collect::<BTreeSet<u64>>()
     };
-    assert_eq!(left(true, 15), BTreeSet::from([3031, 41, 42]));
-    assert_eq!(left(false, 15), BTreeSet::from([3031, 42]), "a write that waited ahead of it");
-    assert_eq!(left(false, 140), BTreeSet::from([3031, 41, 42]), "a write that overtook it");
+    assert_eq!(survivors(true, 15), BTreeSet::from([3031, 41, 42]));
+    assert_eq!(survivors(false, 15), BTreeSet::from([3031, 42]), "a write queued ahead of the overwrite is replaced");
+    assert_eq!(survivors(false, 140), BTreeSet::from([3031, 41, 42]), "a write that overtook the overwrite survives");
 }
 
-/// A stand-in forgets a key with its last hint. Were it to count from 1 again, its next version
-/// would be taken for the one it handed over before, and be lost.
+/// A fallback node deletes a record with its last hint. If its counter then restarted at 1, its next version would be
+/// mistaken for the one that it delivered earlier, and be lost.
 #[test]
-fn a_stand_in_never_issues_a_dot_twice_though_it_forgets_the_key() {
-    let mut bench = Bench::new(9);
+fn fallback_node_never_reuses_a_dot() {
+    let mut replica = TestReplica::new(9);
     let storage_key = key("a");
     let owners = [NodeId(1), NodeId(2)];
     let mut dots: Vec<Dot> = Vec::new();
     for _ in 0..3 {
-        dots.push(bench.mint(&storage_key, &owners).dot);
-        dots.push(bench.mint(&storage_key, &owners).dot);
-        bench.remove_hint(&storage_key, owners[0], &owners);
-        assert!(bench.stored.contains_key(&storage_key), "one owner still lacks it");
-        dots.push(bench.mint(&storage_key, &owners).dot);
-        bench.remove_hint(&storage_key, owners[0], &owners);
-        bench.remove_hint(&storage_key, owners[1], &owners);
-        assert!(bench.stored.keys().eq([&system::floor_key(bench.node)]), "{:?}", bench.stored);
-        bench.restart();
+        dots.push(replica.mint(&storage_key, &owners).dot);
+        dots.push(replica.mint(&storage_key, &owners).dot);
+        replica.remove_hint(&storage_key, owners[0], &owners);
+        assert!(replica.stored.contains_key(&storage_key), "one owner still lacks the record");
+        dots.push(replica.mint(&storage_key, &owners).dot);
+        replica.remove_hint(&storage_key, owners[0], &owners);
+        replica.remove_hint(&storage_key, owners[1], &owners);
+        assert!(replica.stored.keys().eq([&system::floor_key(replica.node)]), "{:?}", replica.stored);
+        replica.restart();
     }
     let mut unique = dots.clone();
     unique.sort_unstable();
@@ -435,96 +436,96 @@ fn a_stand_in_never_issues_a_dot_twice_though_it_forgets_the_key() {
 }
 
 #[test]
-fn a_hint_renewed_while_it_was_delivered_stays() {
-    let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
+fn hint_renewed_during_delivery_is_kept() {
+    let (mut owner, mut replica) = (TestReplica::new(1), TestReplica::new(9));
     let storage_key = key("a");
     let owners = [NodeId(1)];
     let first = owner.mint(&storage_key, &[]).record;
-    bench.apply(&storage_key, &first, &owners).unwrap();
+    replica.apply(&storage_key, &first, &owners).unwrap();
     let hint_digest =
-        hint_record::HintRecord::decode(&bench.stored[&hint_record::storage_key(owners[0], &storage_key)])
+        hint_record::HintRecord::decode(&replica.stored[&hint_record::storage_key(owners[0], &storage_key)])
             .unwrap()
             .digest;
     let second = owner.mint(&storage_key, &[]).record;
-    bench.apply(&storage_key, &second, &owners).unwrap();
-    let done = RemoveHint {
+    replica.apply(&storage_key, &second, &owners).unwrap();
+    let removal = RemoveHint {
         storage_key: storage_key.clone(),
         target: owners[0],
         hint_digest,
         delivered: record::digest(&first),
         drop_with: Some(owners.to_vec()),
     };
-    bench.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
-    assert_eq!(bench.stored.len(), 2, "hint and record stay for the second delivery");
+    replica.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
+    assert_eq!(replica.stored.len(), 2, "hint and record stay for the second delivery");
 }
 
 #[test]
-fn the_last_hint_stays_while_its_record_has_changed_for_another_owner() {
-    let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
+fn last_hint_is_kept_if_record_changed() {
+    let (mut owner, mut replica) = (TestReplica::new(1), TestReplica::new(9));
     let storage_key = key("a");
     let owners = [NodeId(1), NodeId(2)];
     let first = owner.mint(&storage_key, &[]).record;
-    bench.apply(&storage_key, &first, &owners[..1]).unwrap();
-    bench.apply(&storage_key, &owner.mint(&storage_key, &[]).record, &owners[1..]).unwrap();
-    bench.remove_hint(&storage_key, owners[1], &owners);
+    replica.apply(&storage_key, &first, &owners[..1]).unwrap();
+    replica.apply(&storage_key, &owner.mint(&storage_key, &[]).record, &owners[1..]).unwrap();
+    replica.remove_hint(&storage_key, owners[1], &owners);
 
     let delivered = record::digest(&first);
     let (target, hint_digest, drop_with) = (owners[0], delivered.unwrap(), Some(owners.to_vec()));
-    let done = RemoveHint { storage_key: storage_key.clone(), target, hint_digest, delivered, drop_with };
-    bench.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
-    assert_eq!(bench.stored.len(), 2, "hint and record stay for the second delivery");
+    let removal = RemoveHint { storage_key: storage_key.clone(), target, hint_digest, delivered, drop_with };
+    replica.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
+    assert_eq!(replica.stored.len(), 2, "hint and record stay for the second delivery");
 
-    bench.remove_hint(&storage_key, target, &owners);
-    assert!(!bench.stored.contains_key(&storage_key));
+    replica.remove_hint(&storage_key, target, &owners);
+    assert!(!replica.stored.contains_key(&storage_key));
 }
 
-/// Nobody but the store itself makes contexts, but anyone with a client certificate can send one.
+/// Contexts normally come from the cluster, but any authenticated client can send an arbitrary one.
 #[test]
-fn a_context_that_would_make_an_unreadable_record_is_refused_and_nothing_is_stored() {
-    let mut bench = Bench::new(1);
+fn oversized_context_is_rejected() {
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    bench.mint(&storage_key, &[]);
-    let before = bench.stored.clone();
+    replica.mint(&storage_key, &[]);
+    let before = replica.stored.clone();
     let actor = |node| Actor { node: NodeId(node), epoch: Epoch(1) };
-    let most = Context::from_entries(vec![(actor(1), u64::MAX / 2)]).unwrap();
+    let huge_counter = Context::from_entries(vec![(actor(1), u64::MAX / 2)]).unwrap();
     let many = (1..=crate::common::limits::CONTEXT_ACTORS_MAX as u64).map(|node| (actor(node + 100), 1)).collect();
-    for seen in [most, Context::from_entries(many).unwrap()] {
-        let op = bench.mint_op(&storage_key, Some(seen), &[]);
-        assert!(matches!(bench.run(&[op]).pop().unwrap(), Err(ServeError::Limit(_))));
-        assert_eq!(bench.stored, before);
+    for seen in [huge_counter, Context::from_entries(many).unwrap()] {
+        let op = replica.mint_op(&storage_key, Some(seen), &[]);
+        assert!(matches!(replica.run(&[op]).pop().unwrap(), Err(ServeError::Limit(_))));
+        assert_eq!(replica.stored, before);
     }
 }
 
-/// The last hint of a stand-in is delivered in the very batch that brings the same record for another owner.
+/// A fallback node's last hint is removed in the same batch that brings the record for another owner.
 #[test]
-fn a_record_that_a_new_hint_needs_does_not_go_with_the_old_one() {
-    let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
+fn new_hint_keeps_record_when_old_hint_is_removed() {
+    let (mut owner, mut replica) = (TestReplica::new(1), TestReplica::new(9));
     let storage_key = key("a");
     let owners = [NodeId(1), NodeId(2)];
     let record = owner.mint(&storage_key, &[]).record;
-    bench.apply(&storage_key, &record, &owners[..1]).unwrap();
+    replica.apply(&storage_key, &record, &owners[..1]).unwrap();
     let digest = record::digest(&record);
     let again = Apply {
         storage_key: storage_key.clone(),
         record: record.clone(),
-        hints: bench.places(&storage_key, &owners[1..]),
+        hints: replica.hint_keys(&storage_key, &owners[1..]),
         unsynced: false,
     };
-    let done = RemoveHint {
+    let removal = RemoveHint {
         storage_key: storage_key.clone(),
         target: owners[0],
         hint_digest: digest.unwrap(),
         delivered: digest,
         drop_with: Some(owners.to_vec()),
     };
-    bench.run(&[Op::Apply(vec![again], oneshot::channel().0), Op::RemoveHint(done, oneshot::channel().0)]);
-    assert_eq!(bench.stored.get(&storage_key), Some(&record), "the second owner's hint leads to nothing");
-    assert!(bench.stored.contains_key(&hint_record::storage_key(owners[1], &storage_key)));
+    replica.run(&[Op::Apply(vec![again], oneshot::channel().0), Op::RemoveHint(removal, oneshot::channel().0)]);
+    assert_eq!(replica.stored.get(&storage_key), Some(&record), "the second owner's hint has no record");
+    assert!(replica.stored.contains_key(&hint_record::storage_key(owners[1], &storage_key)));
 }
 
 #[tokio::test]
-async fn operations_of_tasks_that_were_ready_go_into_one_batch_up_to_its_bound() {
-    let op = || Write { op: Op::Hint(key("a"), Vec::new(), oneshot::channel().0), since: Instant::now() };
+async fn gather_batches_ready_operations_up_to_the_limit() {
+    let op = || QueuedWrite { op: Op::Hint(key("a"), Vec::new(), oneshot::channel().0), queued_at: Instant::now() };
     let (sender, mut inbox) = mpsc::channel(2 * limits::STORE_BATCH_MAX);
     let other = sender.clone();
     let ready = async move {
@@ -539,14 +540,14 @@ async fn operations_of_tasks_that_were_ready_go_into_one_batch_up_to_its_bound()
         sender.try_send(op()).unwrap();
     }
     assert_eq!(gather(op(), &mut inbox).await.len(), limits::STORE_BATCH_MAX);
-    assert_eq!(gather(op(), &mut inbox).await.len(), 12, "what found no room comes next");
+    assert_eq!(gather(op(), &mut inbox).await.len(), 12, "the remaining operations form the next batch");
 }
 
 #[test]
-fn of_records_that_came_together_one_that_is_refused_keeps_no_other_out() {
-    let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let apply = |place: &StorageKey, record: &Bytes, hints| Apply {
-        storage_key: place.clone(),
+fn rejected_record_does_not_fail_its_operation() {
+    let (mut owner, mut replica) = (TestReplica::new(1), TestReplica::new(9));
+    let apply = |storage_key: &StorageKey, record: &Bytes, hints| Apply {
+        storage_key: storage_key.clone(),
         record: record.clone(),
         hints,
         unsynced: false,
@@ -558,41 +559,41 @@ fn of_records_that_came_together_one_that_is_refused_keeps_no_other_out() {
         apply(&key("c"), &records[0], Vec::new()),
         apply(&key("b"), &records[1], vec![hint.clone()]),
     ];
-    bench.run(&[Op::Apply(applies, oneshot::channel().0)]);
-    assert!(matches!(bench.together[..], [Ok(_), Err(ServeError::Invalid(_)), Ok(_)]), "{:?}", bench.together);
-    assert_eq!(bench.stored.keys().cloned().collect::<Vec<_>>(), [key("a"), key("b"), hint]);
+    replica.run(&[Op::Apply(applies, oneshot::channel().0)]);
+    assert!(matches!(replica.merge_results[..], [Ok(_), Err(ServeError::Invalid(_)), Ok(_)]), "{:?}", replica.merge_results);
+    assert_eq!(replica.stored.keys().cloned().collect::<Vec<_>>(), [key("a"), key("b"), hint]);
 }
 
 #[test]
-fn records_that_came_together_are_one_operation_as_far_as_they_fit() {
+fn operations_are_split_at_capacity() {
     let apply = |size: usize, hints: usize| {
         let hints = vec![key("hint"); hints];
         Apply { storage_key: key("a"), record: vec![0; size].into(), hints, unsynced: false }
     };
     let many: Vec<Apply> = (0..KEYS_MAX + 1).map(|_| apply(1, 0)).collect();
-    assert_eq!(fitting(&many), KEYS_MAX);
-    assert_eq!(fitting(&[apply(1, KEYS_MAX - 2), apply(1, 0), apply(1, 0)]), 2);
-    assert_eq!(fitting(&[apply(limits::RECORD_MAX, 0), apply(1, 0)]), 1, "the first always fits");
-    assert_eq!(fitting(&[]), 0);
+    assert_eq!(fitting_len(&many), KEYS_MAX);
+    assert_eq!(fitting_len(&[apply(1, KEYS_MAX - 2), apply(1, 0), apply(1, 0)]), 2);
+    assert_eq!(fitting_len(&[apply(limits::RECORD_MAX, 0), apply(1, 0)]), 1, "the first always fits");
+    assert_eq!(fitting_len(&[]), 0);
 }
 
-/// A hint's place says for whom and of what it is, so its content can be made anew.
+/// A hint's key identifies its target and record, so its value can be recreated.
 #[test]
-fn a_damaged_hint_is_made_anew_or_goes_when_there_is_nothing_to_hand_over() {
-    let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
+fn corrupt_hint_is_recreated_or_removed() {
+    let (mut owner, mut replica) = (TestReplica::new(1), TestReplica::new(9));
     let storage_key = key("a");
     let target = NodeId(1);
     let record = owner.mint(&storage_key, &[]).record;
-    bench.apply(&storage_key, &record, &[target]).unwrap();
-    let place = hint_record::storage_key(target, &storage_key);
-    bench.stored.insert(place.clone(), Bytes::new());
-    bench.run(&[Op::Hint(storage_key.clone(), vec![place.clone()], oneshot::channel().0)]);
+    replica.apply(&storage_key, &record, &[target]).unwrap();
+    let hint_key = hint_record::storage_key(target, &storage_key);
+    replica.stored.insert(hint_key.clone(), Bytes::new());
+    replica.run(&[Op::Hint(storage_key.clone(), vec![hint_key.clone()], oneshot::channel().0)]);
     assert_eq!(
-        hint_record::HintRecord::decode(&bench.stored[&place]).unwrap().digest,
+        hint_record::HintRecord::decode(&replica.stored[&hint_key]).unwrap().digest,
         record::digest(&record).unwrap()
     );
-    bench.stored = BTreeMap::from([(place, Bytes::new())]);
-    let done = RemoveHint { storage_key, target, hint_digest: 0, delivered: None, drop_with: None };
-    bench.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
-    assert!(bench.stored.is_empty());
+    replica.stored = BTreeMap::from([(hint_key, Bytes::new())]);
+    let removal = RemoveHint { storage_key, target, hint_digest: 0, delivered: None, drop_with: None };
+    replica.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
+    assert!(replica.stored.is_empty());
 }

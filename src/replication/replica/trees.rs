@@ -1,8 +1,7 @@
-//! This node's hash trees, shared by the write loop, which keeps them, and anti-entropy, which compares them.
+//! This node's hash trees. The write loop updates them and anti-entropy compares them.
 //!
-//! The lock is held for the arithmetic of one batch or one page, never while anything is waited for. What the trees are
-//! is [`crate::replication::merkle`]'s; this knows which namespace has how many copies, and reads records no further than their
-//! digests.
+//! [`crate::replication::merkle`] defines the trees. This module assigns records to trees by their namespace's replica
+//! count, and needs only each record's digest. The lock is held for one batch or one page, and never across an await.
 //!
 //! The bookkeeping for garbage collection is arranged by tree and sees the same batches, so it shares the lock.
 
@@ -21,34 +20,34 @@ use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
 use crate::placement::view::ClusterView;
 use crate::replication::merkle::{Forest, PendingBatch, RecordChange, ScannedRecord, Shape};
-use crate::replication::replica::batch::Changed;
-use crate::replication::replica::errors::leaves_open;
+use crate::replication::replica::batch::RecordChange;
+use crate::replication::replica::errors::is_uncertain;
 use crate::replication::replica::garbage::{Garbage, NEVER};
-use crate::replication::replica::stored::Before;
+use crate::replication::replica::stored::PreviousRecord;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::sync::TreeId;
 
-/// How long a partition in which damage was met is left alone if more is met: reading it again takes a while, and its
-/// repair, too.
-const SUSPECT_REST: Duration = Duration::from_secs(60);
+/// The minimum time between rebuilds of a partition that are caused by corruption. Both the rebuild and the repair take
+/// a while.
+const REBUILD_INTERVAL_MIN: Duration = Duration::from_secs(60);
 /// How long a batch whose outcome is unknown may still take effect.
 const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The trees of this node.
+/// The hash trees of this node.
 #[derive(Debug)]
 pub(crate) struct Trees {
     hash: ClusterHash,
-    state: Mutex<State>,
+    state: Mutex<TreesState>,
     /// Signals that the expiry queue is no longer empty.
     expiry_queued: Notify,
 }
 
 #[derive(Debug)]
-struct State {
+struct TreesState {
     forest: Forest,
-    /// The copies of each namespace, sorted by name.
+    /// The replica count of each namespace, sorted by name.
     copies: Vec<(Namespace, Copies)>,
-    /// When damage was last met.
+    /// The time at which corruption was last found in each partition.
     suspected: BTreeMap<PartitionId, Instant>,
     garbage: Garbage,
     /// The last time that a batch ended with an unknown outcome.
@@ -56,10 +55,10 @@ struct State {
 }
 
 impl Trees {
-    /// Trees of a storage that nothing is known of yet.
+    /// Creates the trees for a store that has not been scanned yet.
     pub(crate) fn new(view: &ClusterView, epoch: Epoch) -> Self {
         let forest = Forest::new(*view.hash(), view.partitions(), epoch);
-        let state = State {
+        let state = TreesState {
             forest,
             copies: copies(view),
             suspected: BTreeMap::new(),
@@ -69,8 +68,8 @@ impl Trees {
         Self { hash: *view.hash(), state: Mutex::new(state), expiry_queued: Notify::new() }
     }
 
-    /// Goes on with another description of the cluster, before anything works by it. Where a namespace is to have
-    /// another number of copies, or has it now, or partitions were cut, all trees are made anew.
+    /// Adopts a new cluster view. Must be called before the view is used. If a replica count changed or partitions were
+    /// split, all trees are rebuilt.
     pub(crate) fn follow(&self, view: &ClusterView) {
         let mut state = self.lock();
         let next = copies(view);
@@ -85,24 +84,23 @@ impl Trees {
         }
     }
 
-    /// The partition of a stored key, as the trees have them.
+    /// Returns the partition of a namespaced key, by the trees' current partitioning.
     pub(crate) fn partition_of(&self, key: &[u8]) -> PartitionId {
         let partitions = self.lock().forest.partitions();
         record::position(&self.hash, key).map_or(PartitionId::NONE, |position| partitions.of(position))
     }
 
-    /// The copies of each namespace, as the trees are arranged by them.
+    /// Returns the replica count of each namespace, as the trees currently use it.
     pub(crate) fn copies(&self) -> Vec<(Namespace, Copies)> {
         self.lock().copies.clone()
     }
 
-    /// The shape of all trees.
     pub(crate) fn shape(&self) -> Shape {
         self.lock().forest.shape()
     }
 
     /// Announces a batch to the trees before it is stored.
-    pub(crate) fn begin(&self, epoch: Epoch, changed: Vec<Changed>, wall_ms: u64) -> Landing<'_> {
+    pub(crate) fn begin(&self, epoch: Epoch, changed: Vec<RecordChange>, wall_ms: u64) -> TreeUpdate<'_> {
         let mut state = self.state.lock();
         let mut changes = Vec::with_capacity(changed.len());
         let mut mortal = Vec::new();
@@ -119,7 +117,7 @@ impl Trees {
 
         let flight = state.forest.begin(epoch, changes);
         drop(state);
-        Landing { trees: self, flight: Some(flight), mortal, wall_ms }
+        TreeUpdate { trees: self, flight: Some(flight), mortal, wall_ms }
     }
 
     /// Gives access to the bookkeeping for garbage collection.
@@ -153,34 +151,35 @@ impl Trees {
         self.expiry_queued.notified().await;
     }
 
-    /// Learns that a record of this partition cannot be read: the tree may claim what cannot be served.
+    /// Marks a partition for a rebuild after an unreadable record was found, because its tree may list data that cannot
+    /// be served.
     pub(crate) fn suspect(&self, partition: PartitionId) {
         let mut state = self.lock();
-        let resting = state.suspected.get(&partition).is_some_and(|at| at.elapsed() < SUSPECT_REST);
-        if !resting {
-            state.suspected.retain(|_, at| at.elapsed() < SUSPECT_REST);
+        let is_recent = state.suspected.get(&partition).is_some_and(|at| at.elapsed() < REBUILD_INTERVAL_MIN);
+        if !is_recent {
+            state.suspected.retain(|_, at| at.elapsed() < REBUILD_INTERVAL_MIN);
             state.suspected.insert(partition, Instant::now());
             state.forest.invalidate(partition);
         }
     }
 
-    /// The root of a tree; `None` while its partition is not known.
+    /// Returns the root hash of a tree, or `None` if its partition has not been built.
     pub(crate) fn root(&self, tree: TreeId) -> Option<u128> {
         self.lock().forest.tree(tree.partition, tree.copies).map(|tree| tree.root())
     }
 
-    /// Sums inside a tree; `None` while its partition is not known, and for nodes that do not exist.
+    /// Returns the hashes of tree nodes, or `None` if the partition has not been built or a node does not exist.
     pub(crate) fn sums(&self, tree: TreeId, level: u32, nodes: &[u32]) -> Option<Vec<u128>> {
         self.lock().forest.tree(tree.partition, tree.copies)?.sums(level, nodes)
     }
 
-    /// Works with the forest itself.
+    /// Runs a closure with the forest locked.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Forest) -> T) -> T {
         work(&mut self.lock().forest)
     }
 
-    /// What the trees count of a record read from the storage, with the error when it cannot be read. `None` for a
-    /// record of a namespace that the cluster does not have.
+    /// Converts a stored record to a tree item, with the error if the record is unreadable. Returns `None` if its
+    /// namespace does not exist.
     pub(crate) fn item(
         &self,
         copies: &[(Namespace, Copies)],
@@ -189,19 +188,19 @@ impl Trees {
     ) -> Option<(ScannedRecord, Option<RecordError>)> {
         let number = copies_of(copies, key)?;
         let (digest, error) = match record::check(&self.hash, key, record) {
-            // What a later version of the program wrote is whole.
+            // A record in a newer release's format is intact.
             Ok(()) | Err(RecordError::UnknownFormat(_)) => (record::digest(record), None),
             Err(error) => (None, Some(error)),
         };
         Some((ScannedRecord { key: key.clone(), copies: number, digest }, error))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, TreesState> {
         self.state.lock()
     }
 }
 
-impl State {
+impl TreesState {
     /// Notes that it is unknown whether a batch was stored.
     fn unknown_outcome(&mut self, flight: &PendingBatch) {
         self.forest.outcome_unknown(flight);
@@ -209,17 +208,17 @@ impl State {
         self.unknown_outcome = Some(Instant::now());
     }
 
-    fn change(&self, hash: &ClusterHash, changed: &Changed) -> Option<RecordChange> {
-        let Changed { ref storage_key, before, after, .. } = *changed;
+    fn change(&self, hash: &ClusterHash, changed: &RecordChange) -> Option<RecordChange> {
+        let RecordChange { ref storage_key, before, after, .. } = *changed;
         let name = record::namespace_of(&storage_key.key)?;
         let copies = copies_of_namespace(&self.copies, name)?;
         let position = hash.position_in(name, &storage_key.key[name.len() + 1..]);
 
         let old = match before {
-            Before::Digest(digest) => Some(digest),
-            Before::Nothing | Before::Unreadable => None,
+            PreviousRecord::Digest(digest) => Some(digest),
+            PreviousRecord::Absent | PreviousRecord::Unreadable => None,
         };
-        let readable = before != Before::Unreadable;
+        let readable = before != PreviousRecord::Unreadable;
         Some(RecordChange { position, key: storage_key.key.clone(), copies, old, new: after, readable })
     }
 }
@@ -228,7 +227,7 @@ fn copies(view: &ClusterView) -> Vec<(Namespace, Copies)> {
     view.copies_of_each().map(|(name, copies)| (name.clone(), copies)).collect()
 }
 
-/// The copies of a stored key's namespace.
+/// Returns the replica count of a key's namespace.
 pub(crate) fn copies_of(copies: &[(Namespace, Copies)], key: &[u8]) -> Option<Copies> {
     copies_of_namespace(copies, record::namespace_of(key)?)
 }
@@ -238,9 +237,9 @@ fn copies_of_namespace(copies: &[(Namespace, Copies)], name: &str) -> Option<Cop
     Some(copies[at].1)
 }
 
-/// A batch on its way into the storage. Dropped without an outcome, it is in doubt.
+/// A guard for a batch that is being written. If it is dropped without a result, the batch's outcome counts as unknown.
 #[derive(Debug)]
-pub(crate) struct Landing<'a> {
+pub(crate) struct TreeUpdate<'a> {
     trees: &'a Trees,
     flight: Option<PendingBatch>,
     /// The records of the batch that are dead or will expire.
@@ -248,14 +247,14 @@ pub(crate) struct Landing<'a> {
     wall_ms: u64,
 }
 
-impl Landing<'_> {
-    /// Tells the trees what became of it.
+impl TreeUpdate<'_> {
+    /// Applies the batch's result to the trees.
     pub(crate) fn end(mut self, written: &Result<(), StoreError>) {
         let Some(flight) = self.flight.take() else { return };
         let mut state = self.trees.state.lock();
         match written {
             Ok(()) => state.forest.stored(&flight),
-            Err(error) if leaves_open(error) => state.unknown_outcome(&flight),
+            Err(error) if is_uncertain(error) => state.unknown_outcome(&flight),
             Err(_) => return state.forest.rejected(&flight),
         }
 
@@ -267,7 +266,7 @@ impl Landing<'_> {
     }
 }
 
-impl Drop for Landing<'_> {
+impl Drop for TreeUpdate<'_> {
     fn drop(&mut self) {
         if let Some(flight) = self.flight.take() {
             self.trees.lock().unknown_outcome(&flight);

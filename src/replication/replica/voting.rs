@@ -41,12 +41,12 @@ impl Replica {
         let ticket = self.acceptor.ticket(key);
         let read = self.engine.get_to_write(std::slice::from_ref(key), |_| header_only).await;
         let held = read.map_err(|error| storage_error(&error))?.0.pop().unwrap_or_default();
-        self.still_reads(epoch)?;
+        self.check_still_readable(epoch)?;
 
         let state = match &held.value {
             None => Ok(Siblings::new()),
             Some(header) if held.is_header => record::decode_header(header),
-            Some(record) => decode_one(self.places.hash(), &key.key, record, held.is_checked),
+            Some(record) => decode_one(self.locator.hash(), &key.key, record, held.is_checked),
         };
         let state = state.map_err(|error| self.unreadable(&key.key, &error))?;
         Ok(LocalRecord { ticket, bytes: held.value, state })
@@ -69,14 +69,14 @@ impl Replica {
     /// Votes on a prepare.
     pub(crate) async fn prepare(&self, prepare: Prepare, deadline: Instant) -> Result<Prepared, ServeError> {
         let Prepare { key, ballot, requests } = prepare;
-        let key = self.places.storage_key_of(key)?;
+        let key = self.locator.storage_key_of(key)?;
         let epoch = self.wait_until_readable(deadline).await?;
         let (record, confirmed) = match self.submit(|reply| Op::Prepare(key.clone(), ballot, reply)).await?? {
             PrepareVote::Promised { record, confirmed } => (record.map(Blob), confirmed),
             PrepareVote::Rejected(floor) => return Ok(Prepared::Rejected(floor)),
         };
 
-        // The memory is read after the vote, so it includes every proposal that was stored before the promise.
+        // Read the deduplication table after the vote, so that it includes every proposal stored before the promise.
         let mut applied = Vec::new();
         for request in requests {
             if self.was_replaced(&key, request)? {
@@ -84,7 +84,7 @@ impl Replica {
             }
         }
         let history_ms = millis(self.history());
-        self.still_reads(epoch)?;
+        self.check_still_readable(epoch)?;
         Ok(Prepared::Promised(Promise { record, confirmed, applied, history_ms }))
     }
 
@@ -96,13 +96,13 @@ impl Replica {
         deadline: Instant,
     ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
         if accepts.len() > limits::PROPOSALS_PER_MESSAGE_MAX {
-            let most = limits::PROPOSALS_PER_MESSAGE_MAX;
-            return Err(ServeError::Limit(format!("{} proposals in one message, the limit is {most}", accepts.len())));
+            let max = limits::PROPOSALS_PER_MESSAGE_MAX;
+            return Err(ServeError::Limit(format!("{} proposals in one message, the limit is {max}", accepts.len())));
         }
 
         let decode = |accept: Accept| {
-            let storage_key = self.places.storage_key_of(accept.key)?;
-            let state = record::decode(self.places.hash(), &storage_key.key, &accept.record.0)
+            let storage_key = self.locator.storage_key_of(accept.key)?;
+            let state = record::decode(self.locator.hash(), &storage_key.key, &accept.record.0)
                 .map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
             let aged = |sent: Unprepared| Unprepared { age_ms: sent.age_ms.saturating_add(millis(transit)), ..sent };
             let apply = Apply { storage_key, record: accept.record.0, hints: Vec::new(), unsynced: false };
@@ -135,7 +135,7 @@ impl Replica {
         match fenced.open {
             Some(open) => {
                 for (key, ballot) in open {
-                    self.acceptor.inherit(&self.places.storage_key_of(key)?, ballot);
+                    self.acceptor.inherit(&self.locator.storage_key_of(key)?, ballot);
                     highest = highest.max(ballot);
                 }
             }
@@ -145,13 +145,13 @@ impl Replica {
             }
         }
         // This node has not seen which requests the other owner has applied.
-        self.replaced.lock().restart_history();
+        self.dedup.lock().restart_history();
         self.cover_ballot(highest).await
     }
 
     /// Returns how far back this replica remembers the requests that were applied.
     pub(crate) fn history(&self) -> Duration {
-        let replaced = self.replaced.lock();
-        if replaced.is_of(self.epoch()) { replaced.history() } else { Duration::ZERO }
+        let dedup = self.dedup.lock();
+        if dedup.is_for_epoch(self.epoch()) { dedup.history() } else { Duration::ZERO }
     }
 }

@@ -1,9 +1,7 @@
-//! Going through what is stored, page by page, in the order of the keys: all records of a partition, or what is in a
-//! bucket under keys that begin alike.
+//! Paged iteration in key order, over a partition or over a key prefix in a bucket.
 //!
-//! A [`Walk`] knows where it is and where it ends. Work in the background has it rest after each page, for as long as
-//! the pace says, which goes by what reading the page and working on it took. What becomes of errors is the caller's to
-//! say: the walk may go on after one, with the same page.
+//! A [`Walk`] keeps its own cursor. A paced walk sleeps after each page, in proportion to the time spent reading and
+//! processing the page. After an error the caller may call `next` again to retry the same page.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -12,55 +10,55 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Bucket, PartitionId};
 use crate::replication::replica::pace::Pace;
-use crate::replication::replica::places::Places;
+use crate::replication::replica::places::KeyLocator;
 use crate::replication::stats::Meters;
 use crate::storage::{Engine, ScanPage, StoreError};
 
-/// What is gone through.
-pub(super) enum Over<'a> {
-    Partition(&'a Places, PartitionId),
-    /// What is in a bucket under keys that begin like this.
+/// The records that a walk covers.
+pub(super) enum WalkRange<'a> {
+    Partition(&'a KeyLocator, PartitionId),
+    /// The entries of a bucket with this key prefix.
     Bucket(Bucket, Bytes),
 }
 
-/// A way through records.
+/// A paged iterator over records.
 pub(crate) struct Walk<'a> {
     engine: &'a Engine,
-    over: Over<'a>,
-    /// Most records of a page, and about the most bytes.
+    range: WalkRange<'a>,
+    /// The maximum number of records and the approximate maximum size of a page.
     page: (usize, usize),
     /// The last key that was read.
     after: Option<Bytes>,
     has_ended: bool,
     pace: Option<(&'a Pace, &'a Meters)>,
-    /// When the page was begun that was not rested for yet.
+    /// The start time of the page that has not been throttled yet.
     began: Option<Instant>,
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(engine: &'a Engine, over: Over<'a>, page: (usize, usize)) -> Self {
-        Self { engine, over, page, after: None, has_ended: false, pace: None, began: None }
+    pub(super) fn new(engine: &'a Engine, range: WalkRange<'a>, page: (usize, usize)) -> Self {
+        Self { engine, range, page, after: None, has_ended: false, pace: None, began: None }
     }
 
-    /// Goes through what nodes keep for themselves under keys that begin like this.
-    pub(crate) fn system(engine: &'a Engine, prefix: &[u8], most: usize) -> Self {
-        let over = Over::Bucket(Bucket::SYSTEM, Bytes::copy_from_slice(prefix));
-        Self::new(engine, over, (most, limits::SCAN_PAGE_BYTES))
+    /// Iterates over the entries of the system bucket with this key prefix.
+    pub(crate) fn system(engine: &'a Engine, prefix: &[u8], max_records: usize) -> Self {
+        let range = WalkRange::Bucket(Bucket::SYSTEM, Bytes::copy_from_slice(prefix));
+        Self::new(engine, range, (max_records, limits::SCAN_PAGE_BYTES))
     }
 
-    /// Begins behind this key.
-    pub(crate) fn behind(mut self, after: Option<Bytes>) -> Self {
+    /// Starts the walk after this key.
+    pub(crate) fn start_after(mut self, after: Option<Bytes>) -> Self {
         self.after = after;
         self
     }
 
-    /// Rests after each page.
+    /// Makes the walk sleep after each page.
     pub(crate) fn paced(mut self, pace: &'a Pace, meters: &'a Meters) -> Self {
         self.pace = Some((pace, meters));
         self
     }
 
-    /// The next page, after the rest for the one before. `None` when there are no more.
+    /// Sleeps for the previous page and returns the next one, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, StoreError> {
         self.throttle().await;
         if self.has_ended {
@@ -69,13 +67,13 @@ impl<'a> Walk<'a> {
 
         self.began = Some(Instant::now());
         let after = self.after.as_deref();
-        let page = match &self.over {
-            Over::Partition(places, partition) => {
-                page(self.engine, places, *partition, &[], after, self.page, None).await?
+        let page = match &self.range {
+            WalkRange::Partition(locator, partition) => {
+                page(self.engine, locator, *partition, &[], after, self.page, None).await?
             }
-            Over::Bucket(bucket, prefix) => {
-                let (most, bytes) = self.page;
-                self.engine.scan(*bucket, prefix, after, most, bytes).await?
+            WalkRange::Bucket(bucket, prefix) => {
+                let (max_records, bytes) = self.page;
+                self.engine.scan(*bucket, prefix, after, max_records, bytes).await?
             }
         };
 
@@ -85,45 +83,45 @@ impl<'a> Walk<'a> {
         Ok(Some(page.items))
     }
 
-    /// Rests for the last page: for those who break off after it.
+    /// Sleeps for the last page. Only needed by callers that stop before the end.
     pub(crate) async fn throttle(&mut self) {
         if let (Some((pace, meters)), Some(began)) = (self.pace, self.began.take()) {
             pace.throttle(meters, began.elapsed()).await;
         }
     }
 
-    /// The last key that was read; `None` when nothing is behind it.
-    pub(crate) fn place(&self) -> Option<Bytes> {
+    /// Returns the last key that was read, or `None` at the end.
+    pub(crate) fn cursor(&self) -> Option<Bytes> {
         self.after.clone().filter(|_| !self.has_ended)
     }
 
-    /// Leaves out everything up to this key.
-    pub(crate) fn leap(&mut self, to: Bytes) {
+    /// Skips all keys up to and including `to`.
+    pub(crate) fn skip_to(&mut self, to: Bytes) {
         self.after = Some(to);
     }
 }
 
-/// Reads records of a partition as [`Engine::scan`](crate::storage::Engine::scan) does of a bucket: up to so many, and up
-/// to about so many bytes. A page with more behind it is never empty.
+/// Reads one page of a partition, like [`Engine::scan`](crate::storage::Engine::scan) does for a bucket. A page is
+/// never empty if more records follow.
 ///
-/// The partition's bucket is read, and what belongs to other partitions in it is passed over. Before partitions are cut
-/// for the first time a bucket is a partition. Afterwards, reading a part costs at most what reading the whole did.
+/// Scans the partition's bucket and skips the records of other partitions. A bucket holds exactly one partition until
+/// partitions are split. After a split, reading a partition costs at most as much as reading its bucket.
 pub(super) async fn page(
     engine: &Engine,
-    places: &Places,
+    locator: &KeyLocator,
     partition: PartitionId,
     prefix: &[u8],
     after: Option<&[u8]>,
-    (most, bytes): (usize, usize),
+    (max_records, bytes): (usize, usize),
     live_at: Option<u64>,
 ) -> Result<ScanPage, StoreError> {
-    let bucket = places.bucket_around(partition)?;
-    if places.buckets().around(partition) == Some(partition) {
-        return engine.scan_live_values(bucket, prefix, after, (most, bytes), live_at).await;
+    let bucket = locator.bucket_around(partition)?;
+    if locator.buckets().around(partition) == Some(partition) {
+        return engine.scan_live_values(bucket, prefix, after, (max_records, bytes), live_at).await;
     }
 
-    // Whoever wants only a few would have the storage asked again and again.
-    let limit = most.max(limits::TREE_PAGE_MAX);
+    // Read large pages even for a small limit, because most records may be filtered out.
+    let limit = max_records.max(limits::TREE_PAGE_MAX);
     let bytes = bytes.max(limits::TREE_PAGE_BYTES);
     let mut after = after.map(<[u8]>::to_vec);
     let mut damaged = 0;
@@ -132,10 +130,10 @@ pub(super) async fn page(
         damaged += page.damaged;
         page.damaged = damaged;
         let Some(last) = page.items.last().map(|(key, _): &(Bytes, Bytes)| key.to_vec()) else { return Ok(page) };
-        page.items.retain(|(key, _)| record::position(places.hash(), key).is_some_and(|at| partition.holds(at)));
+        page.items.retain(|(key, _)| record::position(locator.hash(), key).is_some_and(|at| partition.holds(at)));
 
-        if page.items.len() > most {
-            page.items.truncate(most);
+        if page.items.len() > max_records {
+            page.items.truncate(max_records);
             page.more = true;
         }
         if !page.items.is_empty() || !page.more {

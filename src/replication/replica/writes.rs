@@ -1,5 +1,5 @@
-//! The loop that writes: it takes what is waiting, reads the records concerned, decides in memory ([`batch`]), and
-//! stores the result as one atomic batch.
+//! The write loop: takes the queued operations, reads the affected records, plans the changes in memory ([`batch`]) and
+//! stores them as one atomic batch.
 
 use std::sync::Arc;
 
@@ -14,36 +14,36 @@ use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::model::version::{Ballot, Clock};
 use crate::replication::replica::acceptor::{Acceptor, BatchResult, CEILING_MARGIN};
-use crate::replication::replica::asked::Asked;
-use crate::replication::replica::batch::{self, Minter, Named, Outcome, Plan};
+use crate::replication::replica::asked::SendTimes;
+use crate::replication::replica::batch::{self, PlanContext, PlannedMint, OpOutcome, BatchPlan};
 use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
-use crate::replication::replica::op::{self, Mint, Minting, Op};
+use crate::replication::replica::op::{self, Mint, MintResult, Op};
 use crate::replication::replica::read_gate::ReadGate;
-use crate::replication::replica::replaced::Shared;
-use crate::replication::replica::sent_twice::{self, SentTwice};
-use crate::replication::replica::stored::{Stored, Unread};
+use crate::replication::replica::replaced::SharedDedupTable;
+use crate::replication::replica::sent_twice::{self, DedupStore};
+use crate::replication::replica::stored::{StoredRecord, HeaderOnlyRecords};
 use crate::replication::replica::trees::Trees;
 use crate::replication::replica::{hint_record, stored, system};
-use crate::replication::stats::{Call, Meters, Stage};
+use crate::replication::stats::{StorageCall, Meters, Stage};
 use crate::storage::{Engine, Health, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 
-/// Bytes one storage batch may hold beyond its first operation.
+/// A batch is closed once its operations reach this size.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// Places one storage batch may touch beyond its last operation.
+/// A batch is closed once it touches this many keys, which leaves capacity for its last operation.
 const KEYS_MAX: usize = limits::STORE_CALL_MAX - op::KEYS_MAX - sent_twice::MUTATIONS_MAX;
-/// How often other tasks get a turn before a batch is closed that is not full.
-const GATHERING_TURNS: usize = 3;
-/// How often a batch is tried anew because the storage lost its epoch meanwhile.
-pub(super) const EPOCH_TRIES: usize = 3;
+/// The number of times the loop yields to other tasks before it closes a batch that is not full.
+const GATHER_YIELDS: usize = 3;
+/// The maximum number of attempts for a batch whose storage epoch keeps changing.
+pub(super) const EPOCH_ATTEMPTS: usize = 3;
 
-/// A write that waits.
-pub(super) struct Write {
+/// A queued write.
+pub(super) struct QueuedWrite {
     pub(super) op: Op,
-    pub(super) since: Instant,
+    pub(super) queued_at: Instant,
 }
 
 /// The write loop's state.
@@ -58,24 +58,24 @@ pub(super) struct Writer {
     pub(super) gate: Arc<ReadGate>,
     pub(super) journal: Arc<Journal>,
     pub(super) hint_budget: Arc<HintBudget>,
-    pub(super) asked: Asked,
+    pub(super) send_times: SendTimes,
     pub(super) floor: DotFloor,
-    pub(super) replaced: Shared,
+    pub(super) dedup: SharedDedupTable,
     pub(super) acceptor: Arc<Acceptor>,
     /// Whether the floor and the ceiling were read.
     pub(super) floor_known: bool,
-    /// The epoch in which the names of requests that were sent twice were read.
-    pub(super) names_read: Option<Epoch>,
+    /// The epoch in which the deduplication entries were loaded.
+    pub(super) dedup_epoch: Option<Epoch>,
     /// Whether the last batches may not be on disk.
     pub(super) unsynced: bool,
 }
 
 impl Writer {
-    pub(super) async fn run(mut self, mut inbox: mpsc::Receiver<Write>) {
+    pub(super) async fn run(mut self, mut inbox: mpsc::Receiver<QueuedWrite>) {
         let env = self.env.clone();
-        // Others may ask for them before anything is written here.
-        if let Err(error) = self.read_sent_twice(self.engine.epoch()).await {
-            tracing::debug!(%error, "what was sent twice cannot be read yet: the first batch tries again");
+        // Peers may query the deduplication table before the first write.
+        if let Err(error) = self.load_dedup_table(self.engine.epoch()).await {
+            tracing::debug!(%error, "failed to load the deduplication table; the first batch will retry");
         }
 
         // Reads need the ceiling, too.
@@ -87,7 +87,7 @@ impl Writer {
             let gathered = gather(first, &mut inbox).await;
             let now = Instant::now();
             for write in &gathered {
-                self.meters.passed(Stage::WriteQueue, now.saturating_duration_since(write.since));
+                self.meters.record_stage(Stage::WriteQueue, now.saturating_duration_since(write.queued_at));
             }
 
             let ops: Vec<Op> = gathered.into_iter().map(|write| write.op).collect();
@@ -103,15 +103,15 @@ impl Writer {
         }
     }
 
-    /// Decides and stores one batch, then tells everyone.
+    /// Plans and stores one batch, then replies to every operation.
     async fn write(&mut self, mut ops: Vec<Op>) {
-        // A put whose coordinator has given up already would be a version that nobody spreads.
+        // A put whose coordinator has given up would create a version that is never replicated.
         ops.retain(|op| !op.is_abandoned());
         self.meters.store_batches.increment();
         self.meters.store_operations.count(ops.iter().map(Op::count).sum());
 
         let mut result = Ok(None);
-        for _ in 0..EPOCH_TRIES {
+        for _ in 0..EPOCH_ATTEMPTS {
             result = self.write_once(&ops).await;
             if !matches!(result, Ok(None)) {
                 break;
@@ -125,26 +125,28 @@ impl Writer {
             Ok(None) | Err(_) => BatchResult::NotStored,
         });
 
-        // Also after a failure, which may have left them stored.
-        let hints = ops.iter().flat_map(Op::kept).flat_map(|(_, hints)| hints);
+        // Count the hints even after a failure, because they may have been stored.
+        let hints = ops.iter().flat_map(Op::records_with_hints).flat_map(|(_, hints)| hints);
         let targets: Vec<NodeId> = hints.filter_map(|hint| hint_record::target(&hint.key)).collect();
         self.hint_budget.stored(&targets);
 
         let error = match result {
-            Ok(Some(plan)) => return answer(ops, plan),
+            Ok(Some(plan)) => return send_outcomes(ops, plan),
             Ok(None) => storage_error(&StoreError::EpochChanged),
             Err(error) => error,
         };
 
         if matches!(error, ServeError::Uncertain(_)) {
-            // What is stored all the same may name requests.
-            self.names_read = None;
+            // The batch may have stored deduplication entries, so reload them.
+            self.dedup_epoch = None;
         }
-        ops.into_iter().for_each(|op| refuse(op, &error));
+        ops.into_iter().for_each(|op| send_error(op, &error));
     }
 
-    /// Reads the floor, before anything is named. False when the storage lost its epoch meanwhile. From then on it is
-    /// kept here: in a storage that went back it may be less, but there the epoch is another.
+    /// Loads the counter floor and the ballot ceiling. Must succeed before any dot is assigned. Returns `false` if the
+    /// epoch changed during the read.
+    ///
+    /// The floor stays in memory afterwards. A rolled-back store may have a lower floor, but it also has a new epoch.
     async fn read_floor(&mut self) -> Result<bool, ServeError> {
         let epoch = self.engine.epoch();
         let mut read = match self.engine.get_many(&[system::floor_key(self.node), system::ceiling_key(self.node)]).await
@@ -158,7 +160,7 @@ impl Writer {
             match system::decode_floor(&self.hash, &stored) {
                 Some(floor) => self.floor.raise(floor),
                 None => {
-                    if self.renew(epoch, "the least count of new versions is damaged").await?.is_none() {
+                    if self.renew(epoch, "the dot counter floor is corrupt").await?.is_none() {
                         return Ok(false);
                     }
                     self.floor.raise(1);
@@ -175,20 +177,20 @@ impl Writer {
         Ok(true)
     }
 
-    /// Reads what the storage remembers of requests that were replaced, and forgets what is remembered of another
-    /// epoch. False when the storage lost its own meanwhile.
-    async fn read_sent_twice(&mut self, epoch: Epoch) -> Result<bool, ServeError> {
-        let names = match SentTwice::read(&self.engine, &self.hash, self.node).await {
+    /// Loads the persisted deduplication entries, and discards the in-memory state of an earlier epoch. Returns `false`
+    /// if the epoch changed during the read.
+    async fn load_dedup_table(&mut self, epoch: Epoch) -> Result<bool, ServeError> {
+        let persisted = match DedupStore::read(&self.engine, &self.hash, self.node).await {
             Err(StoreError::EpochChanged) => return Ok(false),
-            names => names.map_err(|error| storage_error(&error))?,
+            persisted => persisted.map_err(|error| storage_error(&error))?,
         };
 
-        self.replaced.lock().follow(epoch, names);
-        self.names_read = Some(epoch);
+        self.dedup.lock().reload(epoch, persisted);
+        self.dedup_epoch = Some(epoch);
         Ok(true)
     }
 
-    /// Renews the epoch of a storage that has kept what it holds. `None` when it has begun another one by itself.
+    /// Starts a new epoch for a store that has not lost data. Returns `None` if the store changed its epoch by itself.
     async fn renew(&self, from: Epoch, reason: &str) -> Result<Option<Epoch>, ServeError> {
         match self.gate.renew(&self.engine, &self.trees, from, reason).await {
             Ok(epoch) => Ok(Some(epoch)),
@@ -197,80 +199,81 @@ impl Writer {
         }
     }
 
-    /// Decides and stores a batch. `None` when the storage lost its epoch meanwhile: nothing was written.
-    async fn write_once(&mut self, ops: &[Op]) -> Result<Option<Plan>, ServeError> {
-        let mut whole = Vec::new();
+    /// Plans and stores a batch. Returns `None` if the epoch changed, in which case nothing was written.
+    async fn write_once(&mut self, ops: &[Op]) -> Result<Option<BatchPlan>, ServeError> {
+        let mut full_records = Vec::new();
         loop {
-            match self.try_write(ops, &whole).await? {
-                Some(plan) if !plan.lacks_values.is_empty() => whole.extend(plan.lacks_values),
+            match self.try_write(ops, &full_records).await? {
+                Some(plan) if !plan.needs_full_records.is_empty() => full_records.extend(plan.needs_full_records),
                 done => return Ok(done),
             }
         }
     }
 
-    /// The same with these records read whole, and the others perhaps not. A plan that lacks values is not stored.
-    async fn try_write(&mut self, ops: &[Op], whole: &[StorageKey]) -> Result<Option<Plan>, ServeError> {
+    /// Makes one attempt that reads the records in `full_records` completely and may read only the header of the
+    /// others. A plan that needs more values is returned without being stored.
+    async fn try_write(&mut self, ops: &[Op], full_records: &[StorageKey]) -> Result<Option<BatchPlan>, ServeError> {
         if !self.floor_known && !self.read_floor().await? {
             return Ok(None);
         }
 
-        // An earlier try of this batch was not stored.
+        // Discard the votes of an earlier attempt, which was not stored.
         self.acceptor.end_batch(BatchResult::NotStored);
 
         let storage_keys = stored::storage_keys(ops);
         let mut epoch = self.engine.epoch();
-        let by_headers = Unread::is_allowed(ops);
-        let mut read = self.read_old(&storage_keys, |of| by_headers && !whole.contains(of)).await?;
-        if by_headers && read.as_ref().is_some_and(|(stored, _)| stored::damaged(stored) > 0) {
-            // A batch that renews the epoch is not to be decided twice.
-            read = self.read_old(&storage_keys, |_| false).await?;
+        let by_headers = HeaderOnlyRecords::is_allowed(ops);
+        let mut read = self.read_current(&storage_keys, |key| by_headers && !full_records.contains(key)).await?;
+        if by_headers && read.as_ref().is_some_and(|(stored, _)| stored::count_corrupt(stored) > 0) {
+            // A batch that renews the epoch must not be planned twice, so read the full records.
+            read = self.read_current(&storage_keys, |_| false).await?;
         }
-        let Some((stored, is_remembered)) = read else { return Ok(None) };
+        let Some((stored, is_cached)) = read else { return Ok(None) };
 
-        let damaged = stored::damaged(&stored);
-        if damaged > 0 {
-            self.meters.records_damaged.count(damaged);
-            tracing::warn!(damaged, "records that cannot be read are overwritten");
-            let Some(renewed) = self.renew(epoch, "a damaged record is overwritten").await? else { return Ok(None) };
+        let corrupt = stored::count_corrupt(&stored);
+        if corrupt > 0 {
+            self.meters.records_damaged.count(corrupt);
+            tracing::warn!(corrupt, "overwriting corrupt records");
+            let Some(renewed) = self.renew(epoch, "overwriting a corrupt record").await? else { return Ok(None) };
             epoch = renewed;
         }
-        if self.names_read != Some(epoch) && !self.read_sent_twice(epoch).await? {
+        if self.dedup_epoch != Some(epoch) && !self.load_dedup_table(epoch).await? {
             return Ok(None);
         }
 
         let start_floor = self.gate.start_floor();
         let batch = self.journal.begin(epoch, start_floor, || self.env.wall_ms());
-        // Whoever was told that all up to then is known must not miss what is named from now on.
-        self.clock.advance_to(batch.promised);
+        // Advance the clock past the watermark given to watchers, so that they cannot miss new writes.
+        self.clock.advance_to(batch.max_watermark);
 
         let mut plan = {
-            let replaced = self.replaced.lock();
-            let mut minter = Minter {
+            let dedup = self.dedup.lock();
+            let mut context = PlanContext {
                 hash: &self.hash,
                 node: self.node,
                 epoch,
-                is_whole: self.gate.answers(epoch),
+                is_caught_up: self.gate.serves_reads(epoch),
                 clock: &mut self.clock,
                 wall_ms: batch.wall_ms,
-                since_start: start_floor,
-                asked: &mut self.asked,
+                start_floor,
+                send_times: &mut self.send_times,
                 floor: &mut self.floor,
-                replaced: &replaced,
+                dedup: &dedup,
                 acceptor: &self.acceptor,
             };
-            batch::plan(ops, storage_keys, stored, &mut minter)
+            batch::plan(ops, storage_keys, stored, &mut context)
         };
 
-        if !plan.lacks_values.is_empty() {
+        if !plan.needs_full_records.is_empty() {
             return Ok(Some(plan));
         }
 
         let synced = !ops.iter().all(Op::may_be_unsynced);
         if !plan.mutations.is_empty() {
             self.unsynced |= !synced;
-            let landing = self.trees.begin(epoch, std::mem::take(&mut plan.changed), batch.wall_ms);
+            let tree_update = self.trees.begin(epoch, std::mem::take(&mut plan.changed), batch.wall_ms);
             let written = store(&self.engine, &self.meters, epoch, &mut plan, synced).await;
-            landing.end(&written);
+            tree_update.end(&written);
             batch.end(&written, plan.written());
 
             match written {
@@ -279,11 +282,12 @@ impl Writer {
             }
             self.unsynced = !synced;
         } else {
-            if is_remembered && !is_confirmed(&self.engine, epoch).await? {
+            // Nothing is written. If the plan relied on cached records, confirm that the store still has them.
+            if is_cached && !is_confirmed(&self.engine, epoch).await? {
                 return Ok(None);
             }
             if synced && self.unsynced {
-                // What is here already, and need not be written, may have come in one of these batches.
+                // The records that made this batch a no-op may have been written by an unsynced batch.
                 self.engine.flush().await.map_err(|error| write_error(&error))?;
                 self.unsynced = false;
             }
@@ -292,36 +296,36 @@ impl Writer {
         if let Some(ceiling) = plan.ceiling {
             self.acceptor.ceiling_stored(ceiling, epoch);
         }
-        self.remember(&mut plan);
+        self.commit_in_memory(&mut plan);
         Ok(Some(plan))
     }
 
-    /// What is stored at these places, as [`Engine::get_to_write`] gives it. `None` when the storage lost its epoch.
-    async fn read_old(
+    /// Reads the current values with [`Engine::get_to_write`]. Returns `None` if the epoch changed.
+    async fn read_current(
         &self,
         storage_keys: &[StorageKey],
         is_header_enough: impl Fn(&StorageKey) -> bool,
-    ) -> Result<Option<(Vec<Stored>, bool)>, ServeError> {
+    ) -> Result<Option<(Vec<StoredRecord>, bool)>, ServeError> {
         let began = Instant::now();
         let read = self.engine.get_to_write(storage_keys, is_header_enough).await;
-        self.meters.stored(Call::Read, began.elapsed(), &read);
+        self.meters.record_storage_call(StorageCall::Read, began.elapsed(), &read);
         match read {
-            Ok((held, is_remembered)) => Ok(Some((stored::decode(&self.hash, storage_keys, held), is_remembered))),
+            Ok((held, is_cached)) => Ok(Some((stored::decode(&self.hash, storage_keys, held), is_cached))),
             Err(StoreError::EpochChanged) => Ok(None),
             Err(error) => Err(storage_error(&error)),
         }
     }
 
-    /// Remembers what a batch has replaced, and which key has many siblings now.
-    fn remember(&self, plan: &mut Plan) {
-        self.replaced.lock().commit(std::mem::take(&mut plan.names));
+    /// Updates the deduplication table and the sibling statistics after a batch was stored.
+    fn commit_in_memory(&self, plan: &mut BatchPlan) {
+        self.dedup.lock().commit(std::mem::take(&mut plan.dedup_update));
         if let Some((storage_key, siblings)) = plan.crowded.take() {
-            self.meters.crowds.note(record::namespace_of(&storage_key.key).unwrap_or_default(), siblings);
+            self.meters.sibling_peak.record(record::namespace_of(&storage_key.key).unwrap_or_default(), siblings);
         }
     }
 }
 
-/// Whether the storage still has what was remembered of it at this epoch.
+/// Checks whether the store is still in this epoch, so that cached records are valid.
 async fn is_confirmed(engine: &Engine, epoch: Epoch) -> Result<bool, ServeError> {
     match engine.confirm(epoch).await {
         Err(StoreError::EpochChanged) => Ok(false),
@@ -329,33 +333,32 @@ async fn is_confirmed(engine: &Engine, epoch: Epoch) -> Result<bool, ServeError>
     }
 }
 
-/// Stores a batch, and counts how long that took.
+/// Stores a batch and records the latency.
 async fn store(
     engine: &Engine,
     meters: &Meters,
     epoch: Epoch,
-    plan: &mut Plan,
+    plan: &mut BatchPlan,
     synced: bool,
 ) -> Result<(), StoreError> {
     let began = Instant::now();
     let (mutations, headers) = (std::mem::take(&mut plan.mutations), std::mem::take(&mut plan.headers));
-    // Whatever a plan stores was encoded here, or checked when it came.
+    // Every record in a plan was either encoded locally or verified on arrival.
     let written = engine.write_checked(epoch, mutations, headers, synced).await;
-    meters.stored(Call::Write, began.elapsed(), &written);
+    meters.record_storage_call(StorageCall::Write, began.elapsed(), &written);
     written
 }
 
-/// What goes into one batch with the first operation: whatever else is waiting, also after the tasks that are ready
-/// have had their turns. For operations come in bunches, and whoever begins with the first of a bunch lets all others
-/// wait for a write, perhaps to disk, that serves one.
-pub(super) async fn gather(first: Write, inbox: &mut mpsc::Receiver<Write>) -> Vec<Write> {
+/// Collects a batch that starts with `first`, yielding a few times so that runnable tasks can add their operations.
+/// Operations arrive in bursts, and writing the first one alone would make the rest wait for a whole disk sync.
+pub(super) async fn gather(first: QueuedWrite, inbox: &mut mpsc::Receiver<QueuedWrite>) -> Vec<QueuedWrite> {
     let mut weight = first.op.weight();
     let mut storage_keys = first.op.storage_keys();
     let mut count = first.op.count();
     let mut writes = Vec::with_capacity(1 + inbox.len().min(limits::STORE_BATCH_MAX));
     writes.push(first);
 
-    for turn in 0..=GATHERING_TURNS {
+    for turn in 0..=GATHER_YIELDS {
         if turn > 0 {
             tokio::task::yield_now().await;
         }
@@ -374,47 +377,47 @@ pub(super) async fn gather(first: Write, inbox: &mut mpsc::Receiver<Write>) -> V
     writes
 }
 
-/// What is asked next. Once the scope is stopped nothing more is taken in; `None` when what was asked before is done.
+/// Receives the next item. Once the scope stops, closes the queue, drains it and then returns `None`.
 pub(super) async fn next<T>(env: &Env, inbox: &mut mpsc::Receiver<T>) -> Option<T> {
     if !inbox.is_closed() {
         tokio::select! {
             biased;
             () = env.stopped() => inbox.close(),
-            asked = inbox.recv() => return asked,
+            item = inbox.recv() => return item,
         }
     }
     inbox.recv().await
 }
 
-/// Tells each operation its outcome.
-fn answer(ops: Vec<Op>, mut plan: Plan) {
+/// Sends each operation its outcome.
+fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
     let outcomes = std::mem::take(&mut plan.outcomes);
     for (op, outcome) in ops.into_iter().zip(outcomes) {
         match (op, outcome) {
-            (Op::Mint(mints, reply), Outcome::Minted(named)) => {
-                let mintings = mints.into_iter().zip(named).map(|(mint, named)| minting(&plan, mint, named?));
-                drop(reply.send(Ok(mintings.collect())));
+            (Op::Mint(mints, reply), OpOutcome::Minted(planned)) => {
+                let results = mints.into_iter().zip(planned).map(|(mint, planned)| mint_result(&plan, mint, planned?));
+                drop(reply.send(Ok(results.collect())));
             }
-            (Op::Apply(_, reply), Outcome::Merged(merged)) => drop(reply.send(Ok(merged))),
-            (Op::Prepare(_, _, reply), Outcome::Prepared(vote)) => drop(reply.send(Ok(vote))),
-            (Op::Accept(_, reply), Outcome::Voted(votes)) => drop(reply.send(Ok(votes))),
-            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::CoverBallot(_, reply), Outcome::Done) => {
+            (Op::Apply(_, reply), OpOutcome::Merged(merged)) => drop(reply.send(Ok(merged))),
+            (Op::Prepare(_, _, reply), OpOutcome::Prepared(vote)) => drop(reply.send(Ok(vote))),
+            (Op::Accept(_, reply), OpOutcome::Voted(votes)) => drop(reply.send(Ok(votes))),
+            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::CoverBallot(_, reply), OpOutcome::Done) => {
                 drop(reply.send(Ok(())))
             }
-            (Op::Cleanup(_, reply) | Op::Forget(_, reply), Outcome::Removed(done)) => drop(reply.send(Ok(done))),
-            (Op::Purge(_, reply) | Op::Strip(_, _, reply), Outcome::Count(count)) => drop(reply.send(Ok(count))),
-            (op, _) => refuse(op, &ServeError::Internal("an operation has no outcome".to_owned())),
+            (Op::Cleanup(_, reply) | Op::Forget(_, reply), OpOutcome::Removed(done)) => drop(reply.send(Ok(done))),
+            (Op::Purge(_, reply) | Op::Strip(_, _, reply), OpOutcome::Count(count)) => drop(reply.send(Ok(count))),
+            (op, _) => send_error(op, &ServeError::Internal("an operation has no outcome".to_owned())),
         }
     }
 }
 
-fn minting(plan: &Plan, mint: Mint, named: Named) -> Result<Minting, ServeError> {
-    let Named::Done { dot, may_replace } = named else { return Ok(Minting::Behind(Box::new(mint))) };
-    let minted = plan.minted(&mint.storage_key, dot, may_replace).map(Minting::Done);
+fn mint_result(plan: &BatchPlan, mint: Mint, planned: PlannedMint) -> Result<MintResult, ServeError> {
+    let PlannedMint::Done { dot, may_replace } = planned else { return Ok(MintResult::Behind(Box::new(mint))) };
+    let minted = plan.minted(&mint.storage_key, dot, may_replace).map(MintResult::Done);
     minted.ok_or_else(|| ServeError::Internal("a minted version has no record".to_owned()))
 }
 
-fn refuse(op: Op, error: &ServeError) {
+fn send_error(op: Op, error: &ServeError) {
     match op {
         Op::Mint(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Purge(_, reply) | Op::Strip(_, _, reply) => drop(reply.send(Err(error.clone()))),

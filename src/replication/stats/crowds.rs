@@ -1,4 +1,4 @@
-//! The key with the most siblings that was written here of late: a sign of writers that never read.
+//! Tracks the recently written key with the most siblings, which indicates clients that write without reading.
 
 use std::time::Duration;
 
@@ -8,35 +8,35 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::wire::examine::SiblingWarning;
 
-/// Siblings from which on a key is noted: writers that meet now and then leave two or three.
-pub(crate) const MANY: usize = 8;
-/// How long a key counts after it was written. One that still has them is written again, or harms nobody.
-const LATE: Duration = Duration::from_secs(600);
+/// The sibling count from which a key is tracked. Occasional concurrent writes leave only two or three.
+pub(crate) const MANY_SIBLINGS: usize = 8;
+/// How long a key is reported after its last write. A key that is no longer written does no harm.
+const RETENTION: Duration = Duration::from_secs(600);
 
-/// The worst key of late.
+/// The highest recent sibling count.
 #[derive(Debug, Default)]
-pub(crate) struct Crowds(Mutex<Option<Noted>>);
+pub(crate) struct SiblingPeak(Mutex<Option<Observation>>);
 
 #[derive(Debug)]
-struct Noted {
+struct Observation {
     at: Instant,
     namespace: String,
     siblings: usize,
 }
 
-impl Crowds {
-    /// A key with many siblings was written.
-    pub(crate) fn note(&self, namespace: &str, siblings: usize) {
-        let mut noted = self.0.lock();
-        if noted.as_ref().is_none_or(|noted| siblings >= noted.siblings || noted.at.elapsed() > LATE) {
-            *noted = Some(Noted { at: Instant::now(), namespace: namespace.to_owned(), siblings });
+impl SiblingPeak {
+    /// Records a write to a key with many siblings.
+    pub(crate) fn record(&self, namespace: &str, siblings: usize) {
+        let mut peak = self.0.lock();
+        if peak.as_ref().is_none_or(|peak| siblings >= peak.siblings || peak.at.elapsed() > RETENTION) {
+            *peak = Some(Observation { at: Instant::now(), namespace: namespace.to_owned(), siblings });
         }
     }
 
-    /// It, if there is one.
+    /// Returns the highest recent sibling count, if there is one.
     pub(crate) fn read(&self) -> Option<SiblingWarning> {
-        let noted = self.0.lock();
-        let Noted { at, namespace, siblings } = noted.as_ref().filter(|noted| noted.at.elapsed() <= LATE)?;
+        let peak = self.0.lock();
+        let Observation { at, namespace, siblings } = peak.as_ref().filter(|peak| peak.at.elapsed() <= RETENTION)?;
         let siblings = u64::try_from(*siblings).unwrap_or(u64::MAX);
         Some(SiblingWarning { namespace: namespace.clone(), siblings, ago_ms: millis(at.elapsed()) })
     }
@@ -47,15 +47,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_worst_of_late_is_told_until_it_is_long_ago() {
-        let crowds = Crowds::default();
-        assert_eq!(crowds.read(), None);
-        [("a", 9), ("b", 20), ("c", 10)].into_iter().for_each(|(namespace, count)| crowds.note(namespace, count));
-        let crowd = crowds.read().unwrap();
-        assert_eq!((crowd.namespace.as_str(), crowd.siblings), ("b", 20));
-        tokio::time::advance(LATE + Duration::from_secs(1)).await;
-        assert_eq!(crowds.read(), None);
-        crowds.note("c", 8);
-        assert_eq!(crowds.read().unwrap().siblings, 8);
+    async fn highest_count_is_reported_until_it_expires() {
+        let tracker = SiblingPeak::default();
+        assert_eq!(tracker.read(), None);
+        [("a", 9), ("b", 20), ("c", 10)].into_iter().for_each(|(namespace, count)| tracker.record(namespace, count));
+        let peak = tracker.read().unwrap();
+        assert_eq!((peak.namespace.as_str(), peak.siblings), ("b", 20));
+        tokio::time::advance(RETENTION + Duration::from_secs(1)).await;
+        assert_eq!(tracker.read(), None);
+        tracker.record("c", 8);
+        assert_eq!(tracker.read().unwrap().siblings, 8);
     }
 }

@@ -1,18 +1,17 @@
-//! Everything that one node counts and times, in one place: whoever meets something adds to it here, and
-//! `metrics` and `status` read it.
+//! The counters and histograms of one node. The metrics endpoint and the status report read them.
 
 pub(crate) mod crowds;
 
 use std::time::Duration;
 
 use crate::common::meter::{Counter, Gauge, Histogram, labels};
-use crate::replication::stats::crowds::Crowds;
+use crate::replication::stats::crowds::SiblingPeak;
 use crate::wire::properties::RequestKind;
 use crate::wire::rpc::{Reply, ServeError};
 
 labels! {
-    /// What became of a request: of one with several keys, the first failure.
-    pub(crate) Outcome {
+    /// The outcome of a request. For a request with several keys, the first failure.
+    pub(crate) RequestOutcome {
         Ok => "ok",
         QuorumNotMet => "quorum_not_met",
         Deadline => "deadline",
@@ -28,7 +27,7 @@ labels! {
 }
 
 labels! {
-    /// A part of a request's way.
+    /// A timed stage of a request.
     pub(crate) Stage {
         PutLearn => "put_learn",
         PutReserve => "put_reserve",
@@ -44,16 +43,16 @@ labels! {
 }
 
 labels! {
-    /// A call of the storage.
-    pub(crate) Call {
+    /// A kind of storage call.
+    pub(crate) StorageCall {
         Read => "read",
         Write => "write",
         Scan => "scan",
     }
 }
 
-impl Outcome {
-    /// The outcome of a reply.
+impl RequestOutcome {
+    /// Returns the outcome of a reply.
     pub(crate) fn of(reply: &Reply) -> Self {
         match reply.error() {
             None => Self::Ok,
@@ -74,7 +73,7 @@ impl Outcome {
 /// The meters of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Meters {
-    /// Keys written by requests to this node, forwarded ones among them.
+    /// Keys written through this node, including forwarded writes.
     pub(crate) puts: Counter,
     /// Keys read.
     pub(crate) gets: Counter,
@@ -83,7 +82,7 @@ pub(crate) struct Meters {
     pub(crate) forwarded: Counter,
     pub(crate) quorum_failures: Counter,
     pub(crate) digest_mismatches: Counter,
-    /// Writes that replace, and were written again since replicas held more than the coordinator.
+    /// Overwrites that were written a second time because the coordinator had missed versions.
     pub(crate) replaced_again: Counter,
     pub(crate) consensus_operations: Counter,
     pub(crate) consensus_fast_rounds: Counter,
@@ -91,28 +90,28 @@ pub(crate) struct Meters {
     pub(crate) consensus_conflicts: Counter,
     pub(crate) read_repairs: Counter,
     pub(crate) hedges: Counter,
-    pub(crate) stand_ins: Counter,
-    /// Late copies of writes that had been replaced.
-    pub(crate) late_twins: Counter,
+    pub(crate) fallback_writes: Counter,
+    /// Delayed duplicates of replaced writes.
+    pub(crate) late_duplicates: Counter,
     pub(crate) hints_kept: Counter,
     pub(crate) hints_delivered: Counter,
     pub(crate) hints_collapsed: Counter,
     pub(crate) hints_refused: Counter,
-    /// Batches written to the storage.
+    /// Batches written to the store.
     pub(crate) store_batches: Counter,
-    /// Operations in them.
+    /// Operations in those batches.
     pub(crate) store_operations: Counter,
     /// Records that failed their checksum.
     pub(crate) records_damaged: Counter,
-    /// Records that one of two owners did not take over from the other.
+    /// Records that anti-entropy failed to copy between two owners.
     pub(crate) sync_refused: Counter,
-    /// Batches tried anew because the storage's epoch had changed.
+    /// Batches retried because the storage epoch had changed.
     pub(crate) epoch_retries: Counter,
-    /// Partitions that were read for their trees because nothing was known of them.
+    /// Partitions scanned to build their hash trees.
     pub(crate) trees_built: Counter,
-    /// Those that were read again, and whose trees were right.
+    /// Partitions rescanned whose trees were correct.
     pub(crate) trees_checked: Counter,
-    /// Those whose trees were wrong.
+    /// Partitions rescanned whose trees were wrong.
     pub(crate) trees_corrected: Counter,
     /// Dead records that this node has dropped.
     pub(crate) reaped: Counter,
@@ -122,116 +121,116 @@ pub(crate) struct Meters {
     pub(crate) reap_disagreed: Counter,
     /// Rounds that broke off because a member was away, restarted, or busy for too long.
     pub(crate) reap_broken_off: Counter,
-    /// Reads that nobody waited for any more when their turn came.
+    /// Reads dropped from the queue because their caller had given up.
     pub(crate) reads_dropped: Counter,
-    /// Times that this node began to catch up.
+    /// The number of times this node started to catch up.
     pub(crate) catch_ups: Counter,
-    /// Records, or parts of them, that a storage which had gone back held and the other owners had dropped.
-    pub(crate) went_back_dropped: Counter,
-    /// Records that this node fetched since it is to own them.
+    /// Records or versions removed from a rolled-back store because the other owners had collected them.
+    pub(crate) rollback_removed: Counter,
+    /// Records fetched in ownership changes.
     pub(crate) copied: Counter,
-    /// Bytes of these.
+    /// The size of those records.
     pub(crate) copied_bytes: Counter,
-    /// Records that this node dropped since it owns them no more.
+    /// Records deleted because this node no longer owns them.
     pub(crate) cleaned_up: Counter,
-    /// Reads of clients whose protocol has no siblings that found some.
+    /// Reads by Redis clients that found siblings and returned only one.
     pub(crate) siblings_left_out: Counter,
-    /// Keys with many siblings that were written here.
-    pub(crate) crowds: Crowds,
-    /// Slow requests, logged or not.
+    /// The highest recent sibling count.
+    pub(crate) sibling_peak: SiblingPeak,
+    /// Slow requests, whether or not they were logged.
     pub(crate) slow_requests: Counter,
-    /// Requests that are being worked on.
+    /// Requests in flight.
     pub(crate) requests_open: Gauge,
-    outcomes: [[Counter; Outcome::ALL.len()]; RequestKind::ALL.len()],
+    outcomes: [[Counter; RequestOutcome::ALL.len()]; RequestKind::ALL.len()],
     requests: [Histogram; RequestKind::ALL.len()],
     stages: [Histogram; Stage::ALL.len()],
-    storage: [Histogram; Call::ALL.len()],
-    storage_errors: [Counter; Call::ALL.len()],
+    storage: [Histogram; StorageCall::ALL.len()],
+    storage_errors: [Counter; StorageCall::ALL.len()],
 }
 
 impl Meters {
-    /// Counts an answered request.
-    pub(crate) fn answered(&self, kind: RequestKind, outcome: Outcome, took: Duration) {
+    /// Records a completed request.
+    pub(crate) fn record_request(&self, kind: RequestKind, outcome: RequestOutcome, elapsed: Duration) {
         self.outcomes[kind as usize][outcome as usize].increment();
-        self.requests[kind as usize].record(took);
+        self.requests[kind as usize].record(elapsed);
     }
 
-    /// Counts a stage of a request.
-    pub(crate) fn passed(&self, stage: Stage, took: Duration) {
-        self.stages[stage as usize].record(took);
+    /// Records the duration of a request stage.
+    pub(crate) fn record_stage(&self, stage: Stage, elapsed: Duration) {
+        self.stages[stage as usize].record(elapsed);
     }
 
-    /// Counts a call of the storage.
-    pub(crate) fn stored<T, E>(&self, call: Call, took: Duration, result: &Result<T, E>) {
-        self.storage[call as usize].record(took);
+    /// Records a storage call.
+    pub(crate) fn record_storage_call<T, E>(&self, call: StorageCall, elapsed: Duration, result: &Result<T, E>) {
+        self.storage[call as usize].record(elapsed);
         if result.is_err() {
             self.storage_errors[call as usize].increment();
         }
     }
 
-    /// Requests answered, by kind and outcome.
-    pub(crate) fn outcomes(&self, kind: RequestKind, outcome: Outcome) -> u64 {
+    /// Returns the number of completed requests with this kind and outcome.
+    pub(crate) fn outcomes(&self, kind: RequestKind, outcome: RequestOutcome) -> u64 {
         self.outcomes[kind as usize][outcome as usize].get()
     }
 
-    /// How long requests of a kind took.
+    /// Returns the latency histogram of a request kind.
     pub(crate) fn requests(&self, kind: RequestKind) -> &Histogram {
         &self.requests[kind as usize]
     }
 
-    /// How long a stage took.
+    /// Returns the latency histogram of a stage.
     pub(crate) fn stages(&self, stage: Stage) -> &Histogram {
         &self.stages[stage as usize]
     }
 
-    /// How long calls of the storage took.
-    pub(crate) fn storage(&self, call: Call) -> &Histogram {
+    /// Returns the latency histogram of a storage call.
+    pub(crate) fn storage(&self, call: StorageCall) -> &Histogram {
         &self.storage[call as usize]
     }
 
-    /// Calls of the storage that failed.
-    pub(crate) fn storage_errors(&self, call: Call) -> u64 {
+    /// Returns the number of failed storage calls.
+    pub(crate) fn storage_errors(&self, call: StorageCall) -> u64 {
         self.storage_errors[call as usize].get()
     }
 
-    /// The plain counters, each with the name it has in the status report and what it means.
+    /// Returns the plain counters, each with its name in the status report and its help text.
     pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 40] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
             ("scans", "Pages scanned through this node.", &self.scans),
-            ("forwarded", "Writes handed to another owner, since this node could not take them.", &self.forwarded),
+            ("forwarded", "Writes forwarded to another owner because this node could not coordinate them.", &self.forwarded),
             ("quorum_failures", "Reads and writes whose quorum was not met.", &self.quorum_failures),
             (
                 "replaced_again",
-                "Overwrites written twice, since the coordinator had missed versions.",
+                "Overwrites written a second time because the coordinator had missed versions.",
                 &self.replaced_again,
             ),
             ("consensus_operations", "Operations decided by this node's proposer.", &self.consensus_operations),
             ("consensus_fast_rounds", "Proposals sent without a prepare phase.", &self.consensus_fast_rounds),
             ("consensus_full_rounds", "Consensus rounds that needed a prepare phase.", &self.consensus_full_rounds),
             ("consensus_conflicts", "Rounds lost to another proposer or a stale replica.", &self.consensus_conflicts),
-            ("digest_mismatches", "Reads that met replicas in different states.", &self.digest_mismatches),
-            ("read_repairs", "Replicas that reads brought up to date.", &self.read_repairs),
-            ("hedges", "Reads sent to one more replica because another was slow.", &self.hedges),
-            ("stand_ins", "Writes taken to a stand-in for an owner.", &self.stand_ins),
-            ("late_writes", "Late copies of replaced writes, left out.", &self.late_twins),
-            ("hints_kept", "Hints made by this node as coordinator.", &self.hints_kept),
-            ("hints_delivered", "Hints that reached their owner.", &self.hints_delivered),
+            ("digest_mismatches", "Reads that found replicas in different states.", &self.digest_mismatches),
+            ("read_repairs", "Replicas updated by read repair.", &self.read_repairs),
+            ("hedges", "Reads sent to an extra replica because another was slow.", &self.hedges),
+            ("stand_ins", "Writes sent to a fallback node instead of an owner.", &self.fallback_writes),
+            ("late_writes", "Delayed duplicates of replaced writes that deduplication removed.", &self.late_duplicates),
+            ("hints_kept", "Hints created by this node as coordinator.", &self.hints_kept),
+            ("hints_delivered", "Hints delivered to their owner.", &self.hints_delivered),
             (
                 "hints_collapsed",
-                "Hints beyond storage.hints_max, for which the partition was marked.",
+                "Hints above storage.hints_max, which were collapsed into one hint per partition.",
                 &self.hints_collapsed,
             ),
             ("hints_refused", "Hints that could not be stored.", &self.hints_refused),
-            ("store_batches", "Batches of writes given to the storage.", &self.store_batches),
-            ("store_operations", "Writes in these batches.", &self.store_operations),
+            ("store_batches", "Write batches submitted to the storage engine.", &self.store_batches),
+            ("store_operations", "Operations in write batches.", &self.store_operations),
             ("records_damaged", "Records that failed their checksum.", &self.records_damaged),
-            ("sync_refused", "Records that anti-entropy could not bring over.", &self.sync_refused),
-            ("epoch_retries", "Batches decided anew because the storage epoch had changed.", &self.epoch_retries),
-            ("trees_built", "Partitions read to build their hash trees.", &self.trees_built),
-            ("trees_checked", "Partitions read again whose hash trees were right.", &self.trees_checked),
-            ("trees_corrected", "Partitions read again whose hash trees were wrong.", &self.trees_corrected),
+            ("sync_refused", "Records that anti-entropy failed to copy.", &self.sync_refused),
+            ("epoch_retries", "Write batches retried because the storage epoch had changed.", &self.epoch_retries),
+            ("trees_built", "Partitions scanned to build their hash trees.", &self.trees_built),
+            ("trees_checked", "Partitions rescanned whose hash trees were correct.", &self.trees_checked),
+            ("trees_corrected", "Partitions rescanned whose hash trees were wrong.", &self.trees_corrected),
             ("reaped", "Deleted and expired records that this node dropped.", &self.reaped),
             (
                 "values_stripped",
@@ -248,18 +247,18 @@ impl Meters {
                 "Rounds of dropping ended because a member was away, restarted or busy.",
                 &self.reap_broken_off,
             ),
-            ("reads_dropped", "Reads that nobody waited for any more at their turn.", &self.reads_dropped),
-            ("catch_ups", "Times that this node answered no reads until it had caught up.", &self.catch_ups),
+            ("reads_dropped", "Queued reads dropped because their caller had given up.", &self.reads_dropped),
+            ("catch_ups", "Times that this node stopped serving reads in order to catch up.", &self.catch_ups),
             (
                 "went_back_dropped",
-                "Records of a rolled-back storage that the other owners had dropped.",
-                &self.went_back_dropped,
+                "Records removed from a rolled-back store because the other owners had collected them.",
+                &self.rollback_removed,
             ),
-            ("copied", "Records fetched in changes of owners.", &self.copied),
-            ("copied_bytes", "Bytes of records fetched in changes of owners.", &self.copied_bytes),
+            ("copied", "Records fetched in ownership changes.", &self.copied),
+            ("copied_bytes", "Bytes of records fetched in ownership changes.", &self.copied_bytes),
             ("shed", "Deprecated name of cleaned_up.", &self.cleaned_up),
-            ("cleaned_up", "Records dropped after a change of owners, once the owners have them.", &self.cleaned_up),
-            ("siblings_left_out", "Reads of Redis clients that left siblings out.", &self.siblings_left_out),
+            ("cleaned_up", "Records deleted after an ownership change moved them to other nodes.", &self.cleaned_up),
+            ("siblings_left_out", "Reads by Redis clients that returned only the newest of several siblings.", &self.siblings_left_out),
             ("slow_requests", "Requests that took longer than log.slow_ms.", &self.slow_requests),
         ]
     }

@@ -3,17 +3,17 @@
 use tokio::time::Instant;
 
 use crate::placement::layout::{Layout, Vote};
-use crate::replication::transfer::state_file::{SavedLayout, Turn, save};
-use crate::replication::transfer::{ABSTINENCE, Mover, tasks};
+use crate::replication::transfer::state_file::{SavedLayout, WriteGuard, save};
+use crate::replication::transfer::{ABSTAIN_PERIOD, Rebalancer, tasks};
 use crate::wire::rpc::ServeError;
 
-impl Mover {
+impl Rebalancer {
     /// Persists `layout` and starts using it, unless the current layout is at least as new.
     pub(crate) async fn adopt(&self, layout: Layout) -> Result<(), ServeError> {
         if !layout.is_sound() {
-            return Err(ServeError::Invalid("this is no layout of a cluster".to_owned()));
+            return Err(ServeError::Invalid("the layout is invalid".to_owned()));
         }
-        let turn = self.ownership.writing.clone().lock_owned().await;
+        let guard = self.ownership.writing.clone().lock_owned().await;
         if layout.version <= self.view().version() {
             return Ok(());
         }
@@ -25,48 +25,48 @@ impl Mover {
             state.was_member |= layout.members().contains_key(&own) || before.layout().members().contains_key(&own);
             // This node may have lost its disk, and with it a vote on the next version, so it must abstain for a while.
             // That cannot apply if it was already running when version 1 arrived, or if it is only now joining.
-            let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTINENCE;
+            let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
             let may_have_voted = layout.current.has(&own);
             if before.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
-                state.abstains_until = Some(Instant::now() + ABSTINENCE);
+                state.abstains_until = Some(Instant::now() + ABSTAIN_PERIOD);
             }
             (state.was_member, state.copied, state.copied_in)
         };
 
-        let turn = self.keep_first_vote(turn).await?;
-        let kept = SavedLayout { layout: layout.clone(), was_member, copied, copied_in };
-        let turn = save(&self.ownership.files.layout, &kept, turn, &self.env).await?;
+        let guard = self.save_first_vote(guard).await?;
+        let saved = SavedLayout { layout: layout.clone(), was_member, copied, copied_in };
+        let guard = save(&self.ownership.files.layout, &saved, guard, &self.env).await?;
 
         let version = layout.version;
         let stage = layout.stage();
         let ended = tasks::ended_by(self, before.layout(), &layout);
-        let began = |layout: &Layout| layout.next.as_ref().map(|next| next.since);
-        if began(&layout) != began(before.layout()) {
+        let start_version = |layout: &Layout| layout.next.as_ref().map(|next| next.since);
+        if start_version(&layout) != start_version(before.layout()) {
             self.ownership.state().change_began_ms = self.env.wall_ms();
         }
 
         self.views.adopt(layout).map_err(|error| ServeError::Invalid(error.to_string()))?;
-        drop(turn);
+        drop(guard);
         if !ended.is_empty() {
             self.ownership.tasks.end(self, ended).await;
         }
 
-        tracing::info!(version, stage = stage.map_or("settled", |stage| stage.as_str()), "working by a new layout");
-        self.ownership.note_obstacles(Vec::new());
-        self.ownership.news.notify_one();
+        tracing::info!(version, stage = stage.map_or("settled", |stage| stage.as_str()), "adopted a new layout");
+        self.ownership.set_obstacles(Vec::new());
+        self.ownership.layout_changed.notify_one();
         Ok(())
     }
 
     /// Persists an empty vote if this node has never voted. This must precede saving a layout, because a layout file
     /// without a vote file is interpreted as a lost vote.
-    async fn keep_first_vote(&self, turn: Turn) -> Result<Turn, ServeError> {
+    async fn save_first_vote(&self, guard: WriteGuard) -> Result<WriteGuard, ServeError> {
         let first = {
             let state = self.ownership.state();
             (state.vote == Vote::default() && state.abstains_until.is_none()).then(Vote::default)
         };
         match first {
-            Some(vote) => save(&self.ownership.files.vote, &vote, turn, &self.env).await,
-            None => Ok(turn),
+            Some(vote) => save(&self.ownership.files.vote, &vote, guard, &self.env).await,
+            None => Ok(guard),
         }
     }
 }

@@ -20,86 +20,86 @@ use crate::replication::base::Base;
 use crate::replication::repair::sync;
 use crate::replication::replica::Cleanup;
 use crate::replication::replica::places::Owners;
-use crate::replication::transfer::{Mover, idle_pause, news, orphans, tasks};
+use crate::replication::transfer::{Rebalancer, poll_interval, wait_for_change, orphans, tasks};
 use crate::wire::sync::TreeId;
 
 /// The delay after a round that made progress. The remaining trees were usually blocked only briefly, by another
 /// exchange. The delay doubles up to the idle interval.
-const SOON: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The grace period between a layout settling and the first deletion. Coordinators that learn of the layout late still
 /// find the data on the previous owners.
-const SETTLING: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Runs the cleanup loop.
-pub(super) async fn run(mover: Arc<Mover>) {
-    let mover = &mover;
+pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
+    let rebalancer = &rebalancer;
     let mut redirected = 0;
-    let mut pause = idle_pause(mover);
-    let mut looked_at = mover.view();
+    let mut pause = poll_interval(rebalancer);
+    let mut last_view = rebalancer.view();
 
     loop {
-        news(mover, &looked_at, pause).await;
-        pause = (pause * 2).min(idle_pause(mover));
-        let view = mover.view();
-        let is_other = view.version() != looked_at.version();
-        looked_at = view.clone();
+        wait_for_change(rebalancer, &last_view, pause).await;
+        pause = (pause * 2).min(poll_interval(rebalancer));
+        let view = rebalancer.view();
+        let is_new_layout = view.version() != last_view.version();
+        last_view = view.clone();
 
         // Under the initial layout, no node has data left over from a change.
         if view.version() == 0 || view.layout().next.is_some() {
             continue;
         }
-        if is_other {
-            env::pause(SETTLING).await;
-            pause = SOON;
+        if is_new_layout {
+            env::pause(GRACE_PERIOD).await;
+            pause = RETRY_DELAY;
         }
 
         // Confirming rejects new requests under earlier layouts and waits for those in flight.
-        if let Err(error) = mover.confirm(view.version()).await {
-            tracing::debug!(%error, "nothing is dropped now");
+        if let Err(error) = rebalancer.confirm(view.version()).await {
+            tracing::debug!(%error, "failed to confirm the layout; postponing cleanup");
             continue;
         }
 
-        if redirected < view.version() && orphans::redirect(mover, &view).await {
+        if redirected < view.version() && orphans::redirect(rebalancer, &view).await {
             redirected = view.version();
         }
-        if !tasks::holds_cleanup(mover, view.version()) && round(mover, &view).await {
-            pause = SOON;
+        if !tasks::is_cleanup_paused(rebalancer, view.version()) && round(rebalancer, &view).await {
+            pause = RETRY_DELAY;
         }
     }
 }
 
 /// Deletes every tree that can be deleted now. Returns whether any tree was deleted.
-async fn round(mover: &Arc<Mover>, view: &ClusterView) -> bool {
+async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let version = view.version();
-    let trees = not_owned(mover, view);
-    let cleanup = &mover.ownership.cleanup;
+    let trees = not_owned(rebalancer, view);
+    let cleanup = &rebalancer.ownership.cleanup;
     if !trees.is_empty() {
-        cleanup.begin(version, (version, mover.replica.epoch()), mover.env.wall_ms());
-        cleanup.expect(trees.len());
+        cleanup.begin(version, (version, rebalancer.replica.epoch()), rebalancer.env.wall_ms());
+        cleanup.set_remaining(trees.len());
     }
 
-    let one = async |tree| {
-        let is_over = mover.view().version() != version || tasks::holds_cleanup(mover, version);
-        let gone = !is_over && clean_up(mover, view, tree).await;
-        if gone {
+    let clean_tree = async |tree| {
+        let is_cancelled = rebalancer.view().version() != version || tasks::is_cleanup_paused(rebalancer, version);
+        let deleted = !is_cancelled && clean_up(rebalancer, view, tree).await;
+        if deleted {
             cleanup.done(tree);
         }
-        gone
+        deleted
     };
 
-    let gone = run_concurrently(trees.into_iter().map(one), limits::CONCURRENT_COPIES_MAX);
-    let any = gone.fold(false, async |any, gone| any | gone).await;
-    cleanup.rest();
+    let deleted = run_concurrently(trees.into_iter().map(clean_tree), limits::CONCURRENT_COPIES_MAX);
+    let any = deleted.fold(false, async |any, deleted| any | deleted).await;
+    cleanup.mark_idle();
 
-    let is_news = mover.ownership.state().cleaned_up != version;
-    if is_news
-        && sync::all_trees_built(&mover.repairer)
-        && not_owned(mover, view).is_empty()
-        && mover.view().version() == version
+    let is_unfinished = rebalancer.ownership.state().cleaned_up != version;
+    if is_unfinished
+        && sync::all_trees_built(&rebalancer.repairer)
+        && not_owned(rebalancer, view).is_empty()
+        && rebalancer.view().version() == version
     {
-        mover.ownership.state().cleaned_up = version;
+        rebalancer.ownership.state().cleaned_up = version;
         if cleanup.progress().is_some_and(|progress| progress.since == version) {
-            tasks::cleanup_ended(mover).await;
+            tasks::cleanup_ended(rebalancer).await;
         }
     }
     any
@@ -121,65 +121,65 @@ fn not_owned(base: &Base, view: &ClusterView) -> Vec<TreeId> {
 }
 
 /// Hands a tree over to all of its owners and then deletes its records. Returns whether the tree is now empty.
-async fn clean_up(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> bool {
+async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> bool {
     let owners = Owners::of(view, tree).read;
     if owners.is_empty() {
         return false;
     }
 
-    let before = mover.replica.current_root(tree);
+    let before = rebalancer.replica.current_root(tree);
     for owner in owners {
-        if let Err(error) = sync::hand_over(&mover.repairer, *owner, tree).await {
-            tracing::debug!(node = %owner, partition = %tree.partition, %error, "an owner does not have all yet; nothing is dropped");
+        if let Err(error) = sync::hand_over(&rebalancer.repairer, *owner, tree).await {
+            tracing::debug!(node = %owner, partition = %tree.partition, %error, "failed to hand a partition over to an owner; keeping its records");
             return false;
         }
     }
 
-    if mover.replica.current_root(tree) != before {
-        tracing::debug!(partition = %tree.partition, "something came in that the owners were not given; nothing is dropped");
+    if rebalancer.replica.current_root(tree) != before {
+        tracing::debug!(partition = %tree.partition, "the partition changed during the handover; keeping its records");
         return false;
     }
 
-    match drop_records(mover, view, tree).await {
+    match drop_records(rebalancer, view, tree).await {
         Ok(0) => {}
-        Ok(dropped) => tracing::debug!(partition = %tree.partition, dropped, "what its owners have was dropped"),
-        Err(why) => tracing::debug!(partition = %tree.partition, why, "not all was dropped that could be"),
+        Ok(dropped) => tracing::debug!(partition = %tree.partition, dropped, "deleted records that were handed over"),
+        Err(error) => tracing::debug!(partition = %tree.partition, error, "failed to delete records that were handed over"),
     }
-    mover.replica.current_root(tree) == Some(0)
+    rebalancer.replica.current_root(tree) == Some(0)
 }
 
 /// Deletes the records that belong to the tree, and returns their number.
-async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> Result<usize, String> {
+async fn drop_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> Result<usize, String> {
     let members: Vec<NodeId> = view.others().collect();
-    let copies = mover.replica.trees().copies();
+    let copies = rebalancer.replica.trees().copies();
     let mut dropped = 0;
     let page = (limits::BACKGROUND_DROP_STEP, limits::SYNC_BYTES);
-    let mut walk = mover.replica.walk(tree.partition, page).paced(&mover.pace, &mover.meters);
+    let mut walk = rebalancer.replica.walk(tree.partition, page).paced(&rebalancer.pace, &rebalancer.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
         // This guard makes the confirmation of a newer layout wait for the page. Under that layout, this node may own
         // the records again.
-        let _by_layout = mover.by_layout.begin();
-        if mover.view().version() != view.version() {
-            return Err("owners are changing".to_owned());
+        let _layout_guard = rebalancer.layout_users.begin();
+        if rebalancer.view().version() != view.version() {
+            return Err("the layout has changed".to_owned());
         }
 
         let counted = |key: &[u8]| crate::replication::replica::trees::copies_of(&copies, key) == Some(tree.copies);
         let drops = records.into_iter().filter(|(key, _)| counted(key)).filter_map(|(key, stored)| {
             let digest = record::digest(&stored)?;
             let size = key.len() + stored.len();
-            let storage_key = mover.places.storage_key_in(tree.partition, key)?;
+            let storage_key = rebalancer.locator.storage_key_in(tree.partition, key)?;
             Some((size, Cleanup { storage_key, digest, hint_targets: members.clone() }))
         });
         let (sizes, drops): (Vec<usize>, Vec<Cleanup>) = drops.unzip();
 
-        let outcomes = join_all(drops.into_iter().map(|cleanup| mover.replica.clean_up(cleanup))).await;
-        let gone = outcomes.iter().zip(sizes).filter(|(outcome, _)| matches!(outcome, Ok(true)));
-        let (records, bytes) = gone.fold((0, 0), |(records, bytes), (_, size)| (records + 1, bytes + size));
+        let outcomes = join_all(drops.into_iter().map(|cleanup| rebalancer.replica.clean_up(cleanup))).await;
+        let deleted = outcomes.iter().zip(sizes).filter(|(outcome, _)| matches!(outcome, Ok(true)));
+        let (records, bytes) = deleted.fold((0, 0), |(records, bytes), (_, size)| (records + 1, bytes + size));
 
         dropped += records;
-        mover.ownership.cleanup.moved(records as u64, bytes as u64);
-        mover.meters.cleaned_up.count(records);
+        rebalancer.ownership.cleanup.moved(records as u64, bytes as u64);
+        rebalancer.meters.cleaned_up.count(records);
         if let Some(Err(error)) = outcomes.into_iter().find(Result::is_err) {
             return Err(error.to_string());
         }

@@ -23,97 +23,97 @@ use crate::placement::layout::Stage;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::sync;
-use crate::replication::transfer::{Mover, ask_by_name, idle_pause, news};
+use crate::replication::transfer::{Rebalancer, request_by_name, poll_interval, wait_for_change};
 use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::sync::TreeId;
 
 /// The delay after a failed fetch.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The polling interval while the local hash tree is being built.
-const READING: Duration = Duration::from_millis(50);
+const TREE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout for an owner to adopt or confirm the layout.
-const CONFIRM_PATIENCE: Duration = Duration::from_secs(15);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the copy loop.
-pub(super) async fn run(mover: Arc<Mover>) {
-    let mover = &mover;
+pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
+    let rebalancer = &rebalancer;
     loop {
-        let view = mover.view();
+        let view = rebalancer.view();
         let is_due = view.layout().stage() == Some(Stage::Copying)
-            && mover.report().copied < view.version()
-            && view.layout().next.as_ref().is_some_and(|next| next.placement.has(&mover.own_name()))
-            && !mover.ownership.tasks.holds_copying(&view);
+            && rebalancer.report().copied < view.version()
+            && view.layout().next.as_ref().is_some_and(|next| next.placement.has(&rebalancer.own_name()))
+            && !rebalancer.ownership.tasks.is_copy_paused(&view);
 
         let pause =
-            if is_due { if copy(mover, &view).await { Duration::ZERO } else { PAUSE } } else { idle_pause(mover) };
-        mover.ownership.copying.rest();
-        news(mover, &view, pause).await;
+            if is_due { if copy(rebalancer, &view).await { Duration::ZERO } else { RETRY_DELAY } } else { poll_interval(rebalancer) };
+        rebalancer.ownership.copying.mark_idle();
+        wait_for_change(rebalancer, &view, pause).await;
     }
 }
 
 /// Fetches all gained trees. Returns whether the copy is complete.
-async fn copy(mover: &Arc<Mover>, view: &Arc<ClusterView>) -> bool {
+async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
     // Deletions started under an earlier layout must finish before the local trees can be trusted.
-    if let Err(error) = mover.confirm(view.version()).await {
-        tracing::debug!(%error, "nothing is copied yet");
+    if let Err(error) = rebalancer.confirm(view.version()).await {
+        tracing::debug!(%error, "failed to confirm the layout; postponing the copy");
         return false;
     }
 
-    let epoch = mover.replica.epoch();
-    let gained = gained(mover.id, view);
+    let epoch = rebalancer.replica.epoch();
+    let gained = gained(rebalancer.id, view);
     let version = view.version();
     let since = view.layout().next.as_ref().map_or(version, |next| next.since);
-    mover.ownership.copying.begin(since, (version, epoch), mover.env.wall_ms());
-    let left = gained.iter().filter(|want| !mover.ownership.copying.is_done(version, want.tree)).count();
-    mover.ownership.copying.expect(left);
+    rebalancer.ownership.copying.begin(since, (version, epoch), rebalancer.env.wall_ms());
+    let left = gained.iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree)).count();
+    rebalancer.ownership.copying.set_remaining(left);
 
-    let mut ready = confirmed_owners(mover, view, &gained).await;
-    let promises = open_promises(mover, &mut ready).await;
+    let mut ready = confirmed_owners(rebalancer, view, &gained).await;
+    let promises = open_promises(rebalancer, &mut ready).await;
     for promises in promises {
-        if let Err(error) = mover.replica.inherit(promises).await {
+        if let Err(error) = rebalancer.replica.inherit(promises).await {
             tracing::warn!(%error, "failed to take over the promises of a previous owner; will retry");
             return false;
         }
     }
 
-    let one = async |want: Gained| {
-        let done = fetch(mover, view, &want, &ready).await;
+    let fetch_tree = async |target: GainedTree| {
+        let done = fetch(rebalancer, view, &target, &ready).await;
         if done {
-            mover.ownership.copying.done(want.tree);
+            rebalancer.ownership.copying.done(target.tree);
         }
         done
     };
 
-    let open = gained.into_iter().filter(|want| !mover.ownership.copying.is_done(version, want.tree));
-    let mut outcomes = Box::pin(run_concurrently(open.map(one), limits::CONCURRENT_COPIES_MAX));
+    let remaining = gained.into_iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree));
+    let mut outcomes = Box::pin(run_concurrently(remaining.map(fetch_tree), limits::CONCURRENT_COPIES_MAX));
     let mut all = true;
     while let Some(done) = outcomes.next().await {
         all &= done;
-        if mover.view().version() != view.version() {
+        if rebalancer.view().version() != view.version() {
             return false;
         }
     }
     drop(outcomes);
 
     // A new epoch means that the store may have lost fetched data, so the copy must be repeated.
-    if !all || mover.replica.epoch() != epoch {
+    if !all || rebalancer.replica.epoch() != epoch {
         return false;
     }
 
     // The fetched records must be durable before the copy is reported as complete.
-    if let Err(error) = mover.replica.flush().await {
-        tracing::warn!(%error, "what was fetched cannot be made safe; tried again");
+    if let Err(error) = rebalancer.replica.flush().await {
+        tracing::warn!(%error, "failed to flush the fetched records; will retry");
         return false;
     }
 
-    match mover.note_copied(view.version(), epoch).await {
+    match rebalancer.record_copied(view.version(), epoch).await {
         Ok(()) => {
-            tracing::info!(version = view.version(), "all that this node is to own is here");
+            tracing::info!(version = view.version(), "finished copying the data that this node will own");
             true
         }
         Err(error) => {
-            tracing::warn!(%error, "that all is here cannot be noted; tried again");
+            tracing::warn!(%error, "failed to record that the copy is complete; will retry");
             false
         }
     }
@@ -121,16 +121,16 @@ async fn copy(mover: &Arc<Mover>, view: &Arc<ClusterView>) -> bool {
 
 /// A tree to fetch.
 #[derive(Debug, Clone)]
-pub(super) struct Gained {
+pub(super) struct GainedTree {
     tree: TreeId,
     /// The current owners, excluding this node and members that were declared dead.
     owners: Vec<NodeId>,
     /// The number of owners to synchronize with, chosen so that they intersect every write quorum.
-    enough: usize,
+    sources_needed: usize,
 }
 
 /// Returns the number of trees that this node gains, or 0 outside the `Spreading` and `Copying` stages.
-pub(super) fn wanted(base: &Base) -> usize {
+pub(super) fn gained_count(base: &Base) -> usize {
     let view = base.view();
     match view.layout().stage() {
         Some(Stage::Spreading | Stage::Copying) => gained(base.id, &view).len(),
@@ -142,7 +142,7 @@ pub(super) fn wanted(base: &Base) -> usize {
 ///
 /// A write may be missing on up to N - W current owners. While N is unchanged, the next quorums tolerate this as the
 /// current ones do, so a node that already owns a partition fetches it only if the replica count changes.
-pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<Gained> {
+pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<GainedTree> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
     for copies in view.all_copies() {
@@ -158,9 +158,9 @@ pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<Gained> {
             let needed = (before.len() + 1).saturating_sub(w).max(1) - usize::from(owns);
             let others = before.iter().copied().filter(|node| *node != own && !dead.contains(node));
             let owners: Vec<NodeId> = others.collect();
-            let enough = needed.min(owners.len());
-            if enough > 0 || !owns {
-                gained.push(Gained { tree: TreeId { partition, copies }, owners, enough });
+            let sources_needed = needed.min(owners.len());
+            if sources_needed > 0 || !owns {
+                gained.push(GainedTree { tree: TreeId { partition, copies }, owners, sources_needed });
             }
         }
     }
@@ -169,30 +169,30 @@ pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<Gained> {
 
 /// Returns the smallest write quorum among the namespaces with this replica count.
 fn least_write_quorum(view: &ClusterView, copies: Copies) -> usize {
-    let alike = view.namespaces().filter(|(name, _)| view.copies(name) == Some(copies));
-    alike.map(|(_, policy)| policy.w.needed(policy.n).map_or(1, usize::from)).min().unwrap_or(1)
+    let matching = view.namespaces().filter(|(name, _)| view.copies(name) == Some(copies));
+    matching.map(|(_, policy)| policy.w.needed(policy.n).map_or(1, usize::from)).min().unwrap_or(1)
 }
 
 /// Asks the current owners to confirm the layout, and returns those that did. They now reject writes from coordinators
 /// that do not also write to this node.
-async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[Gained]) -> BTreeSet<NodeId> {
-    let owners: BTreeSet<NodeId> = gained.iter().flat_map(|want| want.owners.iter().copied()).collect();
+async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
+    let owners: BTreeSet<NodeId> = gained.iter().flat_map(|target| target.owners.iter().copied()).collect();
     let mut ready = BTreeSet::new();
     for owner in owners {
         let name = view.name_of(owner);
-        let told =
-            ask_by_name(base, &name, LayoutRequest::Tell(Box::new(view.layout().clone())), CONFIRM_PATIENCE).await;
-        let answer = match told {
-            Ok(_) => ask_by_name(base, &name, LayoutRequest::Confirm(view.version()), CONFIRM_PATIENCE).await,
+        let sent =
+            request_by_name(base, &name, LayoutRequest::Tell(Box::new(view.layout().clone())), CONFIRM_TIMEOUT).await;
+        let response = match sent {
+            Ok(_) => request_by_name(base, &name, LayoutRequest::Confirm(view.version()), CONFIRM_TIMEOUT).await,
             Err(error) => Err(error),
         };
 
-        match answer {
+        match response {
             Ok(LayoutReply::Report(report)) if report.confirmed >= view.version() => {
                 ready.insert(owner);
             }
-            Ok(_) => tracing::debug!(%name, "an owner does not work by the layout yet"),
-            Err(error) => tracing::debug!(%name, error = error.reason, "an owner cannot be copied from now"),
+            Ok(_) => tracing::debug!(%name, "an owner has not confirmed the layout yet"),
+            Err(error) => tracing::debug!(%name, error = error.reason, "failed to get an owner's confirmation of the layout"),
         }
     }
     ready
@@ -215,30 +215,30 @@ async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced
 }
 
 /// Synchronizes a tree with its ready owners. Returns whether enough of them succeeded.
-async fn fetch(mover: &Arc<Mover>, view: &ClusterView, want: &Gained, ready: &BTreeSet<NodeId>) -> bool {
-    let is_over = || mover.view().version() != view.version() || mover.ownership.tasks.holds_copying(&mover.view());
+async fn fetch(rebalancer: &Arc<Rebalancer>, view: &ClusterView, target: &GainedTree, ready: &BTreeSet<NodeId>) -> bool {
+    let is_cancelled = || rebalancer.view().version() != view.version() || rebalancer.ownership.tasks.is_copy_paused(&rebalancer.view());
     // On a cluster's first change and after a split, the local tree must first be built from the store.
-    while mover.replica.current_root(want.tree).is_none() {
-        if is_over() {
+    while rebalancer.replica.current_root(target.tree).is_none() {
+        if is_cancelled() {
             return false;
         }
-        pause(READING).await;
+        pause(TREE_POLL_INTERVAL).await;
     }
 
     let mut compared = 0;
-    for owner in want.owners.iter().filter(|owner| ready.contains(owner)) {
-        if is_over() {
+    for owner in target.owners.iter().filter(|owner| ready.contains(owner)) {
+        if is_cancelled() {
             return false;
         }
-        match sync::fetch(&mover.repairer, *owner, want.tree).await {
+        match sync::fetch(&rebalancer.repairer, *owner, target.tree).await {
             Ok(_) => compared += 1,
             Err(error) => {
-                tracing::debug!(node = %owner, partition = %want.tree.partition, %error, "not copied yet");
-                pause(PAUSE).await;
+                tracing::debug!(node = %owner, partition = %target.tree.partition, %error, "failed to copy a partition; will retry");
+                pause(RETRY_DELAY).await;
             }
         }
     }
-    compared >= want.enough
+    compared >= target.sources_needed
 }
 
 #[cfg(test)]
@@ -275,7 +275,7 @@ mod tests {
     /// A write may be on any W of the current owners. After the copy, every read quorum of the next owners must contain
     /// it.
     #[test]
-    fn whatever_the_numbers_of_copies_no_quorum_of_the_next_owners_lacks_a_write() {
+    fn every_next_quorum_contains_each_write() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {
             let now = pair / 5 + 1;
             let next = pair % 5 + 1;
@@ -283,14 +283,14 @@ mod tests {
             let copies = Copies { now, next };
             let (quorum, r) = (usize::from(now / 2 + 1), usize::from(next / 2 + 1));
             let wants = |owner: &NodeId| (*owner, gained(*owner, &view));
-            let wants: BTreeMap<NodeId, Vec<Gained>> = view.members().keys().map(wants).collect();
+            let wants: BTreeMap<NodeId, Vec<GainedTree>> = view.members().keys().map(wants).collect();
             for partition in view.info().partitions.iter() {
                 let before = view.ring(copies).unwrap().preference_list(partition);
                 let after = view.other_ring(copies).unwrap().preference_list(partition);
                 let may_lack = before.len().saturating_sub(quorum);
                 let lacking = after.iter().filter(|owner| {
-                    let wanted = wants[*owner].iter().find(|want| want.tree.partition == partition);
-                    let compared = wanted.map_or(0, |want| want.enough) + usize::from(before.contains(owner));
+                    let wanted = wants[*owner].iter().find(|target| target.tree.partition == partition);
+                    let compared = wanted.map_or(0, |target| target.sources_needed) + usize::from(before.contains(owner));
                     compared <= may_lack
                 });
                 let lacking = lacking.count().min(may_lack);

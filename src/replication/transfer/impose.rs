@@ -1,7 +1,7 @@
 //! Forces a change from a single node after a majority of the voters is permanently lost.
 //!
 //! A node cannot distinguish a lost majority from one that is partitioned away and still running, so an administrator
-//! must request this explicitly. It is allowed only for removing or replacing an unreachable member, and only while no
+//! must request this explicitly. It is allowed only for removing or replacing a member that is down, and only while no
 //! majority is reachable.
 //!
 //! If the administrator was wrong, both sides accept writes until they reconnect. All nodes then adopt the imposed
@@ -16,75 +16,76 @@ use futures_util::future::join_all;
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, ChangeError, Layout};
 use crate::replication::base::Base;
-use crate::replication::transfer::propose::{PATIENCE, ProposeError, spread};
-use crate::replication::transfer::{Mover, ask_by_name};
+use crate::replication::transfer::propose::{VOTE_TIMEOUT, ProposeError, announce};
+use crate::replication::transfer::{Rebalancer, request_by_name};
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::ServeError;
 
 /// Imposes the layout that `make` returns, without a vote. If the previous change is still in its final stage, this
-/// only marks the failed member as dead, so that the previous change can complete.
+/// only marks the lost member as dead, so that the previous change can complete.
 pub(super) async fn impose(
-    mover: &Arc<Mover>,
+    rebalancer: &Arc<Rebalancer>,
     change: &Change,
     make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
 ) -> Result<Layout, ProposeError> {
-    let known = mover.view().layout().clone();
-    let answering = answering(mover, &known).await;
-    check(&mover.own_name(), change, &known, &answering)?;
+    let known = rebalancer.view().layout().clone();
+    let responding = responding(rebalancer, &known).await;
+    check(&rebalancer.own_name(), change, &known, &responding)?;
     // A newer layout arrived while the members were probed, so the checks above are stale.
-    if mover.view().version() > known.version {
-        return Err(ChangeError::NotWithoutMajority("the layout has just changed: look at it again".to_owned()).into());
+    if rebalancer.view().version() > known.version {
+        return Err(ChangeError::NotWithoutMajority("the layout has just changed; check it and try again".to_owned()).into());
     }
 
     let wanted = match make(&known) {
         Err(ChangeError::Busy) => change.give_up(&known).map_err(|_| ChangeError::Busy)?,
         outcome => outcome?,
     };
-    let imposed = wanted.imposed_by(mover.id);
+    let imposed = wanted.imposed_by(rebalancer.id);
 
     tracing::warn!(
         change = change.describe(),
         version = imposed.version,
-        answering = answering.len(),
+        responding = responding.len(),
         voters = known.voters().count(),
-        "an administrator has the layout changed without a majority"
+        "an administrator forced a layout change without a majority"
     );
 
-    let undone = |error: ServeError| ProposeError::Undecided(error.to_string());
-    mover.adopt(imposed.clone()).await.map_err(undone)?;
-    spread(mover, &known, &imposed).await;
+    let undecided = |error: ServeError| ProposeError::Undecided(error.to_string());
+    rebalancer.adopt(imposed.clone()).await.map_err(undecided)?;
+    announce(rebalancer, &known, &imposed).await;
     Ok(imposed)
 }
 
 /// Probes all members and returns those that respond, including this node.
-async fn answering(base: &Base, known: &Layout) -> BTreeSet<NodeName> {
+async fn responding(base: &Base, known: &Layout) -> BTreeSet<NodeName> {
     let own = base.own_name();
-    let asked = known.members().into_keys().map(async |name| {
-        let answers = *name == own || ask_by_name(base, name, LayoutRequest::Show, PATIENCE).await.is_ok();
-        answers.then(|| name.clone())
+    let probes = known.members().into_keys().map(async |name| {
+        let responds = *name == own || request_by_name(base, name, LayoutRequest::Show, VOTE_TIMEOUT).await.is_ok();
+        responds.then(|| name.clone())
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Checks whether `own` may impose the change, given the members that respond.
-fn check(own: &NodeName, change: &Change, known: &Layout, answering: &BTreeSet<NodeName>) -> Result<(), ChangeError> {
+fn check(own: &NodeName, change: &Change, known: &Layout, responding: &BTreeSet<NodeName>) -> Result<(), ChangeError> {
     let Some(gone) = change.gives_up() else {
-        let why = "it is for `remove` and `replace` of members that are gone for good; then a majority of those who are left can agree on anything else";
-        return Err(ChangeError::NotWithoutMajority(why.to_owned()));
+        let reason = "it applies only to `remove` and `replace` of members that are permanently lost; afterwards, a majority of \
+         the remaining members can make other changes";
+        return Err(ChangeError::NotWithoutMajority(reason.to_owned()));
     };
 
     let voters: Vec<&NodeName> = known.voters().collect();
     if !voters.contains(&own) {
-        return Err(ChangeError::NotWithoutMajority(format!("{own} owns no data; ask a node that does with --node")));
+        return Err(ChangeError::NotWithoutMajority(format!("{own} owns no data; use --node to choose a node that does")));
     }
-    if answering.contains(gone) {
-        return Err(ChangeError::NotWithoutMajority(format!("{gone} answers")));
+    if responding.contains(gone) {
+        return Err(ChangeError::NotWithoutMajority(format!("{gone} is responding")));
     }
 
-    let up = voters.iter().filter(|name| answering.contains(**name)).count();
+    let up = voters.iter().filter(|name| responding.contains(**name)).count();
     if up * 2 > voters.len() {
-        let why = format!("{up} of {} members answer, which can agree on it: ask without it", voters.len());
-        return Err(ChangeError::NotWithoutMajority(why));
+        let reason = format!("{up} of {} members are responding, which is a majority; retry without the flag", voters.len());
+        return Err(ChangeError::NotWithoutMajority(reason));
     }
     Ok(())
 }
@@ -109,17 +110,17 @@ mod tests {
         Layout::founding(Placement { roles, copies: Default::default(), partitions })
     }
 
-    fn checked(own: &str, change: &Change, answering: &[&str]) -> Result<(), String> {
-        let answering = answering.iter().map(|each| name(each)).collect();
-        check(&name(own), change, &founded_by(&["a", "b", "c"]), &answering).map_err(|error| error.to_string())
+    fn checked(own: &str, change: &Change, responding: &[&str]) -> Result<(), String> {
+        let responding = responding.iter().map(|each| name(each)).collect();
+        check(&name(own), change, &founded_by(&["a", "b", "c"]), &responding).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn only_members_that_do_not_answer_are_given_up_and_only_where_no_majority_does() {
+    fn requires_a_lost_member_and_no_majority() {
         let remove = Change::Remove { name: name("c") };
         assert_eq!(checked("a", &remove, &["a"]), Ok(()));
-        assert!(checked("a", &remove, &["a", "b"]).unwrap_err().contains("2 of 3 members answer"));
-        assert!(checked("a", &remove, &["a", "c"]).unwrap_err().contains("c answers"));
+        assert!(checked("a", &remove, &["a", "b"]).unwrap_err().contains("2 of 3 members are responding"));
+        assert!(checked("a", &remove, &["a", "c"]).unwrap_err().contains("c is responding"));
         assert!(checked("d", &remove, &["d"]).unwrap_err().contains("d owns no data"));
         assert!(
             checked("a", &Change::Leave { name: name("c") }, &["a"]).unwrap_err().contains("`remove` and `replace`")

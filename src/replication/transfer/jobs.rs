@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::replication::transfer::{Joining, Mover, cleanup, copy, join, lead};
+use crate::replication::transfer::{JoinRole, Rebalancer, cleanup, copy, join, lead};
 
 /// Starts the jobs. The join job runs only if `joining` is given.
-pub(crate) fn start(mover: &Arc<Mover>, joining: Option<Joining>) {
-    mover.env.job("lead", lead::run(mover.clone()));
-    mover.env.job("copy", copy::run(mover.clone()));
-    mover.env.job("cleanup", cleanup::run(mover.clone()));
+pub(crate) fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>) {
+    rebalancer.env.job("lead", lead::run(rebalancer.clone()));
+    rebalancer.env.job("copy", copy::run(rebalancer.clone()));
+    rebalancer.env.job("cleanup", cleanup::run(rebalancer.clone()));
     if let Some(joining) = joining {
-        mover.env.job("join", join::run(mover.clone(), joining));
+        rebalancer.env.job("join", join::run(rebalancer.clone(), joining));
     }
 }

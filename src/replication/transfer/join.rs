@@ -8,16 +8,16 @@ use tokio::time::Instant;
 use crate::common::env::{Backoff, pause};
 use crate::model::types::Zone;
 use crate::placement::layout::Change;
-use crate::replication::transfer::{Mover, propose};
+use crate::replication::transfer::{Rebalancer, propose};
 
 /// The initial and maximum backoff between attempts.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 /// The timeout for one attempt to get the join agreed.
-const PATIENCE: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The role that a node requests when it joins.
 #[derive(Debug, Clone)]
-pub struct Joining {
+pub struct JoinRole {
     /// The advertised host and port of the node's data plane.
     pub quic: String,
     /// The node's failure zone.
@@ -28,26 +28,27 @@ pub struct Joining {
 
 /// Retries the join until this node is in the layout. A former member does not rejoin, because it was removed on
 /// purpose.
-pub(super) async fn run(mover: Arc<Mover>, Joining { quic, zone, weight }: Joining) {
-    let name = mover.own_name();
-    let order = Change::Join { name: name.clone(), quic, zone, weight };
-    let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
-    let mut rng = mover.env.rng("ownership/join");
+pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weight }: JoinRole) {
+    let name = rebalancer.own_name();
+    let change = Change::Join { name: name.clone(), quic, zone, weight };
+    let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
+    let mut rng = rebalancer.env.rng("ownership/join");
 
     loop {
-        if mover.view().layout().members().contains_key(&name) {
+        if rebalancer.view().layout().members().contains_key(&name) {
             return;
         }
-        if mover.ownership.state().was_member {
+        if rebalancer.ownership.state().was_member {
             tracing::warn!(
-                "this node has no share of the data any more, and does not ask for one by itself: `dynamomini cluster join {name}`"
+                "this node was removed from the layout and will not rejoin automatically; to add it again, run \
+                 `dynamomini cluster join {name}`"
             );
             return;
         }
 
-        match propose::join(&mover, &order, Instant::now() + PATIENCE).await {
-            Ok(layout) => return tracing::info!(version = layout.version, "this node is to get its share of the data"),
-            Err(error) => tracing::info!(%error, "this node has no share of the data yet; it asks again"),
+        match propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await {
+            Ok(layout) => return tracing::info!(version = layout.version, "join accepted; this node will receive its share of the data"),
+            Err(error) => tracing::info!(%error, "failed to join the layout; will retry"),
         }
         pause(backoff.next(&mut rng)).await;
     }

@@ -20,58 +20,58 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{Consistency, NodeId, NodeName};
 use crate::placement::layout::{self, ChangeError, Layout, LeaderView, Obstacle, Progress, Report};
 use crate::placement::view::ClusterView;
-use crate::replication::transfer::{Mover, ask_by_name, ask_node, copy, propose};
+use crate::replication::transfer::{Rebalancer, request_by_name, request_node, copy, propose};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
 /// The polling interval during a change.
-const TICK: Duration = Duration::from_millis(250);
+const CHANGE_INTERVAL: Duration = Duration::from_millis(250);
 /// The polling interval while no change is in progress.
-const SETTLED: Duration = Duration::from_secs(30);
+const SETTLED_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which an idle process polls for a newer layout. Each poll wakes two nodes several times.
-const ASK_WHEN_CALM: Duration = Duration::from_secs(240);
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(240);
 /// The timeout for a report.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a member to finish the operations that it started under an earlier layout.
-const CONFIRM_PATIENCE: Duration = Duration::from_secs(15);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for agreeing on the next stage.
-const DECIDE_PATIENCE: Duration = Duration::from_secs(10);
+const DECIDE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the loop that leads changes and polls for newer layouts.
-pub(super) async fn run(mover: Arc<Mover>) {
-    let mover = &mover;
+pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
+    let rebalancer = &rebalancer;
     let mut leader = Leader::default();
     // A layout may have been decided while this node was down, so the first poll follows shortly.
-    pause(TICK).await;
-    let mut heard = None;
+    pause(CHANGE_INTERVAL).await;
+    let mut last_refresh = None;
     let mut linked = Vec::new();
 
     loop {
-        let is_settled = leader.step(mover).await;
-        let pause = if is_settled { SETTLED } else { TICK };
+        let is_settled = leader.step(rebalancer).await;
+        let pause = if is_settled { SETTLED_INTERVAL } else { CHANGE_INTERVAL };
         let is_recent = |at: Instant| match is_settled {
-            true => mover.env.is_idle_since(at) && at.elapsed() < ASK_WHEN_CALM,
-            false => at.elapsed() <= PATIENCE,
+            true => rebalancer.env.is_idle_since(at) && at.elapsed() < IDLE_REFRESH_INTERVAL,
+            false => at.elapsed() <= REPORT_TIMEOUT,
         };
-        if !heard.is_some_and(is_recent) {
-            let before = std::mem::replace(&mut linked, mover.peers.linked());
-            refresh(mover, &to_ask(&linked, &before), heard.is_some()).await;
-            heard = Some(Instant::now());
+        if !last_refresh.is_some_and(is_recent) {
+            let before = std::mem::replace(&mut linked, rebalancer.peers.linked());
+            refresh(rebalancer, &refresh_candidates(&linked, &before), last_refresh.is_some()).await;
+            last_refresh = Some(Instant::now());
         }
 
         tokio::select! {
             biased;
-            () = mover.ownership.news.notified() => {}
-            () = mover.peers.outdated.notified() => heard = None,
-            () = mover.env.tick(pause) => {}
+            () = rebalancer.ownership.layout_changed.notified() => {}
+            () = rebalancer.peers.outdated.notified() => last_refresh = None,
+            () = rebalancer.env.tick(pause) => {}
         }
     }
 }
 
 /// Returns the newly connected peers, or all connected peers if none is new. Peers that stayed connected were on this
 /// node's side of any network partition, and may be equally out of date.
-fn to_ask(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
-    let back: Vec<NodeId> = linked.iter().filter(|node| !before.contains(node)).copied().collect();
-    if back.is_empty() { linked.to_vec() } else { back }
+fn refresh_candidates(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
+    let reconnected: Vec<NodeId> = linked.iter().filter(|node| !before.contains(node)).copied().collect();
+    if reconnected.is_empty() { linked.to_vec() } else { reconnected }
 }
 
 /// Fetches and adopts the layout of a random node in `others`. The node need not be a known member, because all known
@@ -79,24 +79,24 @@ fn to_ask(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
 ///
 /// A routine poll requests only the version first. A layout grows with the cluster and would dominate the traffic of an
 /// idle node.
-async fn refresh(mover: &Arc<Mover>, others: &[NodeId], is_routine: bool) {
+async fn refresh(rebalancer: &Arc<Rebalancer>, others: &[NodeId], is_routine: bool) {
     if others.is_empty() {
         return;
     }
-    let other = others[mover.env.rng("ownership/refresh").random_range(0..others.len())];
+    let other = others[rebalancer.env.rng("ownership/refresh").random_range(0..others.len())];
 
     if is_routine {
         // Confirming version 0 has no effect, so this only requests a report.
-        match ask_node(&mover.peers, other, LayoutRequest::Confirm(0), PATIENCE).await {
-            Ok(LayoutReply::Report(report)) if report.adopted > mover.view().version() => {}
+        match request_node(&rebalancer.peers, other, LayoutRequest::Confirm(0), REPORT_TIMEOUT).await {
+            Ok(LayoutReply::Report(report)) if report.adopted > rebalancer.view().version() => {}
             _ => return,
         }
     }
 
-    if let Ok(LayoutReply::Show(shown)) = ask_node(&mover.peers, other, LayoutRequest::Show, PATIENCE).await
-        && let Err(error) = mover.adopt(shown.layout).await
+    if let Ok(LayoutReply::Show(shown)) = request_node(&rebalancer.peers, other, LayoutRequest::Show, REPORT_TIMEOUT).await
+        && let Err(error) = rebalancer.adopt(shown.layout).await
     {
-        tracing::warn!(node = %other, %error, "the layout of a member cannot be used");
+        tracing::warn!(node = %other, %error, "failed to adopt a member's layout");
     }
 }
 
@@ -111,8 +111,8 @@ struct Leader {
 
 impl Leader {
     /// Performs the next step if this node is the leader. Returns whether there is nothing to do for now.
-    async fn step(&mut self, mover: &Arc<Mover>) -> bool {
-        let view = mover.view();
+    async fn step(&mut self, rebalancer: &Arc<Rebalancer>) -> bool {
+        let view = rebalancer.view();
         let layout = view.layout();
         if layout.version != self.version {
             *self = Self { version: layout.version, ..Self::default() };
@@ -121,88 +121,88 @@ impl Leader {
         if self.settled || layout.version == 0 {
             return true;
         }
-        if first_that_is_up(&mover.peers, &view) != Some(mover.id) {
+        if leader_of(&rebalancer.peers, &view) != Some(rebalancer.id) {
             return layout.next.is_none();
         }
 
-        self.ask_members(mover, layout).await;
+        self.collect_reports(rebalancer, layout).await;
         let failed: Vec<NodeName> = view
             .members()
             .iter()
-            .filter(|(node, _)| mover.peer(**node).is_down())
+            .filter(|(node, _)| rebalancer.peer(**node).is_down())
             .map(|(_, member)| member.name.clone())
             .collect();
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
         let gaining = failed.iter().filter(gains).cloned().collect();
         let watch = LeaderView { reports: self.reports.clone(), failed, gaining };
 
-        match layout::advance(layout, &watch, |down| is_crowd(&view, down)) {
+        match layout::advance(layout, &watch, |down| forms_quorum(&view, down)) {
             Progress::Settled => {
                 self.settled = true;
-                mover.ownership.note_obstacles(Vec::new());
+                rebalancer.ownership.set_obstacles(Vec::new());
             }
-            Progress::Confirm(members) => self.have_confirmed(mover, layout.version, members).await,
-            Progress::Wait(obstacles) => mover.ownership.note_obstacles(obstacles),
-            Progress::Advance(next) => advance(mover, layout, *next).await,
+            Progress::Confirm(members) => self.request_confirmations(rebalancer, layout.version, members).await,
+            Progress::Wait(obstacles) => rebalancer.ownership.set_obstacles(obstacles),
+            Progress::Advance(next) => advance(rebalancer, layout, *next).await,
         }
         self.settled
     }
 
-    async fn ask_members(&mut self, mover: &Arc<Mover>, layout: &Layout) {
-        let own = mover.own_name();
-        let tell = LayoutRequest::Tell(Box::new(layout.clone()));
+    async fn collect_reports(&mut self, rebalancer: &Arc<Rebalancer>, layout: &Layout) {
+        let own = rebalancer.own_name();
+        let request = LayoutRequest::Tell(Box::new(layout.clone()));
         let members: Vec<NodeName> =
             layout.members().into_keys().filter(|name| !layout.is_dead(name)).cloned().collect();
-        let one = async |name: &NodeName| match ask_by_name(mover, name, tell.clone(), PATIENCE).await {
+        let request_report = async |name: &NodeName| match request_by_name(rebalancer, name, request.clone(), REPORT_TIMEOUT).await {
             Ok(LayoutReply::Report(report)) => Some(report),
             _ => None,
         };
 
         let others = members.iter().filter(|name| **name != own);
-        let answers = join_all(others.map(async |name| (name.clone(), one(name).await))).await;
-        self.reports = answers.into_iter().filter_map(|(name, report)| Some((name, report?))).collect();
-        self.reports.insert(own, mover.report());
+        let responses = join_all(others.map(async |name| (name.clone(), request_report(name).await))).await;
+        self.reports = responses.into_iter().filter_map(|(name, report)| Some((name, report?))).collect();
+        self.reports.insert(own, rebalancer.report());
     }
 
-    async fn have_confirmed(&mut self, mover: &Arc<Mover>, version: u64, members: Vec<NodeName>) {
-        let own = mover.own_name();
+    async fn request_confirmations(&mut self, rebalancer: &Arc<Rebalancer>, version: u64, members: Vec<NodeName>) {
+        let own = rebalancer.own_name();
         join_all(members.iter().map(async |name| {
             let outcome = if *name == own {
-                mover.confirm(version).await.map(drop).map_err(|error| error.to_string())
+                rebalancer.confirm(version).await.map(drop).map_err(|error| error.to_string())
             } else {
-                let answer = ask_by_name(mover, name, LayoutRequest::Confirm(version), CONFIRM_PATIENCE).await;
-                answer.map(drop).map_err(|error| error.reason)
+                let response = request_by_name(rebalancer, name, LayoutRequest::Confirm(version), CONFIRM_TIMEOUT).await;
+                response.map(drop).map_err(|error| error.reason)
             };
 
             if let Err(error) = outcome {
-                tracing::debug!(member = %name, error, "a layout was not confirmed yet");
+                tracing::debug!(member = %name, error, "a member has not confirmed the layout yet");
             }
         }))
         .await;
     }
 }
 
-async fn advance(mover: &Arc<Mover>, from: &Layout, next: Layout) {
+async fn advance(rebalancer: &Arc<Rebalancer>, from: &Layout, next: Layout) {
     // `next` is valid only as the successor of `from`. If another layout was decided, the next step starts over.
     let make = |known: &Layout| if known == from { Ok(next.clone()) } else { Err(ChangeError::Busy) };
-    match propose::decide(mover, make, Instant::now() + DECIDE_PATIENCE).await {
-        Err(propose::ProposeError::Undecided(why)) => {
-            tracing::info!(why, "the change of ownership does not get on now; tried again");
-            mover.ownership.note_obstacles(vec![Obstacle::NoMajority(why)]);
+    match propose::decide(rebalancer, make, Instant::now() + DECIDE_TIMEOUT).await {
+        Err(propose::ProposeError::Undecided(reason)) => {
+            tracing::info!(reason, "ownership change is stalled; will retry");
+            rebalancer.ownership.set_obstacles(vec![Obstacle::NoMajority(reason)]);
         }
-        Err(error) => tracing::debug!(%error, "somebody else has changed the layout meanwhile"),
+        Err(error) => tracing::debug!(%error, "another node changed the layout first"),
         Ok(_) => {}
     }
 }
 
 /// Returns the leader: the connected voter with the lowest node ID.
-fn first_that_is_up(peers: &Peers, view: &ClusterView) -> Option<NodeId> {
+fn leader_of(peers: &Peers, view: &ClusterView) -> Option<NodeId> {
     let voters = view.layout().voters().map(ClusterHash::node_id);
     voters.filter(|node| peers.state(*node).is_connected()).min()
 }
 
 /// Checks whether the `down` members form a read or write quorum among the previous owners of some partition.
-fn is_crowd(view: &ClusterView, down: &[&NodeName]) -> bool {
+fn forms_quorum(view: &ClusterView, down: &[&NodeName]) -> bool {
     if down.is_empty() {
         return false;
     }
@@ -211,8 +211,8 @@ fn is_crowd(view: &ClusterView, down: &[&NodeName]) -> bool {
     view.namespaces().any(|(name, policy)| {
         let Some(copies) = view.copies(name) else { return false };
         let Some(ring) = view.ring_before(copies) else { return false };
-        let answers = |asked: Consistency| asked.within(copies.now).needed(copies.now).map_or(1, usize::from);
-        let quorum = answers(policy.r).min(answers(policy.w));
+        let quorum_size = |level: Consistency| level.within(copies.now).needed(copies.now).map_or(1, usize::from);
+        let quorum = quorum_size(policy.r).min(quorum_size(policy.w));
 
         ring.partitions().iter().any(|partition| {
             let owners = ring.preference_list(partition);

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use jobs::start;
-pub use join::Joining;
+pub use join::JoinRole;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -46,7 +46,7 @@ use crate::placement::layout::{Ballot, Layout, Obstacle, Prepared, Report, Vote,
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::{OwnershipChanges, Repairer};
-use crate::replication::transfer::progress::Work;
+use crate::replication::transfer::progress::ProgressTracker;
 use crate::replication::transfer::state_file::{Files, SavedLayout, save};
 use crate::replication::transfer::task_file::Tasks;
 use crate::wire::layout::{LayoutReply, LayoutRequest, Shown};
@@ -54,20 +54,20 @@ use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
 /// The time for which a node that lost its vote file abstains. Any ballot that it may have voted in is assumed to be
 /// decided or abandoned by then.
-const ABSTINENCE: Duration = Duration::from_secs(30);
+const ABSTAIN_PERIOD: Duration = Duration::from_secs(30);
 /// The polling interval while there is no work.
-const IDLE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The polling interval in an idle process. It coincides with the other jobs that run twice a minute.
-const CALM: Duration = Duration::from_secs(30);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The shared state of the jobs that move data to new owners.
-pub(crate) struct Mover {
+pub(crate) struct Rebalancer {
     /// Provides the anti-entropy exchanges that transfer the records.
     pub(crate) repairer: Arc<Repairer>,
     pub(crate) ownership: Arc<Ownership>,
 }
 
-impl Deref for Mover {
+impl Deref for Rebalancer {
     type Target = Base;
 
     fn deref(&self) -> &Base {
@@ -75,7 +75,7 @@ impl Deref for Mover {
     }
 }
 
-impl Mover {
+impl Rebalancer {
     /// Returns this node's progress.
     pub(crate) fn report(&self) -> Report {
         let state = self.ownership.state();
@@ -91,7 +91,7 @@ impl Mover {
     }
 
     /// Returns this node's ownership state, such as joining, leaving or removed.
-    pub(crate) fn part(&self) -> ClusterState {
+    pub(crate) fn cluster_state(&self) -> ClusterState {
         let view = self.view();
         let own = self.own_name();
         let state = self.ownership.state();
@@ -108,14 +108,14 @@ impl Mover {
     pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {
         let known = self.view().version();
         if known < version {
-            return Err(ServeError::Unavailable(format!("knows the layout of version {known} only, not {version}")));
+            return Err(ServeError::Unavailable(format!("has only layout version {known}, not {version}")));
         }
 
         {
             let mut state = self.ownership.state();
             state.min_version = state.min_version.max(version);
         }
-        self.by_layout.drained().await;
+        self.layout_users.drained().await;
         {
             let mut state = self.ownership.state();
             state.confirmed = state.confirmed.max(version);
@@ -124,13 +124,13 @@ impl Mover {
     }
 
     /// Durably records that the store, in `epoch`, holds all data that this node gains in layout version `copied`.
-    async fn note_copied(&self, copied: u64, epoch: Epoch) -> Result<(), ServeError> {
+    async fn record_copied(&self, copied: u64, epoch: Epoch) -> Result<(), ServeError> {
         let copied_in = Some(epoch);
-        let turn = self.ownership.writing.clone().lock_owned().await;
+        let guard = self.ownership.writing.clone().lock_owned().await;
         let was_member = self.ownership.state().was_member;
         let layout = self.view().layout().clone();
-        let kept = SavedLayout { layout, was_member, copied, copied_in };
-        let _turn = save(&self.ownership.files.layout, &kept, turn, &self.env).await?;
+        let saved = SavedLayout { layout, was_member, copied, copied_in };
+        let _guard = save(&self.ownership.files.layout, &saved, guard, &self.env).await?;
 
         let mut state = self.ownership.state();
         state.copied = copied;
@@ -143,23 +143,23 @@ impl Mover {
         &self,
         change: impl FnOnce(&mut Vote, &Layout) -> Result<T, VoteRejection>,
     ) -> Result<Result<T, VoteRejection>, ServeError> {
-        let turn = self.ownership.writing.clone().lock_owned().await;
+        let guard = self.ownership.writing.clone().lock_owned().await;
         let view = self.view();
         let mut vote = {
             let state = self.ownership.state();
             if state.abstains_until.is_some_and(|until| Instant::now() < until) {
-                return Err(ServeError::Unavailable("has lost its votes and gives none for 30 seconds".to_owned()));
+                return Err(ServeError::Unavailable("has lost its vote file and abstains for 30 seconds".to_owned()));
             }
             state.vote.clone()
         };
 
         if !view.layout().voters().any(|name| *name == self.own_name()) {
-            return Err(ServeError::Forbidden("owns no data, or is given up, so has no vote on the layout".to_owned()));
+            return Err(ServeError::Forbidden("cannot vote on the layout, because it owns no data or was declared dead".to_owned()));
         }
 
         let outcome = change(&mut vote, view.layout());
         if outcome.is_ok() {
-            let _turn = save(&self.ownership.files.vote, &vote, turn, &self.env).await?;
+            let _guard = save(&self.ownership.files.vote, &vote, guard, &self.env).await?;
             self.ownership.state().vote = vote;
         }
         Ok(outcome)
@@ -171,7 +171,7 @@ impl Mover {
 
     async fn accept(&self, ballot: Ballot, layout: Layout) -> Result<Result<(), VoteRejection>, ServeError> {
         if !layout.is_sound() {
-            return Err(ServeError::Invalid("this is no layout of a cluster".to_owned()));
+            return Err(ServeError::Invalid("the layout is invalid".to_owned()));
         }
         self.vote(|vote, known| vote.accept(known, ballot, layout)).await
     }
@@ -180,24 +180,24 @@ impl Mover {
 /// This node's state for ownership changes.
 #[derive(Debug)]
 pub(crate) struct Ownership {
-    state: Mutex<State>,
+    state: Mutex<OwnershipState>,
     files: Files,
     /// Serializes writes of the vote and layout files, so that they reach the disk in order.
     writing: Arc<tokio::sync::Mutex<()>>,
     /// The progress of fetching gained data.
-    pub(crate) copying: Work,
+    pub(crate) copying: ProgressTracker,
     /// The progress of deleting data that this node no longer owns.
-    cleanup: Work,
+    cleanup: ProgressTracker,
     /// The paused and finished tasks that administrators see.
     pub(crate) tasks: Tasks,
     /// Notified when a layout is adopted, or when a newer layout may exist.
-    news: Notify,
+    layout_changed: Notify,
     /// Notified when a task is paused or resumed.
-    held: Notify,
+    pause_changed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct OwnershipState {
     vote: Vote,
     /// Requests from coordinators with an earlier layout version are rejected.
     min_version: u64,
@@ -217,21 +217,21 @@ struct State {
 }
 
 impl Ownership {
-    /// Loads the state from the data directory, if there is one, and also returns the last saved layout. `told` is the
-    /// cluster description that a node without saved state starts from.
-    pub(crate) fn open(data_dir: Option<&Path>, told: &ClusterInfo) -> io::Result<(Self, Option<Layout>)> {
+    /// Loads the state from the data directory, if there is one, and also returns the last saved layout. `initial` is
+    /// the cluster description that a node without saved state starts from.
+    pub(crate) fn open(data_dir: Option<&Path>, initial: &ClusterInfo) -> io::Result<(Self, Option<Layout>)> {
         let (files, layout, vote) = Files::open(data_dir)?;
-        let mut state = State::default();
-        if let Some(kept) = &layout {
-            state.was_member = kept.was_member;
-            state.min_version = kept.layout.version;
-            state.copied = kept.copied;
-            state.copied_in = kept.copied_in;
+        let mut state = OwnershipState::default();
+        if let Some(saved) = &layout {
+            state.was_member = saved.was_member;
+            state.min_version = saved.layout.version;
+            state.copied = saved.copied;
+            state.copied_in = saved.copied_in;
         }
 
-        let had_a_vote = told.layout.version > 0 && told.layout.current.has(&told.node);
-        if vote.is_none() && (had_a_vote || layout.as_ref().is_some_and(|kept| kept.layout.version > 0)) {
-            state.abstains_until = Some(Instant::now() + ABSTINENCE);
+        let had_a_vote = initial.layout.version > 0 && initial.layout.current.has(&initial.node);
+        if vote.is_none() && (had_a_vote || layout.as_ref().is_some_and(|saved| saved.layout.version > 0)) {
+            state.abstains_until = Some(Instant::now() + ABSTAIN_PERIOD);
         }
         state.vote = vote.unwrap_or_default();
 
@@ -239,41 +239,41 @@ impl Ownership {
             state: Mutex::new(state),
             files,
             writing: Arc::default(),
-            copying: Work::default(),
-            cleanup: Work::default(),
+            copying: ProgressTracker::default(),
+            cleanup: ProgressTracker::default(),
             tasks: Tasks::open(data_dir)?,
-            news: Notify::new(),
-            held: Notify::new(),
+            layout_changed: Notify::new(),
+            pause_changed: Notify::new(),
         };
-        Ok((ownership, layout.map(|kept| kept.layout)))
+        Ok((ownership, layout.map(|saved| saved.layout)))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, OwnershipState> {
         self.state.lock()
     }
 
     /// Wakes the job that polls for layouts, because a peer uses a newer layout.
-    pub(crate) fn hear_of_newer(&self) {
-        self.news.notify_one();
+    pub(crate) fn notify_newer_layout(&self) {
+        self.layout_changed.notify_one();
     }
 
     /// Rejects a coordinator whose layout is older than the version that this node has confirmed.
-    pub(crate) fn check(&self, works_by: Option<u64>) -> Result<(), ServeError> {
+    pub(crate) fn check(&self, coordinator_version: Option<u64>) -> Result<(), ServeError> {
         let min_version = self.state().min_version;
-        match works_by {
+        match coordinator_version {
             Some(version) if version < min_version => Err(ServeError::OldLayout(min_version)),
             _ => Ok(()),
         }
     }
 
-    fn note_obstacles(&self, obstacles: Vec<Obstacle>) {
+    fn set_obstacles(&self, obstacles: Vec<Obstacle>) {
         self.state().obstacles = obstacles;
     }
 }
 
 impl OwnershipChanges for Ownership {
     fn is_copy_paused(&self, view: &ClusterView) -> bool {
-        self.tasks.holds_copying(view)
+        self.tasks.is_copy_paused(view)
     }
 
     fn copied(&self, records: u64, bytes: u64) {
@@ -286,45 +286,45 @@ impl OwnershipChanges for Ownership {
 }
 
 /// Returns the polling interval to use while there is no work.
-fn idle_pause(mover: &Mover) -> Duration {
-    if mover.env.is_idle_since(Instant::now()) { CALM } else { IDLE }
+fn poll_interval(rebalancer: &Rebalancer) -> Duration {
+    if rebalancer.env.is_idle_since(Instant::now()) { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }
 }
 
-/// Waits until the view differs from `view`, a task is paused or resumed, or the timeout `patience` expires.
-async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
-    let held = mover.ownership.held.notified();
-    let news = async {
+/// Waits until the view differs from `view`, a task is paused or resumed, or the timeout expires.
+async fn wait_for_change(rebalancer: &Rebalancer, view: &ClusterView, timeout: Duration) {
+    let pause_changed = rebalancer.ownership.pause_changed.notified();
+    let changed = async {
         tokio::select! {
             biased;
-            _ = mover.views.wait_for_change(view.digest()) => {}
-            () = held => {}
+            _ = rebalancer.views.wait_for_change(view.digest()) => {}
+            () = pause_changed => {}
         }
     };
 
     tokio::select! {
         biased;
-        () = news => {}
-        () = mover.env.tick(patience) => {}
+        () = changed => {}
+        () = rebalancer.env.tick(timeout) => {}
     }
 }
 
 /// Sends a layout request to the named node.
-async fn ask_by_name(
+async fn request_by_name(
     base: &Base,
     name: &NodeName,
     request: LayoutRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<LayoutReply, PeerError> {
-    ask_node(&base.peers, ClusterHash::node_id(name), request, patience).await
+    request_node(&base.peers, ClusterHash::node_id(name), request, timeout).await
 }
 
-async fn ask_node(
+async fn request_node(
     peers: &Peers,
     node: NodeId,
     request: LayoutRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<LayoutReply, PeerError> {
-    match peers.request(node, Request::Layout(request), CallOptions::internal(patience)).await? {
+    match peers.request(node, Request::Layout(request), CallOptions::internal(timeout)).await? {
         Reply::Layout(reply) => Ok(reply),
         other => Err(unexpected(other)),
     }

@@ -18,14 +18,14 @@ pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
         for target in targets(&base.replica).await? {
             if target != base.id && !view.members().contains_key(&target) {
                 let redirected = redirect_one(base, target).await?;
-                tracing::info!(%target, redirected, "hints for a member that is gone go to the present owners, or are left to anti-entropy");
+                tracing::info!(%target, redirected, "redirected the hints for a removed member to the current owners or to anti-entropy");
             }
         }
         Ok::<(), ServeError>(())
     };
 
     if let Err(error) = outcome.await {
-        tracing::debug!(%error, "hints for members that are gone cannot be redirected now");
+        tracing::debug!(%error, "failed to redirect the hints for removed members; will retry");
         return false;
     }
 
@@ -43,7 +43,7 @@ async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
         targets.push(target);
         // Skip the remaining hints for this target. In their keys, the node ID is followed by a bucket number whose
         // first byte is zero, so `0xFF` sorts after all of them.
-        walk.leap([hint_record::prefix(target).as_slice(), &[0xFF]].concat().into());
+        walk.skip_to([hint_record::prefix(target).as_slice(), &[0xFF]].concat().into());
     }
     Ok(targets)
 }
@@ -55,19 +55,19 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
         for (key, value) in hints {
             let Some(storage_key) = hint_record::record_key(&key) else { continue };
             let view = base.view();
-            let tree = base.places.tree_of(&view, &storage_key);
+            let tree = base.locator.tree_of(&view, &storage_key);
             // Owners that a later change adds will copy the record from these owners.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
             // If this node is an owner, anti-entropy replicates the record. Records that a bucket hint covers and this
             // node does not own are safe too, because cleanup synchronizes them with their owners before deletion.
             if !owners.contains(&base.id) && !owners.is_empty() {
-                base.replica.hint_for(storage_key.clone(), owners).await?;
+                base.replica.store_hints(storage_key.clone(), owners).await?;
             }
 
             let hint_digest = HintRecord::decode(&value).map_or(0, |hint| hint.digest);
-            let done = RemoveHint { storage_key, target, hint_digest, delivered: None, drop_with: None };
-            base.replica.remove_hint(done).await?;
+            let removal = RemoveHint { storage_key, target, hint_digest, delivered: None, drop_with: None };
+            base.replica.remove_hint(removal).await?;
             redirected += 1;
         }
     }

@@ -11,11 +11,11 @@ use crate::wire::sync::TreeId;
 
 /// The progress tracker for one kind of work. It reports nothing until the work first begins.
 #[derive(Debug, Default)]
-pub(crate) struct Work(Mutex<Option<State>>);
+pub(crate) struct ProgressTracker(Mutex<Option<TrackerState>>);
 
 #[derive(Debug)]
-struct State {
-    told: Progress,
+struct TrackerState {
+    progress: Progress,
     /// The store epoch for which `done` is valid.
     epoch: Epoch,
     done: BTreeSet<TreeId>,
@@ -44,43 +44,43 @@ pub(crate) struct Progress {
     pub(crate) active: Duration,
 }
 
-impl Work {
-    fn state(&self) -> MutexGuard<'_, Option<State>> {
+impl ProgressTracker {
+    fn state(&self) -> MutexGuard<'_, Option<TrackerState>> {
         self.0.lock()
     }
 
     /// Starts or resumes the work for the change that began in version `since`.
     pub(super) fn begin(&self, since: u64, (version, epoch): (u64, Epoch), wall_ms: u64) {
         let mut guard = self.state();
-        if guard.as_ref().is_none_or(|state| state.told.since != since) {
-            let told = Progress { since, version, began_ms: wall_ms, ..Progress::default() };
-            *guard = Some(State { told, epoch, done: BTreeSet::new(), running: None });
+        if guard.as_ref().is_none_or(|state| state.progress.since != since) {
+            let progress = Progress { since, version, began_ms: wall_ms, ..Progress::default() };
+            *guard = Some(TrackerState { progress, epoch, done: BTreeSet::new(), running: None });
         }
 
         let Some(state) = guard.as_mut() else { return };
-        if (state.told.version, state.epoch) != (version, epoch) {
+        if (state.progress.version, state.epoch) != (version, epoch) {
             // Another layout involves other trees, and a new epoch may have lost the finished ones. The record and byte
             // counters remain valid.
             state.done.clear();
-            state.told.version = version;
+            state.progress.version = version;
             state.epoch = epoch;
         }
         state.running.get_or_insert_with(Instant::now);
     }
 
     /// Sets the number of remaining trees.
-    pub(super) fn expect(&self, left: usize) {
+    pub(super) fn set_remaining(&self, left: usize) {
         if let Some(state) = self.state().as_mut() {
-            state.told.total = state.done.len() + left;
+            state.progress.total = state.done.len() + left;
         }
     }
 
     /// Marks the work as idle, which stops the accounting of active time.
-    pub(super) fn rest(&self) {
+    pub(super) fn mark_idle(&self) {
         if let Some(state) = self.state().as_mut()
             && let Some(since) = state.running.take()
         {
-            state.told.active += since.elapsed();
+            state.progress.active += since.elapsed();
         }
     }
 
@@ -93,14 +93,14 @@ impl Work {
 
     /// Returns whether a tree is finished for this layout version.
     pub(super) fn is_done(&self, version: u64, tree: TreeId) -> bool {
-        self.state().as_ref().is_some_and(|state| state.told.version == version && state.done.contains(&tree))
+        self.state().as_ref().is_some_and(|state| state.progress.version == version && state.done.contains(&tree))
     }
 
     /// Counts records that were fetched or deleted.
     pub(crate) fn moved(&self, records: u64, bytes: u64) {
         if let Some(state) = self.state().as_mut() {
-            state.told.records += records;
-            state.told.bytes += bytes;
+            state.progress.records += records;
+            state.progress.bytes += bytes;
         }
     }
 
@@ -109,7 +109,7 @@ impl Work {
         let guard = self.state();
         let state = guard.as_ref()?;
         let running = state.running.map_or(Duration::ZERO, |since| since.elapsed());
-        Some(Progress { done: state.done.len(), active: state.told.active + running, ..state.told })
+        Some(Progress { done: state.done.len(), active: state.progress.active + running, ..state.progress })
     }
 }
 
@@ -123,30 +123,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_time_that_was_worked_counts_and_a_change_that_begins_again_keeps_what_has_moved() {
-        let work = Work::default();
-        assert_eq!(work.progress(), None);
-        work.begin(3, (4, Epoch(1)), 1000);
-        work.expect(2);
-        work.done(tree(1));
-        work.moved(5, 50);
+    async fn tracks_active_time_and_keeps_totals_across_restarts() {
+        let tracker = ProgressTracker::default();
+        assert_eq!(tracker.progress(), None);
+        tracker.begin(3, (4, Epoch(1)), 1000);
+        tracker.set_remaining(2);
+        tracker.done(tree(1));
+        tracker.moved(5, 50);
         tokio::time::advance(Duration::from_secs(2)).await;
-        work.rest();
+        tracker.mark_idle();
         tokio::time::advance(Duration::from_secs(60)).await;
-        work.begin(3, (4, Epoch(1)), 9000);
-        work.expect(1);
-        let told = work.progress().unwrap();
-        assert_eq!((told.total, told.done, told.began_ms, told.active), (2, 1, 1000, Duration::from_secs(2)));
-        assert!(work.is_done(4, tree(1)) && !work.is_done(6, tree(1)));
-        work.begin(3, (6, Epoch(1)), 9000);
-        work.expect(9);
-        let told = work.progress().unwrap();
-        assert_eq!((told.total, told.done, told.records, told.bytes), (9, 0, 5, 50));
-        work.begin(8, (9, Epoch(1)), 9500);
-        let told = work.progress().unwrap();
-        assert_eq!((told.since, told.records, told.began_ms), (8, 0, 9500));
-        work.done(tree(1));
-        work.begin(8, (9, Epoch(2)), 9600);
-        assert!(!work.is_done(9, tree(1)), "it was in a storage that is gone");
+        tracker.begin(3, (4, Epoch(1)), 9000);
+        tracker.set_remaining(1);
+        let progress = tracker.progress().unwrap();
+        assert_eq!((progress.total, progress.done, progress.began_ms, progress.active), (2, 1, 1000, Duration::from_secs(2)));
+        assert!(tracker.is_done(4, tree(1)) && !tracker.is_done(6, tree(1)));
+        tracker.begin(3, (6, Epoch(1)), 9000);
+        tracker.set_remaining(9);
+        let progress = tracker.progress().unwrap();
+        assert_eq!((progress.total, progress.done, progress.records, progress.bytes), (9, 0, 5, 50));
+        tracker.begin(8, (9, Epoch(1)), 9500);
+        let progress = tracker.progress().unwrap();
+        assert_eq!((progress.since, progress.records, progress.began_ms), (8, 0, 9500));
+        tracker.done(tree(1));
+        tracker.begin(8, (9, Epoch(2)), 9600);
+        assert!(!tracker.is_done(9, tree(1)), "a new epoch may have lost the tree");
     }
 }

@@ -21,15 +21,15 @@ use crate::model::types::NodeName;
 use crate::placement::layout::{Ballot, Change, ChangeError, Layout, VoteRejection};
 use crate::placement::plan::{Observations, Plan, PlanError};
 use crate::replication::base::Base;
-use crate::replication::transfer::{Mover, ask_by_name};
+use crate::replication::transfer::{Rebalancer, request_by_name};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
 /// The timeout for one vote.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial backoff, and also the minimum time that is reserved for the last attempt.
-const PAUSE: Duration = Duration::from_millis(300);
+const BACKOFF_MIN: Duration = Duration::from_millis(300);
 /// The maximum backoff between attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The reason why a proposal failed.
 #[derive(Debug, thiserror::Error)]
@@ -43,22 +43,22 @@ pub(crate) enum ProposeError {
 }
 
 /// Proposes this node's own join, without the safety checks.
-pub(super) async fn join(mover: &Arc<Mover>, order: &Change, until: Instant) -> Result<Layout, ProposeError> {
-    change(mover, order, |known| order.apply(known), until).await
+pub(super) async fn join(rebalancer: &Arc<Rebalancer>, requested: &Change, deadline: Instant) -> Result<Layout, ProposeError> {
+    change(rebalancer, requested, |known| requested.apply(known), deadline).await
 }
 
 /// Proposes a change, and retries while the previous change is in its final stage. If this change declares a member
 /// dead, that is proposed meanwhile, so that the member cannot block the previous change.
 pub(super) async fn change(
-    mover: &Arc<Mover>,
-    order: &Change,
+    rebalancer: &Arc<Rebalancer>,
+    requested: &Change,
     make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<Layout, ProposeError> {
     let mut given_up = None;
     loop {
-        match (decide(mover, &make, until).await, given_up.take()) {
-            (Err(ProposeError::Impossible(ChangeError::Busy)), before) if Instant::now() + PAUSE < until => {
+        match (decide(rebalancer, &make, deadline).await, given_up.take()) {
+            (Err(ProposeError::Impossible(ChangeError::Busy)), before) if Instant::now() + BACKOFF_MIN < deadline => {
                 given_up = before
             }
             // The member was already leaving, so marking it dead was sufficient.
@@ -66,23 +66,23 @@ pub(super) async fn change(
             (outcome, _) => return outcome,
         }
 
-        match decide(mover, |known| order.give_up(known), until).await {
+        match decide(rebalancer, |known| requested.give_up(known), deadline).await {
             Ok(layout) => given_up = Some(layout),
-            Err(ProposeError::Impossible(_)) => sleep(PAUSE).await,
+            Err(ProposeError::Impossible(_)) => sleep(BACKOFF_MIN).await,
             Err(error) => return Err(error),
         }
     }
 }
 
 /// Rejects a change that `plan` considers dangerous. The command line runs the same checks, but other clients may not.
-pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
+pub(super) fn check_safety(base: &Base, change: &Change) -> Result<(), ChangeError> {
     let view = base.view();
-    let answers = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_down();
+    let is_up = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_down();
     let new = match change {
         Change::Join { name, .. } | Change::Replace { new: name, .. } => Some(name),
         _ => None,
     };
-    let alive = view.members().values().map(|member| &member.name).chain(new).filter(answers).cloned().collect();
+    let alive = view.members().values().map(|member| &member.name).chain(new).filter(is_up).cloned().collect();
 
     // Only the dangers matter here, so the transfer rate is arbitrary.
     match Plan::new(&view, change, &Observations { alive, rate: 1, ..Observations::default() }) {
@@ -95,21 +95,21 @@ pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
 
 /// Runs ballots until the layout that `make` derives from the latest layout is decided, or the deadline passes.
 pub(super) async fn decide(
-    mover: &Arc<Mover>,
+    rebalancer: &Arc<Rebalancer>,
     make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<Layout, ProposeError> {
     let mut highest = Ballot::default();
     let mut proposed = false;
     // The backoff grows because competing proposers preempt each other until one waits for the length of a whole
     // attempt.
-    let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
-    let mut rng = mover.env.rng("ownership");
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+    let mut rng = rebalancer.env.rng("ownership");
 
     loop {
-        let known = mover.view().layout().clone();
-        let wanted = match make(&known) {
-            Ok(wanted) => wanted,
+        let known = rebalancer.view().layout().clone();
+        let desired = match make(&known) {
+            Ok(desired) => desired,
             // Another proposer may have completed this node's earlier proposal.
             Err(ChangeError::Nothing(_) | ChangeError::Member(_) | ChangeError::NotAMember(_)) if proposed => {
                 return Ok(known);
@@ -117,30 +117,31 @@ pub(super) async fn decide(
             Err(error) => return Err(error.into()),
         };
 
-        let mut attempt = Attempt { mover, known: &known, highest, missing: BTreeSet::new() };
-        let outcome = timeout_at(until, attempt.run(wanted.clone())).await;
+        let mut attempt = Attempt { rebalancer, known: &known, highest, missing: BTreeSet::new() };
+        let outcome = timeout_at(deadline, attempt.run(desired.clone())).await;
         highest = attempt.highest;
         proposed = true;
 
         match outcome {
             Ok(Some(decided)) => {
-                spread(mover, &known, &decided).await;
-                if decided == wanted {
+                announce(rebalancer, &known, &decided).await;
+                if decided == desired {
                     return Ok(decided);
                 }
             }
-            Ok(None) if mover.view().version() > known.version => {}
-            Ok(None) if Instant::now() + PAUSE < until => {
-                sleep_until((Instant::now() + backoff.next(&mut rng)).min(until - PAUSE)).await;
+            Ok(None) if rebalancer.view().version() > known.version => {}
+            Ok(None) if Instant::now() + BACKOFF_MIN < deadline => {
+                sleep_until((Instant::now() + backoff.next(&mut rng)).min(deadline - BACKOFF_MIN)).await;
             }
             Ok(None) | Err(_) => {
                 let missing: Vec<String> = attempt.missing.iter().map(ToString::to_string).collect();
-                let why = format!(
-                    "no majority of the {} members with a vote has agreed in time; not heard from: {} (if they are gone for good: `dynamomini cluster remove NODE --without-majority`, see docs/changing-owners.md)",
+                let reason = format!(
+                    "no majority of the {} voting members agreed in time; no response from: {} (if they are \
+                     permanently lost, run `dynamomini cluster remove NODE --without-majority`)",
                     known.voters().count(),
-                    if missing.is_empty() { "nobody in particular".to_owned() } else { missing.join(", ") }
+                    if missing.is_empty() { "none".to_owned() } else { missing.join(", ") }
                 );
-                return Err(ProposeError::Undecided(why));
+                return Err(ProposeError::Undecided(reason));
             }
         }
     }
@@ -148,7 +149,7 @@ pub(super) async fn decide(
 
 /// The proposer's state for one ballot.
 struct Attempt<'a> {
-    mover: &'a Arc<Mover>,
+    rebalancer: &'a Arc<Rebalancer>,
     known: &'a Layout,
     highest: Ballot,
     /// The voters that did not respond.
@@ -158,16 +159,16 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Runs both phases and returns the decided layout. Returns `None` if a phase gets no majority, for example because
     /// the version is already decided.
-    async fn run(&mut self, wanted: Layout) -> Option<Layout> {
+    async fn run(&mut self, desired: Layout) -> Option<Layout> {
         let version = self.known.version + 1;
-        let ballot = self.highest.above(self.mover.id);
+        let ballot = self.highest.above(self.rebalancer.id);
         self.highest = ballot;
         self.missing.clear();
 
         let mut promises = 0;
         let mut value: Option<(Ballot, Layout)> = None;
         let prepare = LayoutRequest::Prepare { version, ballot };
-        for reply in self.ask_all(&prepare, |reply| matches!(reply, LayoutReply::Prepared(_))).await {
+        for reply in self.request_all(&prepare, |reply| matches!(reply, LayoutReply::Prepared(_))).await {
             if let LayoutReply::Prepared(prepared) = reply {
                 promises += 1;
                 value = value.into_iter().chain(prepared.accepted).max_by_key(|(ballot, _)| *ballot);
@@ -178,9 +179,9 @@ impl Attempt<'_> {
             return None;
         }
 
-        let layout = value.map_or(wanted, |(_, layout)| layout);
+        let layout = value.map_or(desired, |(_, layout)| layout);
         let accept = LayoutRequest::Accept { ballot, layout: Box::new(layout.clone()) };
-        let replies = self.ask_all(&accept, |reply| *reply == LayoutReply::Accepted).await;
+        let replies = self.request_all(&accept, |reply| *reply == LayoutReply::Accepted).await;
         let votes = replies.iter().filter(|reply| **reply == LayoutReply::Accepted).count();
         (votes >= self.majority()).then_some(layout)
     }
@@ -189,38 +190,38 @@ impl Attempt<'_> {
         self.known.voters().count() / 2 + 1
     }
 
-    /// Sends a request to all voters and collects replies until a majority satisfies `goes_along` or no request is
-    /// left. Rejections are passed to `heed`.
-    async fn ask_all(
+    /// Sends a request to all voters and collects replies until a majority satisfies `is_granted` or no request is
+    /// left. Rejections are passed to `on_rejection`.
+    async fn request_all(
         &mut self,
         request: &LayoutRequest,
-        goes_along: impl Fn(&LayoutReply) -> bool,
+        is_granted: impl Fn(&LayoutReply) -> bool,
     ) -> Vec<LayoutReply> {
-        let mover = self.mover;
+        let rebalancer = self.rebalancer;
         let known = self.known;
-        let one = async |name: &NodeName| {
-            let answer = if *name == mover.own_name() {
-                mover.serve(request.clone(), Instant::now() + PATIENCE).await.map_err(|error| error.to_string())
+        let request_vote = async |name: &NodeName| {
+            let response = if *name == rebalancer.own_name() {
+                rebalancer.serve(request.clone(), Instant::now() + VOTE_TIMEOUT).await.map_err(|error| error.to_string())
             } else {
-                ask_by_name(mover, name, request.clone(), PATIENCE).await.map_err(|error| error.reason)
+                request_by_name(rebalancer, name, request.clone(), VOTE_TIMEOUT).await.map_err(|error| error.reason)
             };
-            (name.clone(), answer)
+            (name.clone(), response)
         };
-        let mut answers: FuturesUnordered<_> = known.voters().map(|name| Box::pin(one(name))).collect();
+        let mut responses: FuturesUnordered<_> = known.voters().map(|name| Box::pin(request_vote(name))).collect();
 
         let mut replies = Vec::new();
-        let mut along = 0;
-        while along < self.majority()
-            && let Some((name, answer)) = answers.next().await
+        let mut granted = 0;
+        while granted < self.majority()
+            && let Some((name, response)) = responses.next().await
         {
-            match answer {
-                Ok(LayoutReply::Refused(refusal)) => self.heed(&name, refusal).await,
+            match response {
+                Ok(LayoutReply::Refused(rejection)) => self.on_rejection(&name, rejection).await,
                 Ok(reply) => {
-                    along += usize::from(goes_along(&reply));
+                    granted += usize::from(is_granted(&reply));
                     replies.push(reply);
                 }
                 Err(error) => {
-                    tracing::debug!(member = %name, error, "no vote on the next layout");
+                    tracing::debug!(member = %name, error, "failed to get a vote on the next layout");
                     self.missing.insert(name);
                 }
             }
@@ -228,39 +229,39 @@ impl Attempt<'_> {
         replies
     }
 
-    async fn heed(&mut self, name: &NodeName, refusal: VoteRejection) {
-        match refusal {
+    async fn on_rejection(&mut self, name: &NodeName, rejection: VoteRejection) {
+        match rejection {
             VoteRejection::Promised(ballot) => self.highest = self.highest.max(ballot),
             VoteRejection::Decided(layout) => {
-                if let Err(error) = self.mover.adopt(*layout).await {
-                    tracing::warn!(member = %name, %error, "the layout that a member knows cannot be used");
+                if let Err(error) = self.rebalancer.adopt(*layout).await {
+                    tracing::warn!(member = %name, %error, "failed to adopt a member's layout");
                 }
             }
-            VoteRejection::Behind(_) => tell(self.mover, name, self.known).await,
+            VoteRejection::Behind(_) => send_layout(self.rebalancer, name, self.known).await,
         }
     }
 }
 
 /// Adopts a decided layout, and sends it to the connected members of both layouts in the background.
-pub(super) async fn spread(mover: &Arc<Mover>, before: &Layout, decided: &Layout) {
-    if let Err(error) = mover.adopt(decided.clone()).await {
-        tracing::warn!(%error, "the layout that was decided cannot be used");
+pub(super) async fn announce(rebalancer: &Arc<Rebalancer>, before: &Layout, decided: &Layout) {
+    if let Err(error) = rebalancer.adopt(decided.clone()).await {
+        tracing::warn!(%error, "failed to adopt the decided layout");
     }
 
-    let mut concerned: BTreeSet<NodeName> = before.members().into_keys().cloned().collect();
-    concerned.extend(decided.members().into_keys().cloned());
-    concerned.remove(&mover.own_name());
-    concerned.retain(|name| mover.peer(ClusterHash::node_id(name)).is_connected());
+    let mut members: BTreeSet<NodeName> = before.members().into_keys().cloned().collect();
+    members.extend(decided.members().into_keys().cloned());
+    members.remove(&rebalancer.own_name());
+    members.retain(|name| rebalancer.peer(ClusterHash::node_id(name)).is_connected());
 
-    let telling = mover.clone();
+    let sender = rebalancer.clone();
     let decided = decided.clone();
-    mover.env.spawn("ownership/tell", async move {
-        join_all(concerned.iter().map(|name| tell(&telling, name, &decided))).await;
+    rebalancer.env.spawn("ownership/tell", async move {
+        join_all(members.iter().map(|name| send_layout(&sender, name, &decided))).await;
     });
 }
 
-async fn tell(base: &Base, name: &NodeName, layout: &Layout) {
-    if let Err(error) = ask_by_name(base, name, LayoutRequest::Tell(Box::new(layout.clone())), PATIENCE).await {
-        tracing::debug!(member = %name, error = error.reason, "a member was not told of the layout; it will ask");
+async fn send_layout(base: &Base, name: &NodeName, layout: &Layout) {
+    if let Err(error) = request_by_name(base, name, LayoutRequest::Tell(Box::new(layout.clone())), VOTE_TIMEOUT).await {
+        tracing::debug!(member = %name, error = error.reason, "failed to send the layout to a member; it will poll for it");
     }
 }

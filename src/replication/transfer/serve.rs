@@ -6,18 +6,18 @@ use tokio::time::Instant;
 
 use crate::placement::layout::Layout;
 use crate::replication::transfer::propose::ProposeError;
-use crate::replication::transfer::{Mover, impose, propose};
+use crate::replication::transfer::{Rebalancer, impose, propose};
 use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
 
-impl Mover {
+impl Rebalancer {
     /// Handles a layout request. The caller must already have authorized it.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         request: LayoutRequest,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<LayoutReply, ServeError> {
-        let refused = LayoutReply::Refused;
+        let rejected = LayoutReply::Refused;
         Ok(match request {
             LayoutRequest::Show => LayoutReply::Show(Box::new(self.show())),
             LayoutRequest::Tell(layout) => {
@@ -26,32 +26,32 @@ impl Mover {
             }
             LayoutRequest::Confirm(version) => LayoutReply::Report(self.confirm(version).await?),
             LayoutRequest::Prepare { version, ballot } => {
-                self.prepare(version, ballot).await?.map_or_else(refused, LayoutReply::Prepared)
+                self.prepare(version, ballot).await?.map_or_else(rejected, LayoutReply::Prepared)
             }
             LayoutRequest::Accept { ballot, layout } => {
-                self.accept(ballot, *layout).await?.map_or_else(refused, |()| LayoutReply::Accepted)
+                self.accept(ballot, *layout).await?.map_or_else(rejected, |()| LayoutReply::Accepted)
             }
-            LayoutRequest::Change(order) => match carry_out(self, &order, until).await {
+            LayoutRequest::Change(order) => match execute_change(self, &order, deadline).await {
                 Ok(layout) => LayoutReply::Changed(Box::new(layout)),
                 Err(ProposeError::Impossible(error)) => LayoutReply::Impossible(error),
-                Err(ProposeError::Undecided(why)) => return Err(ServeError::Unavailable(why)),
+                Err(ProposeError::Undecided(reason)) => return Err(ServeError::Unavailable(reason)),
             },
         })
     }
 }
 
 /// Executes a requested change. An unsafe change is rejected unless the request overrides the safety checks.
-async fn carry_out(mover: &Arc<Mover>, order: &ChangeRequest, until: Instant) -> Result<Layout, ProposeError> {
+async fn execute_change(rebalancer: &Arc<Rebalancer>, order: &ChangeRequest, deadline: Instant) -> Result<Layout, ProposeError> {
     let make = |known: &Layout| {
-        mover.view().check_change(&order.change)?;
+        rebalancer.view().check_change(&order.change)?;
         if order.despite == Despite::Nothing {
-            propose::judge(mover, &order.change)?;
+            propose::check_safety(rebalancer, &order.change)?;
         }
         order.change.apply(known)
     };
 
     if order.despite == Despite::NoMajority {
-        return impose::impose(mover, &order.change, make).await;
+        return impose::impose(rebalancer, &order.change, make).await;
     }
-    propose::change(mover, &order.change, make, until).await
+    propose::change(rebalancer, &order.change, make, deadline).await
 }

@@ -26,7 +26,7 @@ pub(super) struct SavedLayout {
 
 /// The write lock. It moves into each write and is held until the write finishes, even if the caller is cancelled.
 /// Otherwise an older vote could overwrite a newer one on disk and break a promise.
-pub(super) type Turn = tokio::sync::OwnedMutexGuard<()>;
+pub(super) type WriteGuard = tokio::sync::OwnedMutexGuard<()>;
 
 /// The layout and vote files. The layout file keeps its previous version as a fallback, because a node with a stale
 /// layout catches up. The vote file has no fallback, because a stale vote would break a promise.
@@ -49,9 +49,9 @@ impl Files {
 }
 
 /// Writes one of the files and returns the write lock.
-pub(super) async fn save<T: Serialize>(file: &StateFile, value: &T, turn: Turn, env: &Env) -> Result<Turn, ServeError> {
-    let failed = |error| ServeError::Unavailable(format!("cannot write {}: {error}", file.path().display()));
-    file.save_value(value, turn, env).await.map_err(failed)
+pub(super) async fn save<T: Serialize>(file: &StateFile, value: &T, guard: WriteGuard, env: &Env) -> Result<WriteGuard, ServeError> {
+    let failed = |error| ServeError::Unavailable(format!("failed to write {}: {error}", file.path().display()));
+    file.save_value(value, guard, env).await.map_err(failed)
 }
 
 #[cfg(test)]
@@ -63,40 +63,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layout_of_another_version_of_the_program_is_refused_and_left_where_it_is() {
+    fn layout_in_another_format_is_rejected_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("layout");
         std::fs::write(&path, b"DMLAYOU1 and so on").unwrap();
-        let refused = Files::open(Some(dir.path())).unwrap_err();
-        assert!(refused.to_string().contains("another version"), "{refused}");
+        let error = Files::open(Some(dir.path())).unwrap_err();
+        assert!(error.to_string().contains("another version"), "{error}");
         assert!(path.exists());
         std::fs::write(&path, b"junk").unwrap();
         Files::open(Some(dir.path())).unwrap();
     }
 
     #[tokio::test]
-    async fn a_layout_that_is_whole_and_not_understood_gives_way_to_the_one_before() {
+    async fn undecodable_layout_falls_back_to_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real();
         let (files, ..) = Files::open(Some(dir.path())).unwrap();
-        let kept = SavedLayout { layout: Layout::default(), was_member: true, copied: 3, copied_in: None };
-        let turn = Arc::new(tokio::sync::Mutex::default()).lock_owned().await;
-        drop(save(&files.layout, &kept, turn, &env).await.unwrap());
+        let saved = SavedLayout { layout: Layout::default(), was_member: true, copied: 3, copied_in: None };
+        let guard = Arc::new(tokio::sync::Mutex::default()).lock_owned().await;
+        drop(save(&files.layout, &saved, guard, &env).await.unwrap());
         StateFile::new(dir.path(), "layout", b"DMLAYOU2").save(&[0xff; 30]).unwrap();
         let (_, found, _) = Files::open(Some(dir.path())).unwrap();
-        assert_eq!(found, Some(kept));
+        assert_eq!(found, Some(saved));
     }
 
     #[tokio::test]
-    async fn whoever_writes_next_waits_for_a_write_that_nobody_waits_for_any_more() {
+    async fn cancelled_write_holds_the_lock_until_it_finishes() {
         let dir = tempfile::tempdir().unwrap();
         let (files, ..) = Files::open(Some(dir.path())).unwrap();
         let writing = Arc::new(tokio::sync::Mutex::default());
         let env = Env::real();
-        let turn = writing.clone().lock_owned().await;
-        assert!(save(&files.vote, &Vote::default(), turn, &env).now_or_never().is_none(), "begun, and given up");
-        let _turn = writing.lock_owned().await;
-        let (_, _, kept) = Files::open(Some(dir.path())).unwrap();
-        assert_eq!(kept, Some(Vote::default()), "it had ended before the next began");
+        let guard = writing.clone().lock_owned().await;
+        assert!(save(&files.vote, &Vote::default(), guard, &env).now_or_never().is_none(), "the write was started and then cancelled");
+        let _guard = writing.lock_owned().await;
+        let (_, _, saved) = Files::open(Some(dir.path())).unwrap();
+        assert_eq!(saved, Some(Vote::default()), "the cancelled write finished before the lock was released");
     }
 }

@@ -29,7 +29,7 @@ struct SavedTasks {
 /// The tasks of one node.
 #[derive(Debug)]
 pub(crate) struct Tasks {
-    kept: Mutex<SavedTasks>,
+    saved: Mutex<SavedTasks>,
     file: StateFile,
     /// Serializes writes of the file.
     writing: Arc<tokio::sync::Mutex<()>>,
@@ -39,37 +39,37 @@ impl Tasks {
     pub(super) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let file = StateFile::new(data_dir, "tasks", b"DMTASKS1");
         // Losing the file is harmless: paused tasks simply resume.
-        let kept = Mutex::new(file.load_value()?.unwrap_or_default());
-        Ok(Self { kept, file, writing: Arc::default() })
+        let saved = Mutex::new(file.load_value()?.unwrap_or_default());
+        Ok(Self { saved, file, writing: Arc::default() })
     }
 
-    fn kept(&self) -> MutexGuard<'_, SavedTasks> {
-        self.kept.lock()
+    fn saved(&self) -> MutexGuard<'_, SavedTasks> {
+        self.saved.lock()
     }
 
     pub(super) fn is_paused(&self, id: &str) -> bool {
-        self.kept().paused.contains(id)
+        self.saved().paused.contains(id)
     }
 
     /// Returns the finished tasks, oldest first.
     pub(super) fn ended(&self) -> Vec<Task> {
-        self.kept().ended.iter().cloned().collect()
+        self.saved().ended.iter().cloned().collect()
     }
 
     async fn write(&self, base: &Base) -> Result<(), ServeError> {
-        let turn = self.writing.clone().lock_owned().await;
-        let kept = self.kept().clone();
-        save(&self.file, &kept, turn, &base.env).await.map(drop)
+        let guard = self.writing.clone().lock_owned().await;
+        let saved = self.saved().clone();
+        save(&self.file, &saved, guard, &base.env).await.map(drop)
     }
 
     /// Pauses or resumes a task. The change is durable when this returns.
-    pub(super) async fn hold(&self, base: &Base, id: &str, paused: bool) -> Result<(), ServeError> {
+    pub(super) async fn set_paused(&self, base: &Base, id: &str, paused: bool) -> Result<(), ServeError> {
         let set =
-            |kept: &mut SavedTasks| if paused { kept.paused.insert(id.to_owned()) } else { kept.paused.remove(id) };
-        let turn = self.writing.clone().lock_owned().await;
-        let mut next = self.kept().clone();
+            |saved: &mut SavedTasks| if paused { saved.paused.insert(id.to_owned()) } else { saved.paused.remove(id) };
+        let guard = self.writing.clone().lock_owned().await;
+        let mut next = self.saved().clone();
         if paused && next.paused.len() >= limits::TASKS_PAUSED_MAX {
-            let text = format!("{} tasks are held already: resume one first", limits::TASKS_PAUSED_MAX);
+            let text = format!("{} tasks are already paused: resume one first", limits::TASKS_PAUSED_MAX);
             return Err(ServeError::Limit(text));
         }
         if !set(&mut next) {
@@ -77,12 +77,12 @@ impl Tasks {
         }
 
         // The change takes effect only once it is durable. The lock excludes other writes until then.
-        let _turn = save(&self.file, &next, turn, &base.env).await?;
-        set(&mut self.kept());
+        let _guard = save(&self.file, &next, guard, &base.env).await?;
+        set(&mut self.saved());
         tracing::warn!(
             task = id,
             "{}",
-            if paused { "held by an administrator" } else { "resumed by an administrator" }
+            if paused { "task paused by an administrator" } else { "task resumed by an administrator" }
         );
         Ok(())
     }
@@ -90,29 +90,29 @@ impl Tasks {
     /// Adds tasks to the history of finished tasks.
     pub(super) async fn end(&self, base: &Base, tasks: Vec<Task>) {
         {
-            let mut kept = self.kept();
+            let mut saved = self.saved();
             for task in tasks {
-                kept.paused.remove(&task.id);
-                kept.ended.retain(|ended| ended.id != task.id);
-                kept.ended.push_back(task);
+                saved.paused.remove(&task.id);
+                saved.ended.retain(|ended| ended.id != task.id);
+                saved.ended.push_back(task);
             }
-            let over = kept.ended.len().saturating_sub(limits::FINISHED_TASKS_MAX);
-            kept.ended.drain(..over);
+            let over = saved.ended.len().saturating_sub(limits::FINISHED_TASKS_MAX);
+            saved.ended.drain(..over);
         }
 
         if let Err(error) = self.write(base).await {
-            tracing::warn!(%error, "the tasks that have ended cannot be kept");
+            tracing::warn!(%error, "failed to save the list of finished tasks");
         }
     }
 
     /// Returns whether this node's copy task for the current change is paused.
-    pub(super) fn holds_copying(&self, view: &ClusterView) -> bool {
+    pub(super) fn is_copy_paused(&self, view: &ClusterView) -> bool {
         let next = view.layout().next.as_ref();
         next.is_some_and(|next| self.is_paused(&copy_id(next.since, &view.info().node)))
     }
 }
 
-pub(super) fn whole_id(since: u64) -> String {
+pub(super) fn change_id(since: u64) -> String {
     format!("layout-{since}")
 }
 

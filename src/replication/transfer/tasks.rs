@@ -1,51 +1,51 @@
 //! Presents ownership changes as tasks that administrators can list, pause and resume.
 //!
 //! `task_file` stores the paused and recently finished tasks. The progress of running tasks is derived from
-//! [`Work`](crate::replication::transfer::progress::Work) and the layout.
+//! [`Work`](crate::replication::transfer::progress::ProgressTracker) and the layout.
 
 use crate::common::env::millis;
 use crate::placement::layout::{Change, Layout, Stage};
 use crate::replication::base::Base;
 use crate::replication::transfer::progress::Progress;
-use crate::replication::transfer::task_file::{cleanup_id, copy_id, whole_id};
-use crate::replication::transfer::{Mover, copy};
+use crate::replication::transfer::task_file::{cleanup_id, copy_id, change_id};
+use crate::replication::transfer::{Rebalancer, copy};
 use crate::wire::rpc::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
 /// Returns whether this node's cleanup for this layout version is paused.
-pub(super) fn holds_cleanup(mover: &Mover, version: u64) -> bool {
-    mover.ownership.tasks.is_paused(&cleanup_id(version, &mover.own_name()))
+pub(super) fn is_cleanup_paused(rebalancer: &Rebalancer, version: u64) -> bool {
+    rebalancer.ownership.tasks.is_paused(&cleanup_id(version, &rebalancer.own_name()))
 }
 
 /// Returns this node's current and recently finished tasks.
-pub(crate) fn list(mover: &Mover) -> Vec<Task> {
-    let view = mover.view();
+pub(crate) fn list(rebalancer: &Rebalancer) -> Vec<Task> {
+    let view = rebalancer.view();
     let layout = view.layout();
-    let mut tasks = mover.ownership.tasks.ended();
+    let mut tasks = rebalancer.ownership.tasks.ended();
 
     if let Some(next) = &layout.next {
-        let copy = copy_task(mover, layout);
-        let mut whole = Task { waits_for: obstacles(mover), ..whole_task(mover, layout, next.since) };
+        let copy = copy_task(rebalancer, layout);
+        let mut change = Task { waits_for: obstacles(rebalancer), ..change_task(rebalancer, layout, next.since) };
         if let Some(copy) = &copy {
-            whole.done = copy.done;
-            whole.total = copy.total;
-            whole.records = copy.records;
-            whole.bytes = copy.bytes;
-            whole.active_ms = copy.active_ms;
+            change.done = copy.done;
+            change.total = copy.total;
+            change.records = copy.records;
+            change.bytes = copy.bytes;
+            change.active_ms = copy.active_ms;
             if copy.state == TaskState::Paused {
-                whole.state = TaskState::Paused;
+                change.state = TaskState::Paused;
             }
         }
-        tasks.push(whole);
+        tasks.push(change);
         tasks.extend(copy);
     }
 
-    tasks.extend(cleanup_task(mover));
+    tasks.extend(cleanup_task(rebalancer));
     tasks
 }
 
-fn obstacles(mover: &Mover) -> Vec<String> {
-    mover.ownership.state().obstacles.iter().map(ToString::to_string).collect()
+fn obstacles(rebalancer: &Rebalancer) -> Vec<String> {
+    rebalancer.ownership.state().obstacles.iter().map(ToString::to_string).collect()
 }
 
 fn task(base: &Base, id: String, kind: TaskKind, change: u64) -> Task {
@@ -67,7 +67,7 @@ fn task(base: &Base, id: String, kind: TaskKind, change: u64) -> Task {
     }
 }
 
-fn progressed(task: Task, progress: Progress) -> Task {
+fn with_progress(task: Task, progress: Progress) -> Task {
     Task {
         done: progress.done as u64,
         total: progress.total as u64,
@@ -79,66 +79,66 @@ fn progressed(task: Task, progress: Progress) -> Task {
     }
 }
 
-fn whole_task(mover: &Mover, layout: &Layout, since: u64) -> Task {
+fn change_task(rebalancer: &Rebalancer, layout: &Layout, since: u64) -> Task {
     let what: Vec<String> = layout.differences().iter().map(Change::describe).collect();
     let stage = layout.stage().map_or("settled", Stage::as_str);
     Task {
         what: format!("{} ({stage})", what.join("; ")),
-        began_ms: mover.ownership.state().change_began_ms,
-        ..task(mover, whole_id(since), TaskKind::Rebalance, since)
+        began_ms: rebalancer.ownership.state().change_began_ms,
+        ..task(rebalancer, change_id(since), TaskKind::Rebalance, since)
     }
 }
 
 /// Returns this node's copy task for the current change, or `None` if there is nothing to fetch.
-fn copy_task(mover: &Mover, layout: &Layout) -> Option<Task> {
+fn copy_task(rebalancer: &Rebalancer, layout: &Layout) -> Option<Task> {
     let next = layout.next.as_ref()?;
-    let progress = mover.ownership.copying.progress().filter(|progress| progress.since == next.since);
-    let name = mover.own_name();
-    let blank = task(mover, copy_id(next.since, &name), TaskKind::Copy, next.since);
+    let progress = rebalancer.ownership.copying.progress().filter(|progress| progress.since == next.since);
+    let name = rebalancer.own_name();
+    let blank = task(rebalancer, copy_id(next.since, &name), TaskKind::Copy, next.since);
     let id = blank.id.clone();
-    let blank = Task { what: format!("{name} fetches what it is to own"), ..blank };
+    let blank = Task { what: format!("{name} copies the data that it will own"), ..blank };
 
-    let copied = mover.ownership.state().copied;
+    let copied = rebalancer.ownership.state().copied;
     let is_begun = progress.is_some_and(|progress| progress.version == layout.version);
     let state = match next.stage {
         Stage::Reading => TaskState::Done,
         Stage::Copying if copied >= layout.version => TaskState::Done,
-        _ if mover.ownership.tasks.is_paused(&id) => TaskState::Paused,
+        _ if rebalancer.ownership.tasks.is_paused(&id) => TaskState::Paused,
         Stage::Copying if is_begun => TaskState::Running,
         Stage::Copying | Stage::Spreading => TaskState::Pending,
     };
 
-    let told = match progress {
-        Some(progress) if is_begun || next.stage == Stage::Reading => progressed(blank, progress),
+    let current = match progress {
+        Some(progress) if is_begun || next.stage == Stage::Reading => with_progress(blank, progress),
         earlier => {
             let (records, bytes) = earlier.map_or((0, 0), |progress| (progress.records, progress.bytes));
-            Task { total: copy::wanted(mover) as u64, records, bytes, ..blank }
+            Task { total: copy::gained_count(rebalancer) as u64, records, bytes, ..blank }
         }
     };
-    (told.total > 0).then_some(Task { state, ..told })
+    (current.total > 0).then_some(Task { state, ..current })
 }
 
 /// Returns the number of trees that this node has yet to fetch.
-pub(crate) fn copies_left(mover: &Mover) -> u64 {
-    let task = copy_task(mover, mover.view().layout()).filter(|task| task.state != TaskState::Done);
+pub(crate) fn copies_left(rebalancer: &Rebalancer) -> u64 {
+    let task = copy_task(rebalancer, rebalancer.view().layout()).filter(|task| task.state != TaskState::Done);
     task.map_or(0, |task| task.total.saturating_sub(task.done))
 }
 
 /// Returns this node's cleanup task, or `None` if there is nothing left to delete.
-fn cleanup_task(mover: &Mover) -> Option<Task> {
-    let progress = mover.ownership.cleanup.progress()?;
-    let name = mover.own_name();
+fn cleanup_task(rebalancer: &Rebalancer) -> Option<Task> {
+    let progress = rebalancer.ownership.cleanup.progress()?;
+    let name = rebalancer.own_name();
     let id = cleanup_id(progress.since, &name);
-    let state = if mover.ownership.tasks.is_paused(&id) { TaskState::Paused } else { TaskState::Running };
+    let state = if rebalancer.ownership.tasks.is_paused(&id) { TaskState::Paused } else { TaskState::Running };
 
-    let what = format!("{name} drops what it owns no more");
+    let what = format!("{name} deletes the data that it no longer owns");
     let unfinished = progress.done < progress.total;
-    let told = Task { what, state, ..task(mover, id, TaskKind::Shed, progress.since) };
-    unfinished.then(|| progressed(told, progress))
+    let current = Task { what, state, ..task(rebalancer, id, TaskKind::Shed, progress.since) };
+    unfinished.then(|| with_progress(current, progress))
 }
 
 /// Returns the tasks that end when `layout` replaces `before`.
-pub(super) fn ended_by(mover: &Mover, before: &Layout, layout: &Layout) -> Vec<Task> {
+pub(super) fn ended_by(rebalancer: &Rebalancer, before: &Layout, layout: &Layout) -> Vec<Task> {
     let Some(next) = &before.next else { return Vec::new() };
     if layout.next.as_ref().is_some_and(|now| now.since == next.since) {
         return Vec::new();
@@ -146,24 +146,24 @@ pub(super) fn ended_by(mover: &Mover, before: &Layout, layout: &Layout) -> Vec<T
 
     // This node may have missed versions, so it infers the outcome from the resulting placement.
     let state = if layout.current == next.placement { TaskState::Done } else { TaskState::Cancelled };
-    let ended_ms = mover.env.wall_ms();
+    let ended_ms = rebalancer.env.wall_ms();
     let what: Vec<String> = before.differences().iter().map(Change::describe).collect();
 
-    let copy = copy_task(mover, before);
-    let whole = Task { what: what.join("; "), ..whole_task(mover, before, next.since) };
-    let whole = match &copy {
+    let copy = copy_task(rebalancer, before);
+    let change = Task { what: what.join("; "), ..change_task(rebalancer, before, next.since) };
+    let change = match &copy {
         Some(copy) => Task {
             done: copy.done,
             total: copy.total,
             records: copy.records,
             bytes: copy.bytes,
             active_ms: copy.active_ms,
-            ..whole
+            ..change
         },
-        None => whole,
+        None => change,
     };
 
-    let mut tasks = vec![Task { state, ended_ms, ..whole }];
+    let mut tasks = vec![Task { state, ended_ms, ..change }];
     tasks.extend(copy.map(|copy| {
         // If the change was cancelled, even a finished copy counts as cancelled, because its data is not used.
         Task { state, ended_ms, ..copy }
@@ -172,31 +172,31 @@ pub(super) fn ended_by(mover: &Mover, before: &Layout, layout: &Layout) -> Vec<T
 }
 
 /// Records that this node's cleanup has finished.
-pub(super) async fn cleanup_ended(mover: &Mover) {
-    let Some(progress) = mover.ownership.cleanup.progress() else { return };
-    let name = mover.own_name();
-    let what = format!("{name} drops what it owns no more");
-    let blank = task(mover, cleanup_id(progress.since, &name), TaskKind::Shed, progress.since);
-    let task = Task { what, state: TaskState::Done, ended_ms: mover.env.wall_ms(), ..progressed(blank, progress) };
-    mover.ownership.tasks.end(mover, vec![task]).await;
+pub(super) async fn cleanup_ended(rebalancer: &Rebalancer) {
+    let Some(progress) = rebalancer.ownership.cleanup.progress() else { return };
+    let name = rebalancer.own_name();
+    let what = format!("{name} deletes the data that it no longer owns");
+    let blank = task(rebalancer, cleanup_id(progress.since, &name), TaskKind::Shed, progress.since);
+    let task = Task { what, state: TaskState::Done, ended_ms: rebalancer.env.wall_ms(), ..with_progress(blank, progress) };
+    rebalancer.ownership.tasks.end(rebalancer, vec![task]).await;
 }
 
 /// Pauses or resumes one of this node's tasks. Returns whether the task exists.
-pub(crate) async fn hold(mover: &Mover, id: &str, paused: bool) -> Result<bool, ServeError> {
-    let name = mover.own_name();
-    let own = list(mover).into_iter().find(|task| {
-        let is_part = task.kind == TaskKind::Copy && whole_id(task.change) == id;
+pub(crate) async fn set_paused(rebalancer: &Rebalancer, id: &str, paused: bool) -> Result<bool, ServeError> {
+    let name = rebalancer.own_name();
+    let own = list(rebalancer).into_iter().find(|task| {
+        let is_part = task.kind == TaskKind::Copy && change_id(task.change) == id;
         (task.id == id || is_part) && matches!(task.kind, TaskKind::Copy | TaskKind::Shed) && task.node == name
     });
 
     match own {
         Some(task) if task.state.has_ended() => Ok(true),
         Some(task) => {
-            mover.ownership.tasks.hold(mover, &task.id, paused).await?;
-            mover.ownership.held.notify_waiters();
+            rebalancer.ownership.tasks.set_paused(rebalancer, &task.id, paused).await?;
+            rebalancer.ownership.pause_changed.notify_waiters();
             Ok(true)
         }
         // A node with nothing to fetch has nothing to pause, but the request succeeds if it knows the change.
-        None => Ok(list(mover).iter().any(|task| task.id == id && task.kind == TaskKind::Rebalance)),
+        None => Ok(list(rebalancer).iter().any(|task| task.id == id && task.kind == TaskKind::Rebalance)),
     }
 }

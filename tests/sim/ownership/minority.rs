@@ -113,7 +113,7 @@ async fn majority_is_partitioned(simulation: Simulation) {
         cluster.partition(&[1, 2], &MAJORITY, true);
         sleep(Duration::from_secs(20)).await;
         let error = cluster.change_layout_without_majority(4, remove(1)).await.unwrap_err();
-        assert!(error.contains("3 of 5 members answer"), "{error}");
+        assert!(error.contains("3 of 5 members are responding"), "{error}");
         remove_majority(&cluster).await;
         settled_without(&cluster, &MAJORITY).await;
         sleep(Duration::from_secs(5)).await;

@@ -1,7 +1,7 @@
-// Shows what /cluster says, again and again. Everything that comes from there is set as text, never read as markup.
+// Polls /cluster and renders the result. All data is inserted as text and never parsed as markup.
 "use strict";
 
-const EVERY_MS = 5000;
+const POLL_INTERVAL_MS = 5000;
 const SVG = "http://www.w3.org/2000/svg";
 const CHART = { width: 420, height: 150, left: 44, bottom: 20, top: 8 };
 
@@ -23,7 +23,7 @@ function draw(tag, attributes, ...children) {
   return element;
 }
 
-function span(ms) {
+function duration(ms) {
   if (ms === null || ms === undefined) return "–";
   const seconds = Math.floor(ms / 1000);
   const units = [["d", 86400], ["h", 3600], ["m", 60], ["s", 1]];
@@ -52,48 +52,48 @@ function short(value) {
 
 const millis = (us) => (us === null || us === undefined ? null : us / 1000);
 
-// What is charted: name, unit, and lines with name, colour, whether faint, and where their numbers are.
+// Each chart has a title, a unit and its lines. Each line has a name, a colour, a dotted flag and a value accessor.
 const CHARTS = [
-  ["Operations a second", "", [
+  ["Operations per second", "", [
     ["reads", "blue", false, (part) => part.gets_per_s],
     ["writes", "orange", false, (part) => part.puts_per_s],
     ["scans", "purple", false, (part) => part.scans_per_s],
   ]],
-  ["Time of reads", " ms", [
+  ["Read latency", " ms", [
     ["p99", "blue", false, (part) => millis(part.get.p99_us)],
     ["median", "blue", true, (part) => millis(part.get.p50_us)],
   ]],
-  ["Time of writes", " ms", [
+  ["Write latency", " ms", [
     ["p99", "orange", false, (part) => millis(part.put.p99_us)],
     ["median", "orange", true, (part) => millis(part.put.p50_us)],
   ]],
 ];
 
-// A round number at or above the greatest value.
+// Returns a round number at or above the largest value.
 function ceiling(values) {
-  const most = Math.max(...values.filter((value) => value !== null), 0);
-  if (most <= 0) return 1;
-  const step = 10 ** Math.floor(Math.log10(most));
-  return [1, 2, 5, 10].map((factor) => factor * step).find((top) => top >= most);
+  const max = Math.max(...values.filter((value) => value !== null), 0);
+  if (max <= 0) return 1;
+  const step = 10 ** Math.floor(Math.log10(max));
+  return [1, 2, 5, 10].map((factor) => factor * step).find((top) => top >= max);
 }
 
 function chart([title, unit, lines], hour) {
   const { width, height, left, bottom, top } = CHART;
-  const most = ceiling(lines.flatMap(([, , , read]) => hour.map(read)));
+  const max = ceiling(lines.flatMap(([, , , read]) => hour.map(read)));
   const x = (ago) => left + (1 - Math.min(ago, 3600) / 3600) * (width - left - 4);
-  const y = (value) => height - bottom - (value / most) * (height - bottom - top);
+  const y = (value) => height - bottom - (value / max) * (height - bottom - top);
   const svg = draw("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": title });
   for (const part of [0, 0.5, 1]) {
     svg.append(
-      draw("line", { class: "grid", x1: left, x2: width, y1: y(part * most), y2: y(part * most) }),
-      draw("text", { x: left - 6, y: y(part * most) + 4, "text-anchor": "end" }, short(part * most)),
+      draw("line", { class: "grid", x1: left, x2: width, y1: y(part * max), y2: y(part * max) }),
+      draw("text", { x: left - 6, y: y(part * max) + 4, "text-anchor": "end" }, short(part * max)),
     );
   }
   for (const [ago, text, anchor] of [[3600, "1 h ago", "start"], [1800, "30 m", "middle"], [0, "now", "end"]]) {
     svg.append(draw("text", { x: x(ago), y: height - 4, "text-anchor": anchor }, text));
   }
   const legend = make("span", "legend");
-  const tell = (at) => legend.replaceChildren(...lines.map(([name, colour, faint, read]) => {
+  const updateLegend = (at) => legend.replaceChildren(...lines.map(([name, colour, faint, read]) => {
     const value = hour[at] ? read(hour[at]) : null;
     const text = `${name} ${short(value)}${value === null ? "" : unit}`;
     return make("span", `${colour}${faint ? " faint" : ""}`, text);
@@ -110,7 +110,7 @@ function chart([title, unit, lines], hour) {
       path += `${pen}${x(part.ago_s).toFixed(1)} ${y(value).toFixed(1)}`;
       pen = "L";
     }
-    // A line of one point would not be seen.
+    // A line with a single point would be invisible.
     if (path) svg.append(draw("path", { class: `${colour}${faint ? " faint" : ""}`, d: path.includes("L") ? path : `${path}h2` }));
   }
   const cursor = draw("line", { class: "cursor", y1: top, y2: height - bottom, visibility: "hidden" });
@@ -120,16 +120,16 @@ function chart([title, unit, lines], hour) {
     const box = svg.getBoundingClientRect();
     const at = ((event.clientX - box.left) / box.width) * width;
     const off = (part) => Math.abs(x(part.ago_s) - at);
-    const nearest = hour.reduce((best, part, place) => (off(part) < off(hour[best]) ? place : best), 0);
+    const nearest = hour.reduce((best, (off(part) < off(hour[best]) ? place => part, index) => (off(part) < off(hour[best]) ? index => (off(part) < off(hour[best]) ? place : best), 0);
     for (const end of ["x1", "x2"]) cursor.setAttribute(end, x(hour[nearest].ago_s));
     cursor.setAttribute("visibility", "visible");
-    tell(nearest);
+    updateLegend(nearest);
   });
   svg.addEventListener("pointerleave", () => {
     cursor.setAttribute("visibility", "hidden");
-    tell(hour.length - 1);
+    updateLegend(hour.length - 1);
   });
-  tell(hour.length - 1);
+  updateLegend(hour.length - 1);
   return make("figure", "", make("figcaption", "", make("span", "", title), legend), svg);
 }
 
@@ -140,75 +140,75 @@ function finding({ severity, what, evidence, remedy }) {
 
 function task({ id, state, what, done, total, waits_for: waits }) {
   const bar = make("progress");
-  // Without a value it says that nobody knows yet.
+  // A progress bar without a value is shown as indeterminate.
   if (total > 0) [bar.max, bar.value] = [total, done];
   bar.setAttribute("aria-label", what);
-  const far = total > 0 ? `${number.format(done)} of ${number.format(total)} partitions` : "not begun";
-  const more = waits.length ? `; waits for: ${waits.join("; ")}` : "";
-  return make("li", "", make("strong", "", what), bar, make("p", "dim", `${id}, ${state}: ${far}${more}`));
+  const progress = total > 0 ? `${number.format(done)} of ${number.format(total)} partitions` : "not started";
+  const more = waits.length ? `; waiting for: ${waits.join("; ")}` : "";
+  return make("li", "", make("strong", "", what), bar, make("p", "dim", `${id}, ${state}: ${progress}${more}`));
 }
 
 function share(member) {
-  if (member.share === null) return "owns nothing";
+  if (member.share === null) return "no data";
   const width = 100 * Math.min(member.share / 2, 1);
   const bar = draw("svg", { class: "share", viewBox: "0 0 100 8", preserveAspectRatio: "none", "aria-hidden": "true" },
     draw("rect", { class: "rest", width: 100, height: 8 }), draw("rect", { width, height: 8 }));
   const text = make("span", "", `${Math.round(100 * member.share)} %`, bar);
-  text.title = `${member.partitions} partitions; 100 % is what its weight asks for`;
+  text.title = `${member.partitions} partitions; 100 % is the fair share for its weight`;
   return text;
 }
 
 function certificate(member, now) {
   if (!member.certificate_expires_s) return "–";
   const left = member.certificate_expires_s * 1000 - now;
-  return left < 0 ? `ended ${span(-left)} ago` : `ends in ${span(left)}`;
+  return left < 0 ? `expired ${duration(-left)} ago` : `expires in ${duration(left)}`;
 }
 
 function condition(member) {
-  if (member.state !== "alive") return `${member.state} for ${span(member.since_ms)}`;
+  if (member.state !== "alive") return `${member.state === "failed" ? "down" : member.state} for ${duration(member.since_ms)}`;
   if (member.health !== "ok") return `alive, storage ${member.health}`;
   return member.ready === false ? "alive, not ready" : "alive";
 }
 
-// The columns, each with what it shows of a member.
+// Each column has a heading and a function that renders a member's cell.
 const COLUMNS = [
   ["Member", (member) => member.id],
   ["State", condition],
   ["Zone", (member) => member.zone || "–"],
   ["Version", (member) => member.version || "–"],
-  ["Up for", (member) => span(member.uptime_s === undefined ? null : member.uptime_s * 1000)],
-  ["Clock", (member) => (member.clock_offset_ms === null ? "–" : `${member.clock_offset_ms > 0 ? "+" : ""}${number.format(member.clock_offset_ms)} ms`)],
+  ["Uptime", (member) => duration(member.uptime_s === undefined ? null : member.uptime_s * 1000)],
+  ["Clock offset", (member) => (member.clock_offset_ms === null ? "–" : `${member.clock_offset_ms > 0 ? "+" : ""}${number.format(member.clock_offset_ms)} ms`)],
   ["Certificate", certificate],
   ["Keys", (member) => short(member.keys)],
   ["Size", (member) => bytes(member.bytes)],
   ["Disk free", (member) => (typeof member.disk_free === "number" ? `${Math.round(100 * member.disk_free)} %` : "–")],
   ["Share", share],
-  ["Hints kept", (member) => short(member.hints)],
-  ["Compared", (member) => (member.verified_ms === null || member.verified_ms === undefined ? "–" : `${span(member.verified_ms)} ago`)],
+  ["Hints", (member) => short(member.hints)],
+  ["Last anti-entropy", (member) => (member.verified_ms === null || member.verified_ms === undefined ? "–" : `${duration(member.verified_ms)} ago`)],
 ];
 
-function row(member, trouble, now) {
+function row(member, severities, now) {
   const cells = COLUMNS.map(([label, show]) => {
     const cell = make("td", "", show(member, now));
     cell.dataset.label = label;
     return cell;
   });
-  return make("tr", trouble.get(member.id) || "", ...cells);
+  return make("tr", severities.get(member.id) || "", ...cells);
 }
 
 let shown = null;
 
 function members() {
   if (!shown) return;
-  const trouble = new Map();
+  const severities = new Map();
   for (const { severity, nodes } of [...shown.findings].reverse()) {
-    for (const node of nodes) trouble.set(node, severity);
+    for (const node of nodes) severities.set(node, severity);
   }
-  const rank = (member) => ["critical", "warning", undefined].indexOf(trouble.get(member.id));
-  const wanted = find("filter").value.trim().toLowerCase();
-  const like = (member) => [member.id, member.zone, condition(member)].some((text) => text.toLowerCase().includes(wanted));
-  const list = shown.members.filter(like).sort((a, b) => rank(a) - rank(b) || collator.compare(a.id, b.id));
-  find("members").replaceChildren(...list.map((member) => row(member, trouble, Date.now())));
+  const rank = (member) => ["critical", "warning", undefined].indexOf(severities.get(member.id));
+  const filter = find("filter").value.trim().toLowerCase();
+  const matches = (member) => [member.id, member.zone, condition(member)].some((text) => text.toLowerCase().includes(filter));
+  const list = shown.members.filter(matches).sort((a, b) => rank(a) - rank(b) || collator.compare(a.id, b.id));
+  find("members").replaceChildren(...list.map((member) => row(member, severities, Date.now())));
   find("none").hidden = list.length > 0;
 }
 
@@ -221,12 +221,12 @@ function totals({ members: all, hour }) {
   const alive = all.filter((member) => member.state === "alive").length;
   const facts = [
     ["Members alive", `${alive} of ${all.length}`],
-    ["Records, all copies", short(sum("keys"))],
+    ["Records (all replicas)", short(sum("keys"))],
     ["Size", bytes(sum("bytes"))],
-    ["Quorums missed a second", short(failures)],
-    ["Fullest node's share", shares.length ? `${Math.round(100 * Math.max(...shares))} %` : "–"],
-    ["Hints waiting", short(sum("hints"))],
-    ["Oldest comparison", ages.length && !ages.includes(null) ? `${span(Math.max(...ages))} ago` : "not all made"],
+    ["Quorum failures per second", short(failures)],
+    ["Largest share", shares.length ? `${Math.round(100 * Math.max(...shares))} %` : "–"],
+    ["Pending hints", short(sum("hints"))],
+    ["Oldest anti-entropy run", ages.length && !ages.includes(null) ? `${duration(Math.max(...ages))} ago` : "incomplete"],
   ];
   find("totals").replaceChildren(...facts.map(([name, value]) => make("div", "", make("dt", "", name), make("dd", "", value))));
 }
@@ -235,10 +235,10 @@ function show(cluster) {
   shown = cluster;
   const { findings, tasks, hour } = cluster;
   const worst = findings.length ? findings[0].severity : "good";
-  const verdict = findings.length ? `${findings.length} ${findings.length === 1 ? "finding" : "findings"}` : "All is well";
+  const verdict = findings.length ? `${findings.length} ${findings.length === 1 ? "finding" : "findings"}` : "Healthy";
   document.title = `${findings.length ? `(${findings.length}) ` : ""}${cluster.cluster} – DynamoMini`;
   find("cluster").textContent = cluster.cluster;
-  find("seen").textContent = `as node ${cluster.node} sees it, at ${new Date().toLocaleTimeString()}`;
+  find("seen").textContent = `reported by node ${cluster.node} at ${new Date().toLocaleTimeString()}`;
   find("verdict").className = `chip ${worst}`;
   find("verdict").textContent = verdict;
   find("verdict").hidden = false;
@@ -249,42 +249,42 @@ function show(cluster) {
   totals(cluster);
   find("young").hidden = hour.length > 0;
   find("charts").hidden = !hour.length;
-  // Whoever points at a moment reads on.
+  // Do not redraw the charts while the pointer is over them.
   if (!find("charts").matches(":hover") || !find("charts").childElementCount) {
     find("charts").replaceChildren(...CHARTS.map((one) => chart(one, hour)));
   }
   members();
 }
 
-function complain(text) {
+function showNotice(text) {
   find("notice").hidden = !text;
   if (text) find("notice").textContent = text;
 }
 
-async function look() {
+async function refresh() {
   try {
-    const answer = await fetch("cluster", { cache: "no-store", signal: AbortSignal.timeout(4 * EVERY_MS) });
-    if (answer.ok) {
-      const cluster = await answer.json();
-      // What somebody has marked to copy stays.
+    const response = await fetch("cluster", { cache: "no-store", signal: AbortSignal.timeout(4 * POLL_INTERVAL_MS) });
+    if (response.ok) {
+      const cluster = await response.json();
+      // Do not redraw while the user has text selected.
       if (!shown || getSelection().isCollapsed) show(cluster);
-      complain("");
+      showNotice("");
     } else {
-      complain(`This node does not say how the cluster is: ${(await answer.text()).trim()}`);
+      showNotice(`The cluster status is unavailable: ${(await response.text()).trim()}`);
     }
   } catch (error) {
-    complain(`This node does not answer (${error.message}). ${shown ? "What is below is old. " : ""}It is asked again.`);
+    showNotice(`This node is not responding (${error.message}). ${shown ? "The data below is stale. " : ""}Retrying.`);
   }
 }
 
-async function watch() {
+async function poll() {
   for (;;) {
-    if (!document.hidden) await look();
-    await new Promise((done) => setTimeout(done, EVERY_MS));
+    if (!document.hidden) await refresh();
+    await new Promise((done) => setTimeout(done, POLL_INTERVAL_MS));
   }
 }
 
 find("columns").append(...COLUMNS.map(([label]) => make("th", "", label)));
 find("filter").addEventListener("input", members);
-document.addEventListener("visibilitychange", () => document.hidden || look());
-watch();
+document.addEventListener("visibilitychange", () => document.hidden || refresh());
+poll();

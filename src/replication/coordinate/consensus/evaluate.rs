@@ -131,9 +131,9 @@ impl Evaluator<'_> {
         }
 
         let text = match write.condition? {
-            Condition::IfAbsent if self.exists(write) => "the key exists: the write was to be done only if it does not",
+            Condition::IfAbsent if self.exists(write) => "the key already exists",
             Condition::IfCurrent if !self.is_current(&write.context) => {
-                "the key was written since it was read: read it again"
+                "the key has changed since it was read; read it again"
             }
             Condition::IfAbsent | Condition::IfCurrent => return None,
         };

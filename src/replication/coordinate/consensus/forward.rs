@@ -8,7 +8,7 @@ use crate::model::types::NodeId;
 use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
 use crate::replication::coordinate::consensus::queue::{Key, Pending};
 use crate::replication::coordinate::{Coordinator, policy, quorum_error};
-use crate::replication::quorum::Miss;
+use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::places::Owners;
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Operation, Submission};
@@ -23,7 +23,7 @@ pub(super) enum Forwarded {
 /// Tries the owners in order. It moves on only while the operation has certainly had no effect.
 pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pending) -> Forwarded {
     let view = coordinator.view();
-    let owners = Owners::at(&view, &key.namespace, key.place.position).read;
+    let owners = Owners::at(&view, &key.namespace, key.location.position).read;
     let (healthy, others): (Vec<NodeId>, Vec<NodeId>) = owners.iter().partition(|node| is_healthy(coordinator, **node));
     let is_read = *pending.operation() == Operation::Read;
     coordinator.meters.forwarded.count(usize::from(!is_read));
@@ -37,16 +37,16 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
             continue;
         }
 
-        let began = Instant::now();
+        let started = Instant::now();
         // A read or write can be tried elsewhere if this owner is silent, so half of the time is kept for that.
         let deadline = match pending.operation() {
             Operation::Command(_) => pending.deadline,
-            Operation::Read | Operation::Write(_) => began + pending.deadline.saturating_duration_since(began) / 2,
+            Operation::Read | Operation::Write(_) => started + pending.deadline.saturating_duration_since(started) / 2,
         };
         let options = CallOptions { trace: pending.trace, deadline, layout: Some(view.version()) };
         let submission = Submission { age_ms: millis(pending.age()), ..pending.submission.clone() };
         let reply = coordinator.peers.request(node, Request::Submit(submission), options).await;
-        coordinator.meters.passed(Stage::PutForward, began.elapsed());
+        coordinator.meters.record_stage(Stage::PutForward, started.elapsed());
 
         let PeerError { reason: why, maybe_executed: maybe } = match reply {
             Ok(Reply::Applied(applied)) => return Forwarded::Done(Ok(applied)),
@@ -57,14 +57,14 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
             Ok(other) => unexpected(other),
             Err(error) => error,
         };
-        misses.push(Miss { node, why, maybe: maybe && !is_read });
+        misses.push(ReplicaFailure { node, reason: why, maybe_applied: maybe && !is_read });
         if maybe && !is_read {
             break;
         }
     }
 
     let verb = if is_read { Verb::Read } else { Verb::Write };
-    let may_appear = misses.iter().any(|miss| miss.maybe);
+    let may_appear = misses.iter().any(|miss| miss.maybe_applied);
     let error = |n: u8| quorum_error(coordinator, verb, n / 2 + 1, [], &misses, may_appear);
     Forwarded::Done(Err(policy(&view, &key.namespace).map_or_else(|error| error, |policy| error(policy.n))))
 }

@@ -26,7 +26,7 @@ pub(super) use votes::OutgoingAccept;
 
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, needed, policy};
+use crate::replication::coordinate::{Coordinator, quorum_size, policy};
 use crate::replication::replica::places::Owners;
 use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;
@@ -38,13 +38,13 @@ pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Su
     let CommandRequest { namespace, key, command, w } = request.clone();
     let view = base.view();
     let policy = policy(&view, &namespace)?;
-    let owners = Owners::at(&view, &namespace, base.places.hash().position(&namespace, &key));
+    let owners = Owners::at(&view, &namespace, base.locator.hash().position(&namespace, &key));
     let majority = majority(&view, &namespace, policy, owners);
     if availability(base, owners, majority) == Availability::OldOwners {
         return Ok(None);
     }
 
-    let needed = needed(&view, policy, Verb::Write, w)?;
+    let needed = quorum_size(&view, policy, Verb::Write, w)?;
     let replicas = if needed > majority[0] { needed } else { 0 };
     Ok(Some(Submission { namespace, key, operation: Operation::Command(command), replicas, sloppy: false, age_ms: 0 }))
 }
@@ -57,8 +57,8 @@ pub(crate) async fn run(
     scope: RequestScope<'_>,
 ) -> Result<Applied, ServeError> {
     rpc::check_key(&submission.key)?;
-    let place = coordinator.places.of(&submission.namespace, &submission.key);
-    let key = Key { namespace: submission.namespace.clone(), place };
+    let location = coordinator.locator.locate(&submission.namespace, &submission.key);
+    let key = Key { namespace: submission.namespace.clone(), location };
 
     let (sender, result) = oneshot::channel();
     let respond = Box::new(move |result| drop(sender.send(result)));

@@ -1,9 +1,9 @@
-//! Which owners of a key can vote, and which of them should propose.
+//! Decides which owners of a key can vote, and which of them should propose.
 
 use crate::model::types::{Namespace, NamespacePolicy, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
-use crate::replication::coordinate::{are_enough, of_both};
+use crate::replication::coordinate::{has_quorums, joint_quorums};
 use crate::replication::replica::places::Owners;
 use crate::storage::Health;
 
@@ -26,7 +26,7 @@ pub(in crate::replication::coordinate) fn majority(
     owners: Owners<'_>,
 ) -> [u8; 2] {
     let other = view.other_policy(namespace).map_or(policy.n, |other| other.n);
-    of_both([policy.n / 2 + 1, other / 2 + 1], owners)
+    joint_quorums([policy.n / 2 + 1, other / 2 + 1], owners)
 }
 
 pub(in crate::replication::coordinate) fn availability(
@@ -34,7 +34,7 @@ pub(in crate::replication::coordinate) fn availability(
     owners: Owners<'_>,
     majority: [u8; 2],
 ) -> Availability {
-    if are_enough(owners, majority, |node| can_vote(base, *node)) {
+    if has_quorums(owners, majority, |node| can_vote(base, *node)) {
         Availability::Majority
     } else if owners.all().into_iter().any(|node| base.peer(node).predates_consensus()) {
         Availability::OldOwners
@@ -46,7 +46,7 @@ pub(in crate::replication::coordinate) fn availability(
 pub(super) fn can_vote(base: &Base, node: NodeId) -> bool {
     if node == base.id {
         // A node that has just started finds out within seconds whether it is up to date, and requests wait for that.
-        return base.replica.is_whole() || base.replica.gate().is_asking();
+        return base.replica.is_caught_up() || base.replica.gate().is_checking();
     }
     base.peer(node).can_vote()
 }

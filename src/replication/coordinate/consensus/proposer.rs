@@ -39,7 +39,7 @@ const BALLOT_STEPS_MAX: u64 = 1024;
 pub(crate) fn submit(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
     if !pending.is_pinned {
         let view = coordinator.view();
-        let owners = Owners::at(&view, &key.namespace, key.place.position).read;
+        let owners = Owners::at(&view, &key.namespace, key.location.position).read;
         let is_contended = coordinator.queues.is_contended(&key) && prefers_another(coordinator, owners);
         if is_contended || !owners.contains(&coordinator.id) {
             return spawn_forward(coordinator, key, pending);
@@ -360,7 +360,7 @@ impl Batch<'_> {
 
     /// Tries to decide the batch in one round trip, with the local record as the base.
     async fn fast_round(&mut self, round: &Round) -> Result<Progress, Failure> {
-        let (replica, key) = (&self.coordinator.replica, &self.key.place.storage_key);
+        let (replica, key) = (&self.coordinator.replica, &self.key.location.storage_key);
         let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
         if is_overwrite && !round.can_skip_prepare() || self.writes().any(|(write, _)| write.retry) {
             return Ok(Progress::NeedsFullRound);
@@ -474,7 +474,7 @@ impl Batch<'_> {
         ballot: Ballot,
         error: ServeError,
     ) -> Result<Progress, Failure> {
-        let (replica, key) = (&self.coordinator.replica, &self.key.place.storage_key);
+        let (replica, key) = (&self.coordinator.replica, &self.key.location.storage_key);
         let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
         if is_overwrite
             && round.owners().all().len() == 1

@@ -17,7 +17,7 @@ use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::model::types::{Namespace, TraceId};
 use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::replica::places::Place;
+use crate::replication::replica::places::KeyLocation;
 use crate::storage::StorageKey;
 use crate::wire::command::Interpreter;
 use crate::wire::consensus::{Applied, Operation, Submission};
@@ -35,7 +35,7 @@ pub(in crate::replication::coordinate) type Responder = Box<dyn FnOnce(Result<Ap
 #[derive(Debug, Clone)]
 pub(crate) struct Key {
     pub(in crate::replication::coordinate) namespace: Namespace,
-    pub(in crate::replication::coordinate) place: Place,
+    pub(in crate::replication::coordinate) location: KeyLocation,
 }
 
 /// An operation that has no result yet.
@@ -100,7 +100,7 @@ impl Queues {
 
     /// Queues an operation behind a running proposer. If none runs, returns the operation, and the caller must start one.
     pub(super) fn push(&self, key: &Key, pending: Pending) -> Option<Pending> {
-        match self.waiting().entry(key.place.storage_key.clone()) {
+        match self.waiting().entry(key.location.storage_key.clone()) {
             Entry::Occupied(queue) => {
                 queue.into_mut().push_back(pending);
                 None
@@ -115,7 +115,7 @@ impl Queues {
     /// Returns operations that did not fit into a round to the front of the queue.
     pub(super) fn push_front(&self, key: &Key, operations: Vec<Pending>) {
         if !operations.is_empty()
-            && let Some(queue) = self.waiting().get_mut(&key.place.storage_key)
+            && let Some(queue) = self.waiting().get_mut(&key.location.storage_key)
         {
             operations.into_iter().rev().for_each(|pending| queue.push_front(pending));
         }
@@ -125,9 +125,9 @@ impl Queues {
     /// and returns `None`, and the proposer must stop.
     pub(super) fn take_batch(&self, key: &Key) -> Option<Vec<Pending>> {
         let mut waiting = self.waiting();
-        let queue = waiting.get_mut(&key.place.storage_key)?;
+        let queue = waiting.get_mut(&key.location.storage_key)?;
         let Some(replicas) = queue.front().map(|first| first.submission.replicas) else {
-            waiting.remove(&key.place.storage_key);
+            waiting.remove(&key.location.storage_key);
             return None;
         };
         let alike = queue.iter().take(limits::ROUND_OPERATIONS_MAX);
@@ -137,7 +137,7 @@ impl Queues {
 
     /// Drops the queue of a proposer that was cancelled.
     pub(super) fn abandon(&self, key: &Key) {
-        let queue = self.waiting().remove(&key.place.storage_key);
+        let queue = self.waiting().remove(&key.location.storage_key);
         drop(queue);
     }
 
@@ -155,6 +155,6 @@ impl Queues {
     }
 
     fn flag(&self, key: &Key) -> &ExpiringFlag {
-        &self.contended[usize::try_from(key.place.position % CONTENTION_FLAGS as u64).unwrap_or_default()]
+        &self.contended[usize::try_from(key.location.position % CONTENTION_FLAGS as u64).unwrap_or_default()]
     }
 }

@@ -15,11 +15,11 @@ use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus::owners::{can_vote, majority};
 use crate::replication::coordinate::consensus::queue::{Key, Pending};
 use crate::replication::coordinate::consensus::votes::{Responses, Tally};
-use crate::replication::coordinate::scope::{OwnedScope, Stages};
-use crate::replication::coordinate::spread::{Spread, StandIns, Terms};
-use crate::replication::coordinate::{Coordinator, are_enough, policy, quorum_error, silent};
-use crate::replication::quorum::{Miss, PutQuorum};
-use crate::replication::replica::in_flight::Work;
+use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
+use crate::replication::coordinate::spread::{Replication, Fallbacks, ReplicationOptions};
+use crate::replication::coordinate::{Coordinator, has_quorums, policy, quorum_error, timed_out};
+use crate::replication::quorum::{ReplicaFailure, PutQuorum};
+use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::places::{Owners, key_ref};
 use crate::replication::replica::voting::LocalRecord;
 use crate::replication::replica::{Apply, Minted, Proposal};
@@ -61,7 +61,7 @@ pub(super) struct Round {
     verb: Verb,
     scope: OwnedScope,
     /// Makes an ownership change wait for this round.
-    _by_layout: Work,
+    _layout_guard: WorkGuard,
 }
 
 /// The promises of a majority.
@@ -85,12 +85,12 @@ pub(super) struct Proposed {
 impl Round {
     /// Starts a round for a batch, which must not be empty.
     pub(super) fn start(coordinator: &Arc<Coordinator>, key: &Arc<Key>, batch: &[Pending]) -> Result<Self, ServeError> {
-        // The view is read after the work is registered, so whoever waits for rounds of an older layout waits for this.
-        let (work, by_layout) = (coordinator.in_flight.begin(), coordinator.by_layout.begin());
+        // Read the view after registering the work, so that a drain of an earlier layout includes this round.
+        let (work, layout_guard) = (coordinator.in_flight.begin(), coordinator.layout_users.begin());
         let view = coordinator.view();
         let policy = policy(&view, &key.namespace)?.clone();
         let copies = view.copies(&key.namespace).unwrap_or(Copies::settled(policy.n));
-        let tree = TreeId { partition: view.partitions().of(key.place.position), copies };
+        let tree = TreeId { partition: view.partitions().of(key.location.position), copies };
         let majority = majority(&view, &key.namespace, &policy, Owners::of(&view, tree));
 
         let (first, now) = (&batch[0], Instant::now());
@@ -100,7 +100,7 @@ impl Round {
             sent: None,
             deadline: batch.iter().map(|pending| pending.deadline).max().unwrap_or(now),
             layout: view.version(),
-            stages: Stages::default(),
+            stages: StageTimings::default(),
             work,
         };
         let is_read = batch.iter().all(|pending| *pending.operation() == Operation::Read);
@@ -115,7 +115,7 @@ impl Round {
             policy,
             majority,
             scope,
-            _by_layout: by_layout,
+            _layout_guard: layout_guard,
         })
     }
 
@@ -132,11 +132,11 @@ impl Round {
     }
 
     fn storage_key(&self) -> &StorageKey {
-        &self.key.place.storage_key
+        &self.key.location.storage_key
     }
 
     fn options(&self) -> CallOptions {
-        self.scope.borrow().until(Instant::now() + self.coordinator.patience.replica)
+        self.scope.borrow().call_options(Instant::now() + self.coordinator.timeouts.replica)
     }
 
     /// Checks whether this node and any one other owner are a majority.
@@ -150,7 +150,7 @@ impl Round {
     }
 
     fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        are_enough(self.owners(), self.majority, |node| counts(*node))
+        has_quorums(self.owners(), self.majority, |node| counts(*node))
     }
 
     /// Returns the number of owners that must respond. Above a majority, fallback nodes may take the place of owners.
@@ -160,7 +160,7 @@ impl Round {
 
     /// Fails if the round cannot succeed with the owners that are known to be up. Nothing is sent in that case.
     pub(super) fn check_reachable(&self) -> Result<(), ServeError> {
-        if are_enough(self.owners(), self.owners_needed(), |node| can_vote(&self.coordinator, *node)) {
+        if has_quorums(self.owners(), self.owners_needed(), |node| can_vote(&self.coordinator, *node)) {
             return Ok(());
         }
         let (up, misses) = self.voters();
@@ -168,18 +168,18 @@ impl Round {
     }
 
     /// Returns the owners that can vote, and the reasons why the others cannot.
-    fn voters(&self) -> (Vec<NodeId>, Vec<Miss>) {
+    fn voters(&self) -> (Vec<NodeId>, Vec<ReplicaFailure>) {
         let mut misses = Vec::new();
         let mut voters = self.owners().all();
         voters.retain(|&node| {
             let peer = self.coordinator.peer(node);
-            let why = match () {
+            let reason = match () {
                 () if node == self.coordinator.id || peer.can_vote() => return true,
                 () if peer.predates_consensus() => "runs a release without consensus; upgrade it",
                 () if peer.is_catching_up() => "is catching up",
-                () => "is known to be down",
+                () => "is down",
             };
-            misses.push(Miss { node, why: why.to_owned(), maybe: false });
+            misses.push(ReplicaFailure { node, reason: reason.to_owned(), maybe_applied: false });
             false
         });
         (voters, misses)
@@ -188,12 +188,12 @@ impl Round {
     /// Returns when to stop waiting for slow owners, once another owner has responded without deciding the phase.
     fn grace_deadline(&self) -> Instant {
         let trips = self.owners().read.iter().filter_map(|node| self.coordinator.peer(*node).rtt());
-        self.deadline().min(Instant::now() + self.coordinator.read_hedge.longest(trips.max().unwrap_or_default()))
+        self.deadline().min(Instant::now() + self.coordinator.read_hedge.max_delay(trips.max().unwrap_or_default()))
     }
 
-    fn no_quorum<T>(&self, got: Vec<NodeId>, mut misses: Vec<Miss>, responses: &Responses<T>) -> Failure {
-        misses.extend(responses.nodes().map(|node| silent(node, false)));
-        Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], got, &misses, false))
+    fn no_quorum<T>(&self, responded: Vec<NodeId>, mut misses: Vec<ReplicaFailure>, responses: &Responses<T>) -> Failure {
+        misses.extend(responses.nodes().map(|node| timed_out(node, false)));
+        Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], responded, &misses, false))
     }
 
     /// Checks that enough owners hold and confirm this node's record, which makes it chosen. Nothing is written.
@@ -213,11 +213,11 @@ impl Round {
             coordinator.replica.acceptor().confirm(self.storage_key(), local.ticket, local.state.ballot()).is_err();
         let mut agreed = if differs { Vec::new() } else { vec![coordinator.id] };
         let mut until = self.deadline();
-        while !are_enough(owners, self.needed, |node| agreed.contains(node)) {
+        while !has_quorums(owners, self.needed, |node| agreed.contains(node)) {
             match timeout_at(until, responses.next()).await {
                 Ok(Some((node, Ok(fetched)))) if fetched == expected => agreed.push(node),
                 Ok(Some((_, Ok(_)))) => differs = true,
-                Ok(Some((node, Err(error)))) => misses.push(Miss { node, why: error.reason, maybe: false }),
+                Ok(Some((node, Err(error)))) => misses.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false }),
                 Ok(None) | Err(_) if differs => return Err(Failure::Conflict),
                 Ok(None) | Err(_) => return Err(self.no_quorum(agreed, misses, &responses)),
             }
@@ -235,7 +235,7 @@ impl Round {
         requests: Vec<RequestId>,
         age: Duration,
     ) -> Result<Promises, Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         let prepare = Prepare { key: key_ref(self.storage_key()), ballot, requests };
         let (voters, mut misses) = self.voters();
         let mut responses = Responses::new();
@@ -245,7 +245,7 @@ impl Round {
 
         let mut promises = Promises { base: Siblings::new(), promises: Vec::new() };
         let is_enough =
-            |counts: &dyn Fn(NodeId) -> bool| are_enough(self.owners(), self.owners_needed(), |node| counts(*node));
+            |counts: &dyn Fn(NodeId) -> bool| has_quorums(self.owners(), self.owners_needed(), |node| counts(*node));
         let mut is_rejected = false;
         let mut until = self.deadline();
         while let Ok(Some((node, response))) = timeout_at(until, responses.next()).await {
@@ -258,12 +258,12 @@ impl Round {
                 }
                 Err(error) => Err(error.reason),
             };
-            misses.extend(added.err().map(|why| Miss { node, why, maybe: false }));
+            misses.extend(added.err().map(|reason| ReplicaFailure { node, reason, maybe_applied: false }));
 
             // Once there are enough promises, one more may still save a round or an uncertain result.
             let has_enough = is_enough(&|node| promises.has(node));
             let is_ideal =
-                has_enough && promises.is_base_chosen(self) && promises.history_covers(self, age + began.elapsed());
+                has_enough && promises.is_base_chosen(self) && promises.history_covers(self, age + started.elapsed());
             if is_ideal || !is_enough(&|node| promises.has(node) || responses.waits_for(node)) {
                 break;
             }
@@ -272,7 +272,7 @@ impl Round {
             }
         }
 
-        self.coordinator.passed(&self.scope.stages, Stage::PutReserve, began);
+        self.coordinator.record_stage(&self.scope.stages, Stage::PutReserve, started);
         if is_enough(&|node| promises.has(node)) {
             Ok(promises)
         } else if is_rejected {
@@ -285,7 +285,7 @@ impl Round {
     /// Sends a proposal to the other owners. `unprepared` is set if phase 1 was skipped.
     pub(super) fn propose(&self, state: Siblings, base: Ballot, unprepared: Option<Unprepared>) -> Proposed {
         let (coordinator, key) = (&self.coordinator, self.storage_key());
-        let record = record::encode(coordinator.places.hash(), &key.key, &state);
+        let record = record::encode(coordinator.locator.hash(), &key.key, &state);
         let is_prepared = unprepared.is_none();
         let accept = Accept { key: key_ref(key), record: Blob(record.clone()), base, unprepared };
 
@@ -360,7 +360,7 @@ impl Round {
         let (coordinator, owners) = (&self.coordinator, self.owners());
         let Proposed { ballot, record, tally, .. } = &mut proposed;
         let is_awaited = self.needs_more_than_majority();
-        let is_enough = |accepted: &[NodeId]| are_enough(owners, self.needed, |node| accepted.contains(node));
+        let is_enough = |accepted: &[NodeId]| has_quorums(owners, self.needed, |node| accepted.contains(node));
         while !(is_awaited && is_enough(&tally.accepted))
             && tally.count_next(coordinator, self.storage_key(), *ballot).await
         {}
@@ -379,35 +379,35 @@ impl Round {
             }
         }
 
-        let stand_ins = StandIns {
+        let fallbacks = Fallbacks {
             view: self.view.clone(),
             copies: self.sloppy.then_some(self.tree.copies),
             partition: self.tree.partition,
-            coordinates: false,
+            includes_self: false,
         };
         let is_up = |node: NodeId| {
-            let has_failed = tally.misses.iter().any(|miss| miss.node == node && miss.maybe);
+            let has_failed = tally.misses.iter().any(|miss| miss.node == node && miss.maybe_applied);
             holders.contains(&node) || node != coordinator.id && !has_failed && coordinator.peer(node).accepts_writes()
         };
-        let reachable = || stand_ins.reachable(coordinator);
-        let quorum = PutQuorum::start_in_both(self.needed, owners.read, owners.other, is_up, reachable);
+        let reachable = || fallbacks.reachable(coordinator);
+        let quorum = PutQuorum::start_joint(self.needed, owners.read, owners.other, is_up, reachable);
 
         let minted = Minted { dot: ballot.dot(), may_replace: false, record: record.clone() };
-        let terms = Terms { holders, replaces: false };
-        let spread = Spread::start(
-            &coordinator.spreader,
+        let options = ReplicationOptions { holders, replaces: false };
+        let replication = Replication::start(
+            &coordinator.replicator,
             self.scope.borrow(),
-            &self.key.place,
+            &self.key.location,
             minted,
-            terms,
-            stand_ins,
+            options,
+            fallbacks,
             quorum,
         );
         if is_awaited {
-            spread.decide(self.deadline()).await;
+            replication.decide(self.deadline()).await;
         }
-        let acks = spread.acks(self.needed[0]);
-        spread.leave().await;
+        let acks = replication.acks(self.needed[0]);
+        replication.detach().await;
         acks
     }
 }
@@ -430,7 +430,7 @@ async fn request_promise(
 impl Promises {
     fn add(&mut self, round: &Round, node: NodeId, promise: Promise) -> Result<(), String> {
         let decode =
-            |record: &Blob| record::decode(round.coordinator.places.hash(), &round.storage_key().key, &record.0);
+            |record: &Blob| record::decode(round.coordinator.locator.hash(), &round.storage_key().key, &record.0);
         let state = promise.record.as_ref().map(decode).transpose();
         let state = state.map_err(|error| format!("sent an unreadable record: {error}"))?.unwrap_or_default();
         self.base.merge(&state);

@@ -12,8 +12,8 @@ use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpecte
 use crate::model::types::NodeId;
 use crate::model::version::Ballot;
 use crate::replication::base::Base;
-use crate::replication::coordinate::outbox::{Outbox, Parcel, ask_for_all};
-use crate::replication::quorum::Miss;
+use crate::replication::coordinate::outbox::{Outbox, OutboxItem, send_batch};
+use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::stopped_midway;
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
@@ -60,7 +60,7 @@ pub(super) struct Tally {
     pub(super) accepted: Vec<NodeId>,
     pub(super) rejected: Vec<NodeId>,
     /// The owners that failed to vote.
-    pub(super) misses: Vec<Miss>,
+    pub(super) misses: Vec<ReplicaFailure>,
 }
 
 impl Tally {
@@ -74,7 +74,7 @@ impl Tally {
         match vote {
             Ok(Vote::Accepted) => {
                 if node != base.id {
-                    base.replica.last_seen_writes().took(node, key, ballot.dot());
+                    base.replica.last_seen_writes().record_acknowledged(node, key, ballot.dot());
                 }
                 self.accepted.push(node);
             }
@@ -82,7 +82,7 @@ impl Tally {
                 base.replica.acceptor().observe(floor);
                 self.rejected.push(node);
             }
-            Err(PeerError { reason: why, maybe_executed: maybe }) => self.misses.push(Miss { node, why, maybe }),
+            Err(PeerError { reason: why, maybe_executed: maybe }) => self.misses.push(ReplicaFailure { node, reason: why, maybe_applied: maybe }),
         }
         true
     }
@@ -91,7 +91,7 @@ impl Tally {
     pub(super) fn may_be_stored(&self) -> bool {
         !self.accepted.is_empty()
             || self.responses.nodes().next().is_some()
-            || self.misses.iter().any(|miss| miss.maybe)
+            || self.misses.iter().any(|miss| miss.maybe_applied)
     }
 }
 
@@ -117,7 +117,7 @@ impl Outbox<OutgoingAccept> {
     }
 }
 
-impl Parcel for OutgoingAccept {
+impl OutboxItem for OutgoingAccept {
     fn size(&self) -> usize {
         self.accept.record.len() + self.accept.key.key.len()
     }
@@ -136,7 +136,7 @@ impl Parcel for OutgoingAccept {
             Reply::Votes(votes) => Ok(votes),
             other => Err(unexpected(other)),
         };
-        let votes = ask_for_all(peers, node, "apply", request, &message, votes).await;
+        let votes = send_batch(peers, node, "apply", request, &message, votes).await;
         message.into_iter().zip(votes).for_each(|(one, vote)| drop(one.reply.send(vote)));
     }
 }

@@ -14,7 +14,7 @@ use crate::common::env::{millis, pause, wait_idle};
 use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::replica::STRIPPED_KEYS_MAX;
-use crate::replication::replica::pace::Haste;
+use crate::replication::replica::pace::Priority;
 use crate::wire::gc;
 use crate::wire::rpc::{Reply, Request};
 
@@ -61,7 +61,7 @@ async fn strip(repairer: &Repairer, now_ms: u64) {
             // The next survey queues these records again.
             Err(error) => return tracing::debug!(%error, "failed to strip expired values; will retry"),
         }
-        repairer.pace.throttle_with(Haste::Urgent, &repairer.meters, began.elapsed()).await;
+        repairer.pace.throttle_with(Priority::Urgent, &repairer.meters, began.elapsed()).await;
     }
 }
 

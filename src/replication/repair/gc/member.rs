@@ -15,7 +15,7 @@ use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::repair::gc::{HeaderScan, Mortal, grace_period, owned_trees};
 use crate::replication::repair::{Repairer, recovery, sync};
-use crate::replication::replica::pace::Haste;
+use crate::replication::replica::pace::Priority;
 use crate::replication::replica::places::Owners;
 use crate::replication::replica::{PURGED_KEYS_MAX, storage_error};
 use crate::storage::Health;
@@ -289,7 +289,7 @@ impl Member<'_> {
                 let began = Instant::now();
                 removed += self.remove(tree, batch).await?;
                 // Removal must keep up with the writes, so it does not yield to them as other background work does.
-                repairer.pace.throttle_with(Haste::Urgent, &repairer.meters, began.elapsed()).await;
+                repairer.pace.throttle_with(Priority::Urgent, &repairer.meters, began.elapsed()).await;
             }
             tokio::task::yield_now().await;
         }

@@ -23,7 +23,7 @@ const WORK_SLICE: Duration = Duration::from_millis(2);
 /// The length of a rest, as a multiple of the work before it.
 const REST_FACTOR: u32 = 9;
 /// The longest rest. A page can take arbitrarily long if the process is suspended.
-const REST_MAX: Duration = Duration::from_secs(1);
+const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the survey loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -70,7 +70,7 @@ async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Res
 
         *worked += began.elapsed();
         if *worked >= WORK_SLICE {
-            pause((std::mem::take(worked) * REST_FACTOR).min(REST_MAX)).await;
+            pause((std::mem::take(worked) * REST_FACTOR).min(SLEEP_MAX)).await;
         } else {
             tokio::task::yield_now().await;
         }

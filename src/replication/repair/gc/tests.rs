@@ -21,7 +21,7 @@ use crate::replication::repair::gc::round::{self, Members};
 use crate::replication::replica::garbage::NEVER;
 use crate::replication::replica::op::{Forget, Op, RemoveHint};
 use crate::replication::replica::tests::gc::TREE;
-use crate::replication::replica::tests::{Bench, alone, key};
+use crate::replication::replica::tests::{TestReplica, single_mint, key};
 use crate::replication::replica::{hint_record, system};
 use crate::storage::StorageKey;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
@@ -109,7 +109,7 @@ struct Message {
 }
 
 struct World {
-    nodes: Vec<Bench>,
+    nodes: Vec<TestReplica>,
     /// The token of the latest round.
     token: u64,
     messages: Vec<Message>,
@@ -163,7 +163,7 @@ impl World {
             max_events: rng.random_range(0..=if scenario == Scenario::StaleFallback { 8 } else { 2 }),
             // Replicas do not remember replaced versions forever, so the protocol must not rely on that memory.
             nodes: (0..=FALLBACK)
-                .map(|at| Bench { bucket_hints: rng.random(), remembers: false, ..Bench::new(id(at).0) })
+                .map(|at| TestReplica { bucket_hints: rng.random(), deduplicates: false, ..TestReplica::new(id(at).0) })
                 .collect(),
             token: 0,
             messages: Vec::new(),
@@ -209,7 +209,7 @@ impl World {
     /// Writes or deletes the key with the context of node `at`, and starts replicating to some of the other owners.
     fn write(&mut self, at: usize, delete: bool) {
         self.tick();
-        let state = self.nodes[at].found(&storage_key());
+        let state = self.nodes[at].try_state(&storage_key());
         if delete && state.as_ref().is_none_or(|state| state.live(1).next().is_none()) {
             return;
         }
@@ -220,7 +220,7 @@ impl World {
             mint.value = None;
         }
         let value = mint.value.clone();
-        let minted = self.nodes[at].run(&[alone(mint)]).pop().unwrap().unwrap().unwrap();
+        let minted = self.nodes[at].run(&[single_mint(mint)]).pop().unwrap().unwrap().unwrap();
         assert_eq!(self.written.insert(minted.dot, value), None, "a dot was assigned twice");
         let recipients = self.rng.random_range(0..OWNERS.len());
         for to in OWNERS.filter(|to| *to != at).take(recipients) {
@@ -266,7 +266,7 @@ impl World {
             self.tick();
             let mint = self.nodes[at].version(&other_key(), None, &[]);
             self.second_value = mint.value.clone();
-            self.nodes[at].run(&[alone(mint)]).pop().unwrap().unwrap();
+            self.nodes[at].run(&[single_mint(mint)]).pop().unwrap().unwrap();
         }
     }
 
@@ -317,7 +317,7 @@ impl World {
         if !(message.delivers && message.open) {
             return;
         }
-        let hint_key = self.nodes[FALLBACK].places(&storage_key(), &[id(message.to)]).remove(0);
+        let hint_key = self.nodes[FALLBACK].hint_keys(&storage_key(), &[id(message.to)]).remove(0);
         let Some(hint) =
             self.nodes[FALLBACK].stored.get(&hint_key).map(|hint| hint_record::HintRecord::decode(hint).unwrap())
         else {
@@ -333,14 +333,14 @@ impl World {
         self.nodes[FALLBACK].run(&[done(storage_key(), of_record, delivered)]);
         if self.nodes[FALLBACK].bucket_hints && delivered == self.stored(FALLBACK).as_deref().and_then(record::digest) {
             // The record is still held for another owner, but this target now has the whole bucket.
-            self.nodes[FALLBACK].run(&[done(hint_record::all_of(storage_key().bucket), hint.digest, None)]);
+            self.nodes[FALLBACK].run(&[done(hint_record::whole_bucket(storage_key().bucket), hint.digest, None)]);
         }
     }
 
     /// Returns whether the fallback node has a hint for `target`.
     fn is_hinted(&self, target: usize) -> bool {
         let fallback = &self.nodes[FALLBACK];
-        fallback.places(&storage_key(), &[id(target)]).iter().all(|hint_key| fallback.stored.contains_key(hint_key))
+        fallback.hint_keys(&storage_key(), &[id(target)]).iter().all(|hint_key| fallback.stored.contains_key(hint_key))
     }
 
     /// Synchronizes two owners.
@@ -385,7 +385,7 @@ impl World {
             let mut gone = Vec::new();
             for storage_key in [storage_key(), other_key()] {
                 let (Some(here), held) =
-                    (self.nodes[at].found(&storage_key), there.found(&storage_key).unwrap_or_default())
+                    (self.nodes[at].try_state(&storage_key), there.try_state(&storage_key).unwrap_or_default())
                 else {
                     continue;
                 };

@@ -28,7 +28,7 @@ pub(super) async fn deliver(
     bucket_hint: Option<HintRecord>,
 ) -> Result<(), String> {
     let view = repairer.view();
-    for partition in view.partitions().within(bucket, repairer.places.buckets()) {
+    for partition in view.partitions().within(bucket, repairer.locator.buckets()) {
         for copies in view.all_copies() {
             let tree = TreeId { partition, copies };
             let owners = Owners::of(&view, tree);
@@ -46,7 +46,7 @@ pub(super) async fn deliver(
 
     let hint_digest = bucket_hint.map_or(0, |bucket_hint| bucket_hint.digest);
     let done =
-        RemoveHint { storage_key: hint_record::all_of(bucket), target, hint_digest, delivered: None, drop_with: None };
+        RemoveHint { storage_key: hint_record::whole_bucket(bucket), target, hint_digest, delivered: None, drop_with: None };
     repairer.replica.remove_hint(done).await.map_err(|error| error.to_string())
 }
 
@@ -66,15 +66,15 @@ async fn deliver_unowned(
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
         // This guard makes the confirmation of a newer layout wait for the page. Under that layout, this node may own
         // the records.
-        let by_layout = repairer.by_layout.begin();
+        let by_layout = repairer.layout_users.begin();
         if repairer.view().version() != view.version() {
             return Err("ownership is changing".to_owned());
         }
 
         let as_hint = |(key, stored): (Bytes, Bytes)| {
             copies_of(&copies, &key).filter(|number| *number == tree.copies)?;
-            let storage_key = repairer.places.storage_key_in(tree.partition, key)?;
-            let hint = HintRecord { digest: record::digest(&stored).unwrap_or_default(), made_ms: 0 };
+            let storage_key = repairer.locator.storage_key_in(tree.partition, key)?;
+            let hint = HintRecord { digest: record::digest(&stored).unwrap_or_default(), created_ms: 0 };
             Some((hint_record::storage_key(target, &storage_key).key, hint.encode()))
         };
         let items: Vec<(Bytes, Bytes)> = records.into_iter().filter_map(as_hint).collect();

@@ -42,7 +42,7 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
         counted.retain(|target, _| view.members().contains_key(target));
         for target in view.others() {
             let connected = repairer.peer(target).is_connected();
-            let has_hints = repairer.replica.hint_budget().has_some(target);
+            let has_hints = repairer.replica.hint_budget().has_hints(target);
             let is_backing_off = failed_at.get(&target).is_some_and(|at| at.elapsed() < RETRY_DELAY);
 
             // Count every target's hints once, to find those stored before a restart. Recount periodically if the
@@ -50,11 +50,11 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
             let due = match counted.get(&target) {
                 None => true,
                 Some(at) => {
-                    at.elapsed() >= RECOUNT_INTERVAL && (connected || repairer.replica.hint_budget().is_spent(target))
+                    at.elapsed() >= RECOUNT_INTERVAL && (connected || repairer.replica.hint_budget().is_exhausted(target))
                 }
             };
 
-            if due || (connected && has_hints && repairer.replica.is_whole() && !is_backing_off) {
+            if due || (connected && has_hints && repairer.replica.is_caught_up() && !is_backing_off) {
                 if deliver_to(&repairer, target).await {
                     failed_at.remove(&target);
                 } else {
@@ -73,7 +73,7 @@ async fn wait_for_hints(base: &Base, view: &ClusterView) {
         let change = async {
             tokio::select! {
                 biased;
-                () = base.replica.hint_budget().news() => {}
+                () = base.replica.hint_budget().hints_added() => {}
                 _ = base.views.wait_for_change(view.digest()) => {}
                 () = sleep(RECOUNT_INTERVAL) => {}
             }
@@ -107,7 +107,7 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
             delivering = Some(repairer.replica.hint_budget().begin_delivery(target));
         }
 
-        let is_bucket_hint = |key: &Bytes| hint_record::record_key(key).is_some_and(|of| hint_record::is_all(&of));
+        let is_bucket_hint = |key: &Bytes| hint_record::record_key(key).is_some_and(|of| hint_record::is_whole_bucket(&of));
         let (bucket_hints, hints): (Vec<_>, Vec<_>) = page.into_iter().partition(|(key, _)| is_bucket_hint(key));
         for (key, value) in bucket_hints {
             succeeded &= deliver_bucket_hint(repairer, target, &key, &value, &mut remaining).await;
@@ -127,7 +127,7 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
 /// Returns whether hints can be delivered to the target now. A rolled-back store must catch up first, because it may
 /// hold records whose tombstones the other nodes have already dropped.
 fn can_deliver(base: &Base, target: NodeId) -> bool {
-    base.peer(target).is_connected() && base.replica.is_whole()
+    base.peer(target).is_connected() && base.replica.is_caught_up()
 }
 
 /// Delivers a bucket hint, or counts it in `left`. Returns `false` if a delivery was attempted and failed.
@@ -140,7 +140,7 @@ async fn deliver_bucket_hint(
 ) -> bool {
     let Some(StorageKey { bucket, .. }) = hint_record::record_key(key) else { return true };
     let bucket_hint = HintRecord::decode(value);
-    let made_ms = bucket_hint.map_or(0, |bucket_hint| bucket_hint.made_ms);
+    let made_ms = bucket_hint.map_or(0, |bucket_hint| bucket_hint.created_ms);
     if !can_deliver(repairer, target) {
         remaining.add_bucket_hint(bucket, made_ms);
         return true;
@@ -163,7 +163,7 @@ async fn deliver_hints(
     remaining: &mut HintCounts,
 ) -> bool {
     let count = items.len();
-    let made = |value: &Bytes| HintRecord::decode(value).map_or(0, |hint| hint.made_ms);
+    let made = |value: &Bytes| HintRecord::decode(value).map_or(0, |hint| hint.created_ms);
     let hints: Vec<(usize, u64)> = items.iter().map(|(key, value)| (key.len() + value.len(), made(value))).collect();
 
     let began = Instant::now();

@@ -101,7 +101,7 @@ async fn load_deliveries(
         .filter_map(|(key, value)| Some((hint_record::record_key(&key)?, HintRecord::decode(&value))))
         .collect();
     let records =
-        base.replica.fetch_to_give(entries.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
+        base.replica.fetch_for_peer(entries.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
 
     let mut hints = Vec::with_capacity(entries.len());
     for ((storage_key, hint), record) in entries.into_iter().zip(records) {
@@ -191,6 +191,6 @@ async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTr
 /// Returns the owners of a record, or `None` if this node is one of them.
 fn drop_with(base: &Base, storage_key: &StorageKey) -> Option<Vec<NodeId>> {
     let view = base.view();
-    let owners = Owners::of(&view, base.places.tree_of(&view, storage_key)?).all();
+    let owners = Owners::of(&view, base.locator.tree_of(&view, storage_key)?).all();
     (!owners.contains(&base.id)).then_some(owners)
 }

@@ -47,7 +47,7 @@ const SCAN_CONCURRENCY: usize = 16;
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let repairer = &repairer;
     loop {
-        wait_idle(repairer.replica.gate().until(|gate| gate.catching_up().is_some())).await;
+        wait_idle(repairer.replica.gate().wait_until(|gate| gate.catching_up().is_some())).await;
         let began = Instant::now();
         let start_id = repairer.replica.gate().own().start_id;
         if let Err(why) = catch_up(repairer, began, start_id).await {
@@ -116,7 +116,7 @@ async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id:
         while let Some((tree, checked, must_retry)) = checks.next().await {
             done.extend(checked.into_iter().map(|peer| (tree, peer)));
             if !must_retry {
-                repairer.replica.gate().note_checked(start_id, [tree]);
+                repairer.replica.gate().mark_checked(start_id, [tree]);
             }
         }
         pause(RETRY_INTERVAL / 5).await;
@@ -206,7 +206,7 @@ async fn unchecked(base: &Base, start_id: u64) -> Result<Vec<TreeId>, String> {
         if !others.is_empty() {
             let page = base.replica.scan(partition, &[], None, (1, 1)).await.map_err(|error| error.to_string())?;
             if page.items.is_empty() {
-                base.replica.gate().note_checked(start_id, others);
+                base.replica.gate().mark_checked(start_id, others);
             } else {
                 trees.extend(others);
             }
@@ -245,7 +245,7 @@ async fn discard_removed(
         let covered = covered.await.map_err(|error| error.to_string())?;
 
         let older = |found: LeafRecord| {
-            let state = record::decode(repairer.places.hash(), &found.key, &found.record).ok()?;
+            let state = record::decode(repairer.locator.hash(), &found.key, &found.record).ok()?;
             DroppedRequest::candidates(found.key, &state, frontier)
         };
         let keys = found.into_iter().filter_map(older).collect();
@@ -268,9 +268,9 @@ async fn discard_versions(base: &Base, tree: TreeId, peer: NodeId, keys: Vec<Key
         if dots.is_empty() {
             continue;
         }
-        let Some(storage_key) = base.places.storage_key_in(tree.partition, key.0) else { continue };
+        let Some(storage_key) = base.locator.storage_key_in(tree.partition, key.0) else { continue };
         let discarded = base.replica.forget(storage_key, dots).await.map_err(|error| error.to_string())?;
-        base.meters.went_back_dropped.count(usize::from(discarded));
+        base.meters.rollback_removed.count(usize::from(discarded));
     }
     Ok(())
 }

@@ -18,9 +18,9 @@ use crate::net::Identity;
 use crate::replication::base::Base;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::{RETRY_INTERVAL, last_seen_writes};
-use crate::replication::replica::read_gate::{Known, Phase};
+use crate::replication::replica::read_gate::{GateSnapshot, RecoveryPhase};
 use crate::replication::replica::storage_error;
-use crate::replication::replica::system::Own;
+use crate::replication::replica::system::OwnCheckpoint;
 use crate::storage::StoreError;
 use crate::wire::recovery::{Checkpoint, LastSeen, SeenWrite};
 use crate::wire::rpc::{Reply, Request, ServeError};
@@ -133,7 +133,7 @@ async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
 
 /// Returns the reason why the store must catch up, or `None` if it can be trusted. `lacks` is set if the store is
 /// missing a write that another member has seen in it.
-fn catch_up_reason(stored: Option<&Own>, epoch_kept: bool, known: &[Checkpoint], lacks: bool) -> Option<&'static str> {
+fn catch_up_reason(stored: Option<&OwnCheckpoint>, epoch_kept: bool, known: &[Checkpoint], lacks: bool) -> Option<&'static str> {
     match stored {
         // If no member has seen this node, this is its first start. A lost store may have accepted writes before it
         // sent its first checkpoint, so those writes count as evidence too.
@@ -187,32 +187,32 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
         sequence: 0,
     };
 
-    store_startup_checkpoint(base, Own { checkpoint: own, epoch, served: reason.is_none() }, reason.is_none()).await?;
+    store_startup_checkpoint(base, OwnCheckpoint { checkpoint: own, epoch, served: reason.is_none() }, reason.is_none()).await?;
     match reason {
-        None => base.replica.gate().enter(Phase::Serving, epoch, own),
+        None => base.replica.gate().enter(RecoveryPhase::Serving, epoch, own),
         Some(reason) => {
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
             base.meters.catch_ups.increment();
-            base.replica.gate().enter(Phase::CatchingUp(reason), epoch, own);
+            base.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
         }
     }
     Ok(())
 }
 
 /// Stores the startup checkpoint. If the disk is full, a trusted store serves reads in the meantime.
-async fn store_startup_checkpoint(base: &Base, own: Own, is_trusted: bool) -> Result<(), StoreError> {
-    base.replica.keep_own_checkpoint(own).await.inspect_err(|error| {
+async fn store_startup_checkpoint(base: &Base, own: OwnCheckpoint, is_trusted: bool) -> Result<(), StoreError> {
+    base.replica.write_own_checkpoint(own).await.inspect_err(|error| {
         let is_full = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
-        if is_trusted && is_full && !base.replica.gate().lacks_room() {
+        if is_trusted && is_full && !base.replica.gate().is_blocked_by_full_disk() {
             tracing::warn!(%error, "failed to write the startup checkpoint; serving reads only until the store accepts writes");
-            base.replica.gate().enter(Phase::Unnoted, own.epoch, Checkpoint::default());
+            base.replica.gate().enter(RecoveryPhase::StartNotRecorded, own.epoch, Checkpoint::default());
         }
     })
 }
 
 /// Starts catching up if the storage engine has changed its epoch on its own.
 async fn detect_loss(repairer: &Repairer) {
-    let known = repairer.replica.gate().known();
+    let known = repairer.replica.gate().snapshot();
     if !known.is_renewing && repairer.replica.epoch() != known.epoch {
         start_catching_up(repairer, "its store lost writes while the node was running", known.own.starts).await;
     }
@@ -220,17 +220,17 @@ async fn detect_loss(repairer: &Repairer) {
 
 /// Starts catching up. If that state cannot be stored, the caller detects the loss again and retries.
 async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u64) {
-    repairer.replica.gate().stop_answering(reason);
+    repairer.replica.gate().stop_serving(reason);
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let epoch = repairer.replica.epoch();
     let own =
         Checkpoint { starts: starts.saturating_add(1), start_id: repairer.env.rng("life").next_u64(), sequence: 0 };
 
-    match repairer.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served: false }).await {
+    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, served: false }).await {
         Ok(()) => {
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
             repairer.meters.catch_ups.increment();
-            repairer.replica.gate().enter(Phase::CatchingUp(reason), epoch, own);
+            repairer.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
         }
         Err(error) => tracing::debug!(%error, "failed to store the catching-up state; will retry"),
     }
@@ -239,13 +239,13 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
 /// Records that this node has caught up, and serves reads again. Returns `false` if the store has lost writes again.
 pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool, StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let Known { epoch, own, .. } = repairer.replica.gate().known();
+    let GateSnapshot { epoch, own, .. } = repairer.replica.gate().snapshot();
     if own.start_id != start_id || repairer.replica.epoch() != epoch {
         return Ok(false);
     }
 
-    repairer.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served: true }).await?;
-    repairer.replica.gate().enter(Phase::Serving, epoch, own);
+    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, served: true }).await?;
+    repairer.replica.gate().enter(RecoveryPhase::Serving, epoch, own);
     Ok(true)
 }
 
@@ -274,7 +274,7 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 
             // This member did not respond at startup, and has seen more of the store than those that did.
             let from = repairer.replica.epoch();
-            repairer.replica.gate().stop_answering(ROLLED_BACK);
+            repairer.replica.gate().stop_serving(ROLLED_BACK);
             match repairer.replica.renew(from, ROLLED_BACK).await {
                 Ok(_) => start_catching_up(repairer, ROLLED_BACK, known.starts.max(own.starts)).await,
                 Err(error) => tracing::debug!(%error, "failed to renew the storage epoch; will retry"),
@@ -289,9 +289,9 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 /// nothing in that case.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let Known { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().known();
+    let GateSnapshot { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
     let checkpoint = Checkpoint { starts: known.starts.max(own.starts).saturating_add(1), ..*own };
-    match repairer.replica.keep_own_checkpoint(Own { checkpoint, epoch, served }).await {
+    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint, epoch, served }).await {
         Ok(()) => repairer.replica.gate().advance(checkpoint, batches_at_checkpoint),
         Err(error) => {
             tracing::debug!(%error, "failed to supersede the checkpoint of another process with this node's name; will retry")
@@ -302,14 +302,14 @@ async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Che
 /// Writes a durable checkpoint if anything was written since the last one, and returns the current checkpoint.
 pub(crate) async fn write_checkpoint(repairer: &Repairer) -> Result<Checkpoint, StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let Known { mut own, epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().known();
+    let GateSnapshot { mut own, epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
     let batches = repairer.meters.store_batches.get();
     if batches == batches_at_checkpoint && own.sequence > 0 {
         return Ok(own);
     }
 
     own.sequence += 1;
-    repairer.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served }).await?;
+    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, served }).await?;
     repairer.replica.gate().advance(own, batches);
     Ok(own)
 }
@@ -325,7 +325,7 @@ pub(crate) async fn send_final_checkpoint(repairer: &Repairer, time_limit: Durat
         }
     };
 
-    if !repairer.replica.gate().is_asking() && timeout(time_limit, sent).await.is_err() {
+    if !repairer.replica.gate().is_checking() && timeout(time_limit, sent).await.is_err() {
         tracing::debug!("timed out sending the final checkpoint");
     }
 }
@@ -348,7 +348,7 @@ pub(crate) async fn serve_checkpoint(
         if let Some(now) =
             now.filter(|now| known.is_none_or(|known| now.is_ahead_of(&known) && !known.is_ahead_of(now)))
         {
-            repairer.replica.keep_checkpoints(epoch, &[(peer, now)]).await?;
+            repairer.replica.write_checkpoints(epoch, &[(peer, now)]).await?;
         }
         Ok(LastSeen { checkpoint: known, held: last_seen_writes::held_by(repairer, peer).await? })
     };
@@ -371,7 +371,7 @@ pub(crate) async fn store_checkpoints(
 
     let gone = known.iter().filter(|(node, checkpoint)| !members.contains(node) && checkpoint.sequence != MISSED_PURGE);
     changed.extend(gone.map(|(node, checkpoint)| (*node, Checkpoint { sequence: MISSED_PURGE, ..*checkpoint })));
-    repairer.replica.keep_checkpoints(epoch, &changed).await
+    repairer.replica.write_checkpoints(epoch, &changed).await
 }
 
 #[cfg(test)]
@@ -382,7 +382,7 @@ mod tests {
     #[test]
     fn only_a_current_store_is_trusted() {
         let at = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
-        let own = |served| Own { checkpoint: at(3, 7, 5), epoch: Epoch(1), served };
+        let own = |served| OwnCheckpoint { checkpoint: at(3, 7, 5), epoch: Epoch(1), served };
         let trusted = [
             catch_up_reason(None, false, &[], false),
             catch_up_reason(Some(&own(true)), true, &[], false),

@@ -7,14 +7,14 @@
 use crate::model::types::NodeId;
 use crate::model::version::Dot;
 use crate::replication::base::Base;
-use crate::replication::replica::last_seen_writes::Seen;
+use crate::replication::replica::last_seen_writes::PeerWrites;
 use crate::replication::replica::places::{Owners, key_ref};
 use crate::storage::StoreError;
 use crate::wire::recovery::SeenWrite;
 
 /// Returns the last writes that this node saw in a peer's store.
 pub(super) async fn held_by(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
-    let Seen { took, wrote } = base.replica.last_seen_writes().seen(node);
+    let PeerWrites { acknowledged: took, coordinated: wrote } = base.replica.last_seen_writes().seen(node);
     let mut held: Vec<SeenWrite> =
         took.into_iter().map(|(storage_key, dot)| SeenWrite { slot: key_ref(&storage_key), dots: vec![dot] }).collect();
 
@@ -32,8 +32,8 @@ pub(super) async fn held_by(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>,
 pub(super) async fn lacks(base: &Base, held: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
     for SeenWrite { slot: storage_key, dots } in held {
-        let Ok(storage_key) = base.places.storage_key_of(storage_key.clone()) else { continue };
-        let tree = base.places.tree_of(&view, &storage_key);
+        let Ok(storage_key) = base.locator.storage_key_of(storage_key.clone()) else { continue };
+        let tree = base.locator.tree_of(&view, &storage_key);
         // A record that this node does not own may have been removed legitimately.
         if !tree.is_some_and(|tree| Owners::of(&view, tree).read.contains(&base.id)) {
             continue;

@@ -34,7 +34,7 @@ pub(super) async fn recreate(base: &Base) -> Result<(), ServeError> {
             let prefix = record::namespaced_key(namespace, &[]);
             let mut walk = base.replica.walk_bucket(bucket, &prefix, (limits::HINT_PAGE_MAX, limits::SYNC_BYTES));
             while let Some(records) = walk.next().await.map_err(|error| storage_error(&error))? {
-                let hint = |(key, _)| base.replica.hint_for(StorageKey { bucket, key }, owners);
+                let hint = |(key, _)| base.replica.store_hints(StorageKey { bucket, key }, owners);
                 try_join_all(records.into_iter().map(hint)).await?;
             }
         }

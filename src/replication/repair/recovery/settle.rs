@@ -56,7 +56,7 @@ async fn settle(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), S
         if view.version() != version || view.layout().next.is_some() {
             return Err("ownership is changing".to_owned());
         }
-        if !repairer.replica.is_whole() || repairer.replica.epoch() != epoch {
+        if !repairer.replica.is_caught_up() || repairer.replica.epoch() != epoch {
             return Err("this node is catching up".to_owned());
         }
         let unavailable = owners.iter().find(|owner| !repairer.peer(**owner).accepts_reads());

@@ -42,7 +42,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
             RootVerdict::Equal
         }
         Some(_)
-            if repairer.replica.offers(tree).is_some()
+            if repairer.replica.offer_epoch(tree).is_some()
                 && !repairer.sync.locks.is_taken(tree.partition, peer)
                 && (!repairer.replica.hint_budget().is_delivering(peer) || repairer.peer(peer).is_catching_up()) =>
         {
@@ -74,7 +74,7 @@ pub(crate) async fn records(
     let peer = peer_id(from)?;
     begin(repairer, peer, request.tree)?;
     let catching_up = || ServeError::Unavailable("this node is catching up and may hold deleted records".to_owned());
-    let offered = repairer.replica.offers(request.tree).ok_or_else(catching_up)?;
+    let offered = repairer.replica.offer_epoch(request.tree).ok_or_else(catching_up)?;
     check_limit(request.held.len(), limits::SYNC_DIGESTS_MAX)?;
     check_limit(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
 
@@ -102,7 +102,7 @@ pub(crate) async fn records(
     });
     let covered = covered.await.map_err(|error| storage_error(&error))?;
 
-    if repairer.replica.offers(request.tree) != Some(offered) {
+    if repairer.replica.offer_epoch(request.tree) != Some(offered) {
         return Err(catching_up());
     }
 
@@ -113,7 +113,7 @@ pub(crate) async fn records(
 
 /// Validates a request about a tree, and leases the partition to the peer.
 fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeError> {
-    repairer.places.check_partition(tree.partition)?;
+    repairer.locator.check_partition(tree.partition)?;
     check_owned(repairer, tree)?;
     if repairer.sync.locks.grant_lease(tree.partition, peer) {
         return Ok(());
@@ -123,7 +123,7 @@ fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeErr
 
 /// Rejects a tree that this node does not own. The peer need not be an owner, since it may be a future or former one.
 fn check_owned(base: &Base, tree: TreeId) -> Result<(), ServeError> {
-    base.places.check_partition(tree.partition)?;
+    base.locator.check_partition(tree.partition)?;
     if Owners::of(&base.view(), tree).contains(base.id) {
         return Ok(());
     }

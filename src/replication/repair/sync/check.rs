@@ -13,7 +13,7 @@ use crate::model::types::PartitionId;
 use crate::replication::base::Base;
 use crate::replication::merkle::{PageCursor, ScanProgress, ScannedRecord};
 use crate::replication::repair::Repairer;
-use crate::replication::replica::pace::Haste;
+use crate::replication::replica::pace::Priority;
 use crate::storage::StoreError;
 
 /// The delay after a read error.
@@ -91,7 +91,7 @@ async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause:
 
         let worked = began.elapsed();
         // Catching up compares trees, so it cannot proceed until they are built.
-        let priority = Haste::urgent_if(repairer.replica.gate().catching_up().is_some());
+        let priority = Priority::urgent_if(repairer.replica.gate().catching_up().is_some());
         repairer.pace.throttle_with(priority, &repairer.meters, worked).await;
         if pause == 0 && page != ScanProgress::Stale {
             // Yield instead of sleeping: a timer takes at least 1 ms, far longer than scanning an empty partition.

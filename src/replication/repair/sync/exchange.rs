@@ -25,7 +25,7 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
 use crate::replication::repair::sync::records::{LeafRange, walk};
 use crate::replication::replica::Apply;
-use crate::replication::replica::pace::Haste;
+use crate::replication::replica::pace::Priority;
 use crate::replication::replica::places::key_ref;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::blob::Blob;
@@ -89,9 +89,9 @@ pub(crate) enum Purpose {
 
 /// Returns the priority of an exchange with `peer`. It is urgent while a replica is missing: when either node is
 /// catching up, or when the data of a dead member is being restored.
-pub(super) fn priority(base: &Base, peer: NodeId) -> Haste {
+pub(super) fn priority(base: &Base, peer: NodeId) -> Priority {
     let is_catching_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
-    Haste::urgent_if(is_catching_up || base.view().layout().dead().next().is_some())
+    Priority::urgent_if(is_catching_up || base.view().layout().dead().next().is_some())
 }
 
 /// The metadata of a local record, which is kept in case the peer asks for the record.
@@ -261,7 +261,7 @@ impl Exchange<'_> {
         for chunk in page.records.chunks(limits::BACKGROUND_WRITE_STEP) {
             let mut applies = Vec::with_capacity(chunk.len());
             for (key, record) in chunk {
-                match repairer.places.storage_key_in(tree.partition, key.0.clone()) {
+                match repairer.locator.storage_key_in(tree.partition, key.0.clone()) {
                     Some(storage_key) => {
                         applies.push(Apply { storage_key, record: record.0.clone(), hints: Vec::new(), unsynced })
                     }
@@ -288,18 +288,18 @@ impl Exchange<'_> {
 
         let own = own.into_iter().filter(|own| wanted.contains(&own.tree_key));
         let own = own.filter(|own| covered.as_ref().is_none_or(|covered| own.key <= *covered));
-        let own = own.filter_map(|own| Some((self.repairer.places.storage_key_in(tree.partition, own.key)?, own.size)));
+        let own = own.filter_map(|own| Some((self.repairer.locator.storage_key_in(tree.partition, own.key)?, own.size)));
 
         let mut sent = 0;
         // Batch by the sizes seen during the scan, so that only about one message of records is read at a time.
         for found in pack(own, limits::SYNC_RECORDS_MAX, |(_, size)| *size) {
             let storage_keys: Vec<StorageKey> = found.into_iter().map(|(storage_key, _)| storage_key).collect();
             let not_offered = || SyncError::Local("this node is catching up and may hold deleted records".to_owned());
-            let offered = self.repairer.replica.offers(tree).ok_or_else(not_offered)?;
+            let offered = self.repairer.replica.offer_epoch(tree).ok_or_else(not_offered)?;
 
             let records = self.repairer.replica.fetch(storage_keys.clone()).await;
             let records = records.map_err(|error| SyncError::Local(error.to_string()))?;
-            if self.repairer.replica.offers(tree) != Some(offered) {
+            if self.repairer.replica.offer_epoch(tree) != Some(offered) {
                 return Err(not_offered());
             }
 

@@ -44,7 +44,7 @@ pub(crate) async fn walk(
     let copies = base.replica.trees().copies();
     // Read at most one message at a time, since most of the records that are read may have to be sent.
     let page = (limits::SYNC_RECORDS_MAX, limits::SYNC_BYTES);
-    let mut pages = base.replica.walk(range.tree.partition, page).behind(range.after.clone());
+    let mut pages = base.replica.walk(range.tree.partition, page).start_after(range.after.clone());
     let mut scanned = 0;
 
     while let Some(records) = pages.next().await? {
@@ -54,7 +54,7 @@ pub(crate) async fn walk(
                 return Ok(None);
             }
 
-            let tree_key = base.places.hash().tree_key(&key);
+            let tree_key = base.locator.hash().tree_key(&key);
             if !range.leaves.contains(shape.leaf(tree_key)) {
                 continue;
             }
@@ -69,7 +69,7 @@ pub(crate) async fn walk(
         }
 
         if scanned >= limits::SYNC_SCANNED_MAX {
-            return Ok(pages.place());
+            return Ok(pages.cursor());
         }
     }
     Ok(None)

@@ -57,7 +57,7 @@ pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
 /// Starts a repair, or reports the progress of the repair that started at `request.since_ms`.
 pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<RepairProgress, ServeError> {
     if let Some(partition) = request.partition {
-        repairer.places.check_partition(partition)?;
+        repairer.locator.check_partition(partition)?;
     }
 
     let now = Instant::now();

@@ -54,7 +54,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
         let due = repairer.sync.schedule().next(Instant::now(), usable);
         let Some((peer, mut trees)) = due else {
-            repairer.pace.look(&repairer.meters);
+            repairer.pace.adjust(&repairer.meters);
             repairer.env.idle_tick(limits::POLL_INTERVAL).await;
             continue;
         };
@@ -94,7 +94,7 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
     let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
     let jitter = || repairer.sync.random(|rng| rng.random_range(RETRY_JITTER));
     let offered =
-        |tree: TreeId| repairer.replica.current_root(tree).filter(|_| repairer.replica.offers(tree).is_some());
+        |tree: TreeId| repairer.replica.current_root(tree).filter(|_| repairer.replica.offer_epoch(tree).is_some());
     let root = |tree: TreeId| offered(tree).map(|root| TreeRoot { tree, root });
 
     let (known, unknown): (Vec<TreeId>, Vec<TreeId>) = trees.into_iter().partition(|tree| root(*tree).is_some());

@@ -1,4 +1,4 @@
-//! A storage that has lost a batch from between others.
+//! Tests of deduplication on a store that has lost a batch from the middle of its log.
 
 use super::unsynced::replica;
 use super::*;
@@ -6,12 +6,12 @@ use crate::common::env::Env;
 use crate::replication::replica::Replica;
 use crate::storage::Disk;
 
-/// Whether a replica still says of a write that it was replaced, after a crash in which this happened to the replacing
+/// Checks whether a replica still reports a write as replaced after a crash in which `corrupt` hits the replacing
 /// record.
-async fn is_named_after(harm: impl FnOnce(&Disk, &StorageKey)) -> bool {
+async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool {
     let disk = Disk::new([1; 32]);
     let storage_key = key("a");
-    let mut other = Bench::new(2);
+    let mut other = TestReplica::new(2);
     let first = other.mint(&storage_key, &[]).record;
     let request = record::decode(&other.hash, &storage_key.key, &first).unwrap().last().unwrap().request;
     let overwrite = other.mint_op(&storage_key, None, &[]);
@@ -34,17 +34,17 @@ async fn is_named_after(harm: impl FnOnce(&Disk, &StorageKey)) -> bool {
     apply(&before, &storage_key, second).await;
     assert!(before.was_replaced(&storage_key, request.sent_twice()).unwrap());
     write_another(&before).await;
-    // The last batch is copied at the next start: the gap is to lie before that.
+    // Recovery copies the last batch, so the gap has to come before it.
     write_another(&before).await;
 
     disk.kill();
-    harm(&disk, &storage_key);
+    corrupt(&disk, &storage_key);
     let after = replica(&disk, &env);
     write_another(&after).await;
 
-    let is_named = after.was_replaced(&storage_key, request).unwrap();
-    let is_stored = after.replaced().lock().sent_twice.entries() > 0;
-    assert_eq!(is_stored, is_named, "it would count again once the gap is cleaned away");
+    let is_deduplicated = after.was_replaced(&storage_key, request).unwrap();
+    let is_stored = after.dedup().lock().persisted.entries() > 0;
+    assert_eq!(is_stored, is_deduplicated, "a stored entry would become valid again once the gap is compacted away");
 
     let later = RequestId { client: 2, sequence: 1 };
     after.was_replaced(&storage_key, later.sent_twice()).unwrap();
@@ -52,17 +52,17 @@ async fn is_named_after(harm: impl FnOnce(&Disk, &StorageKey)) -> bool {
     disk.kill();
     let again = replica(&disk, &env);
     write_another(&again).await;
-    let kept = again.replaced().lock().sent_twice.len();
-    assert_eq!(kept, 1 + usize::from(is_named), "what was stored since the gap is known stays");
+    let kept = again.dedup().lock().persisted.len();
+    assert_eq!(kept, 1 + usize::from(is_deduplicated), "entries stored after the gap was detected are kept");
 
     env.stop();
-    is_named
+    is_deduplicated
 }
 
-/// The version that replaced a write may have been here only. Once it is gone, the name would take away the last there
-/// is.
+/// The replacing version may have existed only here. Once it is lost, deduplication would delete the last remaining
+/// value.
 #[tokio::test(start_paused = true)]
-async fn stored_names_outlast_a_crash_but_not_a_gap() {
-    assert!(is_named_after(|_, _| ()).await);
-    assert!(!is_named_after(Disk::damage_key).await);
+async fn dedup_entries_survive_a_crash_but_not_a_gap() {
+    assert!(is_deduplicated_after(|_, _| ()).await);
+    assert!(!is_deduplicated_after(Disk::damage_key).await);
 }

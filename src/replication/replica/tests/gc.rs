@@ -10,17 +10,17 @@ use crate::wire::sync::TreeId;
 /// The tree that contains all keys.
 pub(crate) const TREE: TreeId = TreeId { partition: PartitionId(17), copies: Copies::settled(3) };
 
-impl Bench {
+impl TestReplica {
     fn delete(&mut self, storage_key: &StorageKey, seen: Option<Context>) -> Bytes {
         let mut mint = self.version(storage_key, seen, &[]);
         mint.value = None;
-        self.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record
+        self.run(&[single_mint(mint)]).pop().unwrap().unwrap().unwrap().record
     }
 
     /// Writes a value that expires at the given time, and returns the record.
     fn put_expiring(&mut self, storage_key: &StorageKey, expires_at: u64) -> Bytes {
         let mint = Mint { expires_at: Some(expires_at), ..self.version(storage_key, None, &[]) };
-        self.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record
+        self.run(&[single_mint(mint)]).pop().unwrap().unwrap().unwrap().record
     }
 
     fn purge_op(&self, storage_key: &StorageKey, digest: u64) -> Op {
@@ -45,10 +45,10 @@ impl Bench {
     pub(crate) fn restart(&mut self) {
         self.floor = DotFloor::default();
         self.garbage = Garbage::default();
-        self.replaced = Replaced::new(self.epoch);
-        let names = system::sent_twice_prefix(self.node);
+        self.dedup = DedupTable::new(self.epoch);
+        let names = system::dedup_prefix(self.node);
         for (storage_key, name) in self.stored.iter().filter(|(storage_key, _)| storage_key.key.starts_with(&names)) {
-            self.replaced.sent_twice.load(&self.hash, &storage_key.key, name);
+            self.dedup.persisted.load(&self.hash, &storage_key.key, name);
         }
         if let Some(floor) = self.stored.get(&system::floor_key(self.node)) {
             self.floor.raise(system::decode_floor(&self.hash, floor).unwrap());
@@ -66,32 +66,32 @@ impl Bench {
 
 #[test]
 fn purge_removes_only_the_given_dead_record() {
-    let mut bench = Bench::new(1);
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    bench.mint(&storage_key, &[]);
-    assert!(!bench.purge(&storage_key), "the record is live");
-    let digest = record::digest(&bench.delete(&storage_key, None)).unwrap();
-    bench.run(&[bench.purge_op(&storage_key, digest + 1)]);
-    assert!(!bench.agreed && bench.stored.contains_key(&storage_key), "the digest belongs to another record");
-    assert!(bench.purge(&storage_key) && !bench.stored.contains_key(&storage_key));
+    replica.mint(&storage_key, &[]);
+    assert!(!replica.purge(&storage_key), "the record is live");
+    let digest = record::digest(&replica.delete(&storage_key, None)).unwrap();
+    replica.run(&[replica.purge_op(&storage_key, digest + 1)]);
+    assert!(!replica.agreed && replica.stored.contains_key(&storage_key), "the digest belongs to another record");
+    assert!(replica.purge(&storage_key) && !replica.stored.contains_key(&storage_key));
 }
 
 #[test]
 fn put_in_the_same_batch_survives_a_purge() {
     for is_put_first in [true, false] {
-        let mut bench = Bench::new(1);
+        let mut replica = TestReplica::new(1);
         let storage_key = key("a");
-        let digest = record::digest(&bench.delete(&storage_key, None)).unwrap();
+        let digest = record::digest(&replica.delete(&storage_key, None)).unwrap();
         let (put, purge) =
-            (bench.mint_op(&storage_key, Some(Context::new()), &[]), bench.purge_op(&storage_key, digest));
-        bench.run(&if is_put_first { [put, purge] } else { [purge, put] });
-        assert_eq!((bench.agreed, bench.values(&storage_key).len()), (!is_put_first, 1));
+            (replica.mint_op(&storage_key, Some(Context::new()), &[]), replica.purge_op(&storage_key, digest));
+        replica.run(&if is_put_first { [put, purge] } else { [purge, put] });
+        assert_eq!((replica.agreed, replica.values(&storage_key).len()), (!is_put_first, 1));
     }
 }
 
 #[test]
 fn strip_and_purge_need_only_headers() {
-    let mut bench = Bench { headers: Some(BTreeMap::new()), ..Bench::new(1) };
+    let mut bench = TestReplica { headers: Some(BTreeMap::new()), ..TestReplica::new(1) };
     let (stripped, purged) = (key("a"), key("b"));
     let original = bench.put_expiring(&stripped, 50);
     bench.put_expiring(&purged, 50);
@@ -104,7 +104,7 @@ fn strip_and_purge_need_only_headers() {
 
 #[test]
 fn strip_keeps_live_values() {
-    let mut bench = Bench::new(1);
+    let mut bench = TestReplica::new(1);
     let storage_key = key("a");
     bench.put_expiring(&storage_key, 50);
     assert!(!bench.strip(&storage_key, 49));
@@ -117,7 +117,7 @@ fn strip_keeps_live_values() {
 
 #[test]
 fn stripped_record_ignores_its_original_and_older_states() {
-    let mut bench = Bench::new(1);
+    let mut bench = TestReplica::new(1);
     let storage_key = key("a");
     let older = bench.mint(&storage_key, &[]).record;
     let original = bench.put_expiring(&storage_key, 50);
@@ -133,7 +133,7 @@ fn stripped_record_ignores_its_original_and_older_states() {
 /// One replica merges a sibling into a stripped record. The other merges first and strips afterwards.
 #[test]
 fn replicas_converge_after_stripping_at_different_times() {
-    let (mut early, mut late, mut writer) = (Bench::new(1), Bench::new(2), Bench::new(3));
+    let (mut early, mut late, mut writer) = (TestReplica::new(1), TestReplica::new(2), TestReplica::new(3));
     let storage_key = key("a");
     late.apply(&storage_key, &early.put_expiring(&storage_key, 50), &[]).unwrap();
     let sibling = writer.put_expiring(&storage_key, 60);
@@ -151,7 +151,7 @@ fn replicas_converge_after_stripping_at_different_times() {
 
 #[test]
 fn dots_are_not_reused_after_a_purge_and_a_restart() {
-    let (mut one, mut two) = (Bench::new(1), Bench::new(2));
+    let (mut one, mut two) = (TestReplica::new(1), TestReplica::new(2));
     let storage_key = key("a");
     let mut named: Vec<Dot> = (0..4).map(|_| one.mint(&storage_key, &[]).dot).collect();
     let stale = Context::from_entries(vec![(named[0].actor, 2)]).unwrap();
@@ -170,13 +170,13 @@ fn dots_are_not_reused_after_a_purge_and_a_restart() {
 /// A client may name any count in a context; the floor of all keys must not follow it.
 #[test]
 fn record_with_an_absurd_count_is_kept() {
-    let mut bench = Bench::new(1);
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
     let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
     let absurd = Context::from_entries(vec![(actor, limits::REAP_COUNT_MAX + 1)]).unwrap();
-    bench.delete(&storage_key, Some(absurd));
-    assert!(!bench.purge(&storage_key));
-    assert_eq!(bench.mint(&key("b"), &[]).dot.counter, 1);
+    replica.delete(&storage_key, Some(absurd));
+    assert!(!replica.purge(&storage_key));
+    assert_eq!(replica.mint(&key("b"), &[]).dot.counter, 1);
 }
 
 #[derive(Debug, Clone)]
@@ -222,7 +222,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
 
 /// Two owners of one key, and every record that ever was on its way.
 struct World {
-    owners: [Bench; 2],
+    owners: [TestReplica; 2],
     sent: Vec<Bytes>,
     purges: bool,
     /// The number of records in `sent` that can no longer arrive.
@@ -231,7 +231,7 @@ struct World {
 
 impl World {
     fn new(purges: bool) -> Self {
-        Self { owners: [Bench::new(1), Bench::new(2)], sent: Vec::new(), purges, expired: 0 }
+        Self { owners: [TestReplica::new(1), TestReplica::new(2)], sent: Vec::new(), purges, expired: 0 }
     }
 
     fn context(&self, record: &Bytes) -> Context {
@@ -271,7 +271,7 @@ impl World {
         if delete {
             mint.value = None;
         }
-        self.sent.push(owner.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record);
+        self.sent.push(owner.run(&[single_mint(mint)]).pop().unwrap().unwrap().unwrap().record);
     }
 
     fn send(&mut self, to: usize) {

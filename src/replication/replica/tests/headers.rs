@@ -1,88 +1,88 @@
-//! Batches that are decided by the headers of records, without their values.
+//! Tests of batches that are planned from record headers, without the values.
 
 use proptest::prelude::*;
 
 use super::*;
 
-fn by_headers(node: u64) -> Bench {
-    Bench { headers: Some(BTreeMap::new()), ..Bench::new(node) }
+fn by_headers(node: u64) -> TestReplica {
+    TestReplica { headers: Some(BTreeMap::new()), ..TestReplica::new(node) }
 }
 
 #[test]
-fn an_overwrite_reads_no_value_and_a_sibling_reads_the_one_that_stays() {
+fn only_surviving_values_are_read() {
     let (mut coordinator, mut replica) = (by_headers(1), by_headers(2));
     let storage_key = key("a");
     let mut write = |seen| {
         let op = coordinator.mint_op(&storage_key, seen, &[]);
         let minted = coordinator.run(&[op]).pop().unwrap().unwrap().unwrap();
         replica.apply(&storage_key, &minted.record, &[]).unwrap();
-        (coordinator.state(&storage_key), coordinator.read_whole + replica.read_whole)
+        (coordinator.state(&storage_key), coordinator.full_reads + replica.full_reads)
     };
 
     write(None);
     let (overwritten, _) = write(None);
     assert_eq!(write(Some(overwritten.context().clone())).1, 0);
 
-    let (state, read_whole) = write(Some(Context::new()));
+    let (state, full_reads) = write(Some(Context::new()));
     let values: Vec<_> = state.versions().iter().map(|version| version.value.clone().unwrap()).collect();
-    assert_eq!((values, read_whole), (vec![Bytes::from("1003"), Bytes::from("1004")], 2));
+    assert_eq!((values, full_reads), (vec![Bytes::from("1003"), Bytes::from("1004")], 2));
 }
 
-/// What one of two replicas is asked for one of two keys.
+/// An operation on one of two keys at one of two replicas.
 #[derive(Debug, Clone, Copy)]
-enum Asked {
+enum Action {
     Overwrite,
     Sibling,
     Delete,
-    /// The last write once more.
+    /// Retries the last write.
     Repeat,
-    /// To merge what the other holds.
+    /// Merges the other replica's record.
     Merge,
 }
 
-fn op(bench: &mut Bench, other: &Bench, storage_key: &StorageKey, asked: Asked) -> Option<Op> {
-    let version = match asked {
-        Asked::Overwrite => bench.version(storage_key, None, &[]),
-        Asked::Sibling => bench.version(storage_key, Some(Context::new()), &[NodeId(9)]),
-        Asked::Delete => Mint { value: None, ..bench.version(storage_key, None, &[]) },
-        Asked::Repeat => {
-            bench.sequence -= 1;
-            bench.version(storage_key, None, &[])
+fn op(replica: &mut TestReplica, other: &TestReplica, storage_key: &StorageKey, action: Action) -> Option<Op> {
+    let version = match action {
+        Action::Overwrite => replica.version(storage_key, None, &[]),
+        Action::Sibling => replica.version(storage_key, Some(Context::new()), &[NodeId(9)]),
+        Action::Delete => Mint { value: None, ..replica.version(storage_key, None, &[]) },
+        Action::Repeat => {
+            replica.sequence -= 1;
+            replica.version(storage_key, None, &[])
         }
-        Asked::Merge => {
+        Action::Merge => {
             let record = other.stored.get(storage_key)?.clone();
             let apply = Apply { storage_key: storage_key.clone(), record, hints: Vec::new(), unsynced: false };
             return Some(Op::Apply(vec![apply], oneshot::channel().0));
         }
     };
-    Some(alone(version))
+    Some(single_mint(version))
 }
 
-fn batches() -> impl Strategy<Value = Vec<(bool, Vec<(bool, Asked)>)>> {
-    let asked = prop::sample::select(&[Asked::Overwrite, Asked::Sibling, Asked::Delete, Asked::Repeat, Asked::Merge]);
-    prop::collection::vec((any::<bool>(), prop::collection::vec((any::<bool>(), asked), 1..4)), 1..12)
+fn batches() -> impl Strategy<Value = Vec<(bool, Vec<(bool, Action)>)>> {
+    let action = prop::sample::select(&[Action::Overwrite, Action::Sibling, Action::Delete, Action::Repeat, Action::Merge]);
+    prop::collection::vec((any::<bool>(), prop::collection::vec((any::<bool>(), action), 1..4)), 1..12)
 }
 
 proptest! {
     #[test]
-    fn headers_change_nothing_of_what_is_stored_and_answered(batches in batches()) {
-        let run = |[mut one, mut other]: [Bench; 2]| {
+    fn planning_from_headers_gives_the_same_results(batches in batches()) {
+        let run = |[mut one, mut other]: [TestReplica; 2]| {
             let mut seen = Vec::new();
-            for (number, (swaps, asked)) in (1..).zip(&batches) {
+            for (number, (swaps, action)) in (1..).zip(&batches) {
                 if *swaps {
                     std::mem::swap(&mut one, &mut other);
                 }
-                // A batch that is decided twice has later stamps, but none as late as the next batch's.
+                // A batch that is planned twice has later stamps, but they stay below those of the next batch.
                 one.wall_ms = 10 * number;
-                let ops = asked.iter().filter_map(|(is_a, asked)| op(&mut one, &other, &key(if *is_a { "a" } else { "b" }), *asked));
+                let ops = action.iter().filter_map(|(is_a, action)| op(&mut one, &other, &key(if *is_a { "a" } else { "b" }), *action));
                 let ops: Vec<Op> = ops.collect();
 
                 let dots: Vec<_> = one.run(&ops).into_iter().map(|minted| minted.map(|minted| Some(minted?.dot))).collect();
                 let values = |state: Siblings| -> Vec<_> { state.versions().iter().map(|version| (version.dot, version.value.clone())).collect() };
-                seen.push((dots, one.merged.clone(), ["a", "b"].map(|name| one.found(&key(name)).map(values))));
+                seen.push((dots, one.merged.clone(), ["a", "b"].map(|name| one.try_state(&key(name)).map(values))));
             }
             seen
         };
-        prop_assert_eq!(run([by_headers(1), by_headers(2)]), run([Bench::new(1), Bench::new(2)]));
+        prop_assert_eq!(run([by_headers(1), by_headers(2)]), run([TestReplica::new(1), TestReplica::new(2)]));
     }
 }

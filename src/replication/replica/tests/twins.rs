@@ -1,6 +1,6 @@
-//! Writes that are sent twice, in a model of a cluster: any copy of a request may lie somewhere while its key is
-//! written again and again, and is taken up in the end. What was replaced must not return, and what was written after
-//! must not go. Each part of the answer is left out, one at a time, which must be found.
+//! Tests deduplication in a model of a cluster. Any attempt of a request may be delayed while its key is overwritten
+//! repeatedly. Replaced values must not return, and later writes must not be lost. Each part of the mechanism is also
+//! disabled in turn, and the model must detect that.
 
 use std::collections::BTreeSet;
 
@@ -12,86 +12,87 @@ use super::*;
 use crate::model::version::request_ids;
 use crate::replication::replica::sent_twice;
 
-/// Histories that must all end well.
+/// The number of histories that must all be correct.
 const SEEDS: u64 = 1_000;
-/// Histories of which one must end badly where a part of the answer is left out.
-const PLANTED_SEEDS: u64 = 3_000;
+/// The number of histories in which an injected bug must cause at least one violation.
+const BUG_SEEDS: u64 = 3_000;
 const NODES: usize = 3;
 
-/// What a cluster may leave out.
+/// A bug to inject, which disables one part of deduplication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Plant {
-    Nothing,
-    /// Coordinators do not note that a request was sent twice.
-    Notes,
-    /// Replicas remember only the last few requests that were replaced.
-    Memory,
-    /// Whoever is sent a write again does not ask whether it was replaced.
-    Question,
-    /// Requests do not say when they were sent.
-    Dates,
-    /// A coordinator replaces what it has missed without taking it in.
-    Missed,
-    /// Nothing is found in the storage after a restart of what records have no room for.
-    Storage,
-    /// A client whose first copy is answered tells nobody of the second.
-    Notice,
-    /// Names are dropped while copies may be left, as they would be if there were room for some only.
-    Proof,
+enum Bug {
+    None,
+    /// Coordinators do not record retry markers.
+    NoRetryMarkers,
+    /// Replicas remember only the last few replaced requests.
+    ShortMemory,
+    /// The coordinator of a retry does not ask its peers whether the request was replaced.
+    NoPeerCheck,
+    /// Requests carry no send time.
+    NoSendTimes,
+    /// A coordinator replaces versions that it has missed without merging them first.
+    NoMergeOfMissed,
+    /// The persisted deduplication entries are lost in a restart.
+    NoPersistence,
+    /// A client whose first attempt succeeds does not send the final flagged attempt.
+    NoFinalRetry,
+    /// Entries are released while duplicates may remain, as they would be in a table of bounded size.
+    EarlyRelease,
 }
 
-/// How a client writes.
+/// The kind of write that a client makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum How {
-    /// In place of what it has read.
+enum WriteKind {
+    /// Replaces the versions that the client has read.
     AfterRead,
-    /// In place of all there is.
-    OverAll,
-    /// Beside whatever there is.
-    Beside,
+    /// Replaces all versions.
+    Overwrite,
+    /// Adds a sibling.
+    Sibling,
 }
 
-/// What a client asks for; a copy of it may be anywhere.
+/// One attempt of a client's write.
 #[derive(Debug, Clone)]
-struct Asked {
+struct Attempt {
     request: RequestId,
-    how: How,
-    /// What it has read.
+    kind: WriteKind,
+    /// The client's causal context.
     seen: Context,
     after: Vec<RequestId>,
-    /// When, if it says so.
+    /// The send time, if the request carries one.
     sent_ms: Option<u64>,
-    /// Whether the client said that it had sent it before.
-    again: bool,
+    /// The retry flag.
+    is_retry: bool,
 }
 
 struct World {
-    nodes: Vec<Bench>,
+    nodes: Vec<TestReplica>,
     rng: StdRng,
-    plant: Plant,
-    /// Whether requests say when they were sent, so that a late one replaces only what was there by then.
-    dated: bool,
-    /// Whether nodes restart, which empties their memories.
+    bug: Bug,
+    /// Whether requests carry their send time, so that a late overwrite replaces only earlier versions.
+    has_send_times: bool,
+    /// Whether nodes restart and lose their in-memory state.
     restarts: bool,
-    /// Whether only as many requests are sent twice as records have room for, and it is always the second copy that is
-    /// answered. Then no read ever shows what was replaced.
-    few: bool,
-    sent_twice: usize,
-    /// Copies that lie at some node.
-    late: Vec<(usize, Asked)>,
-    /// Records on the disks of nodes that are away.
+    /// Whether the number of retried requests stays within what a record can list, and the second attempt always
+    /// succeeds. In that case no read ever returns a replaced value.
+    few_retries: bool,
+    retries: usize,
+    /// Delayed attempts, each with its node.
+    delayed: Vec<(usize, Attempt)>,
+    /// Records on the disks of nodes that are down.
     hidden: Vec<Bytes>,
-    /// Records on their way.
-    under_way: Vec<(usize, Bytes)>,
+    /// Records in transit.
+    in_transit: Vec<(usize, Bytes)>,
     written: u64,
-    /// The writes that must be there, and those that were replaced.
+    /// The writes that must be visible. `replaced` holds those that must not.
     live: BTreeSet<u64>,
-    gone: BTreeSet<u64>,
-    /// Whether a read showed what had been replaced.
-    went_back: bool,
-    /// Whether a read lacked what must be there, or a coordinator that had asked everybody stored what was replaced.
-    went_wrong: bool,
-    /// What happened, to be read when it ends badly.
+    replaced: BTreeSet<u64>,
+    /// Whether a read returned a replaced write.
+    saw_replaced: bool,
+    /// Whether a read missed a live write, or a coordinator stored a replaced write although it had read from all
+    /// peers.
+    has_violation: bool,
+    /// The history, which is printed on failure.
     log: Vec<String>,
 }
 
@@ -100,24 +101,24 @@ fn storage_key() -> StorageKey {
 }
 
 impl World {
-    fn new(seed: u64, plant: Plant) -> Self {
+    fn new(seed: u64, bug: Bug) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         Self {
-            nodes: (1..=NODES as u64).map(Bench::new).collect(),
-            dated: rng.random_bool(0.5),
+            nodes: (1..=NODES as u64).map(TestReplica::new).collect(),
+            has_send_times: rng.random_bool(0.5),
             restarts: rng.random_bool(0.5),
-            few: rng.random_bool(0.5),
+            few_retries: rng.random_bool(0.5),
             rng,
-            plant,
-            sent_twice: 0,
-            late: Vec::new(),
+            bug,
+            retries: 0,
+            delayed: Vec::new(),
             hidden: Vec::new(),
-            under_way: Vec::new(),
+            in_transit: Vec::new(),
             written: 0,
             live: BTreeSet::new(),
-            gone: BTreeSet::new(),
-            went_back: false,
-            went_wrong: false,
+            replaced: BTreeSet::new(),
+            saw_replaced: false,
+            has_violation: false,
             log: Vec::new(),
         }
     }
@@ -127,101 +128,101 @@ impl World {
         if self.rng.random_bool(0.5) { others } else { [others[1], others[0]] }
     }
 
-    /// A read of two replicas.
+    /// Reads from two replicas.
     fn read(&mut self) -> Siblings {
         let at = self.rng.random_range(0..NODES);
         let [other, _] = self.others(at);
-        let mut state = self.nodes[at].found(&storage_key()).unwrap_or_default();
-        state.merge(&self.nodes[other].found(&storage_key()).unwrap_or_default());
-        self.went_back |= shown(&state).iter().any(|write| self.gone.contains(write));
-        self.went_wrong |= !shown(&state).is_superset(&self.live);
+        let mut state = self.nodes[at].try_state(&storage_key()).unwrap_or_default();
+        state.merge(&self.nodes[other].try_state(&storage_key()).unwrap_or_default());
+        self.saw_replaced |= visible_writes(&state).iter().any(|write| self.replaced.contains(write));
+        self.has_violation |= !visible_writes(&state).is_superset(&self.live);
         state
     }
 
-    /// A client reads perhaps, and writes.
+    /// Performs a client's read and write.
     fn write(&mut self) {
         let state = self.read();
-        let how = match self.rng.random_range(0..10) {
-            0..2 if self.dated || !self.restarts => How::OverAll,
-            2..5 if self.dated => How::Beside,
-            _ => How::AfterRead,
+        let kind = match self.rng.random_range(0..10) {
+            0..2 if self.has_send_times || !self.restarts => WriteKind::Overwrite,
+            2..5 if self.has_send_times => WriteKind::Sibling,
+            _ => WriteKind::AfterRead,
         };
         self.written += 1;
         let mut seen = Context::new();
         let mut after = Vec::new();
-        if how == How::AfterRead {
+        if kind == WriteKind::AfterRead {
             seen = state.context().clone();
             state.requests_seen().into_iter().for_each(|name| request_ids::push(&mut after, name));
         }
         let request = RequestId { client: 1, sequence: self.written };
-        let sent_ms = (self.dated && self.plant != Plant::Dates).then_some(self.nodes[0].wall_ms);
-        let asked = Asked { request, how, seen, after, sent_ms, again: false };
+        let sent_ms = (self.has_send_times && self.bug != Bug::NoSendTimes).then_some(self.nodes[0].wall_ms);
+        let attempt = Attempt { request, kind, seen, after, sent_ms, is_retry: false };
         let at = self.rng.random_range(0..NODES);
         let [other, _] = self.others(at);
-        let again = Asked { again: true, ..asked.clone() };
-        let has_room = !self.few || self.sent_twice < limits::SUPERSEDED_MAX - 1;
-        if has_room && self.rng.random_bool(0.2) {
-            self.sent_twice += 1;
-            if self.few || self.rng.random_bool(0.5) {
-                self.late.push((at, asked));
-                self.execute(other, &again, false);
+        let retry = Attempt { is_retry: true, ..attempt.clone() };
+        let may_retry = !self.few_retries || self.retries < limits::SUPERSEDED_MAX - 1;
+        if may_retry && self.rng.random_bool(0.2) {
+            self.retries += 1;
+            if self.few_retries || self.rng.random_bool(0.5) {
+                self.delayed.push((at, attempt));
+                self.execute(other, &retry, false);
             } else {
-                self.execute(at, &asked, false);
-                if self.plant != Plant::Notice {
-                    self.execute(at, &again, false);
+                self.execute(at, &attempt, false);
+                if self.bug != Bug::NoFinalRetry {
+                    self.execute(at, &retry, false);
                 }
-                if self.rng.random_bool(0.5) { self.hide(&again) } else { self.late.push((other, again)) }
+                if self.rng.random_bool(0.5) { self.hide(&retry) } else { self.delayed.push((other, retry)) }
             }
         } else {
-            self.execute(at, &asked, false);
+            self.execute(at, &attempt, false);
         }
-        self.gone.extend(match how {
-            How::OverAll => self.live.clone(),
-            How::AfterRead => shown(&state),
-            How::Beside => BTreeSet::new(),
+        self.replaced.extend(match kind {
+            WriteKind::Overwrite => self.live.clone(),
+            WriteKind::AfterRead => visible_writes(&state),
+            WriteKind::Sibling => BTreeSet::new(),
         });
-        self.live.retain(|write| !self.gone.contains(write));
+        self.live.retain(|write| !self.replaced.contains(write));
         self.live.insert(self.written);
     }
 
-    /// A node that reaches nobody stores a copy, which lies on its disk from then on.
-    fn hide(&mut self, asked: &Asked) {
-        self.nodes.push(Bench { wall_ms: self.nodes[0].wall_ms, ..Bench::new(100 + self.written) });
-        let minted = self.mint(NODES, asked, Some(false), Extent::ALL).unwrap().unwrap();
+    /// Stores an attempt on an isolated node, where it stays on disk.
+    fn hide(&mut self, attempt: &Attempt) {
+        self.nodes.push(TestReplica { wall_ms: self.nodes[0].wall_ms, ..TestReplica::new(100 + self.written) });
+        let minted = self.mint(NODES, attempt, Some(false), OverwriteCutoff::NONE).unwrap().unwrap();
         self.nodes.pop();
         self.hidden.push(minted.record);
     }
 
-    /// A node coordinates a write: two replicas have it then, and it is on its way to the third.
-    fn execute(&mut self, at: usize, asked: &Asked, is_late: bool) {
+    /// Coordinates a write. Afterwards two replicas have it, and it is in transit to the third.
+    fn execute(&mut self, at: usize, attempt: &Attempt, is_late: bool) {
         self.nodes.iter_mut().for_each(|node| node.wall_ms += 1);
         let [first, second] = self.others(at);
-        if asked.again && self.plant != Plant::Notes {
-            // Only those who acknowledge it are sure to hear.
-            let name = sent_twice::name(&self.nodes[at].hash, &storage_key(), asked.request);
-            [at, first].into_iter().for_each(|node| self.nodes[node].replaced.give_notice(name).unwrap());
+        if attempt.is_retry && self.bug != Bug::NoRetryMarkers {
+            // Only the replicas that acknowledge the write are certain to get the marker.
+            let name = sent_twice::fingerprint(&self.nodes[at].hash, &storage_key(), attempt.request);
+            [at, first].into_iter().for_each(|node| self.nodes[node].dedup.queue_retry_marker(name).unwrap());
         }
 
-        let extent = match asked.sent_ms.filter(|_| is_late) {
-            Some(until_ms) => Extent { until_ms, came_late: true },
-            None => Extent::ALL,
+        let cutoff = match attempt.sent_ms.filter(|_| is_late) {
+            Some(until_ms) => OverwriteCutoff { until_ms, arrived_late: true },
+            None => OverwriteCutoff::NONE,
         };
-        let mut minted = if asked.again { Ok(None) } else { self.mint(at, asked, None, extent) };
+        let mut minted = if attempt.is_retry { Ok(None) } else { self.mint(at, attempt, None, cutoff) };
         if let Ok(None) = minted {
-            let was_replaced = self.ask_others(at, asked);
-            minted = self.mint(at, asked, Some(was_replaced), extent);
+            let was_replaced = self.read_peers(at, attempt);
+            minted = self.mint(at, attempt, Some(was_replaced), cutoff);
         }
         let Ok(Some(minted)) = minted else { return };
-        let write = asked.request.sequence;
-        self.went_wrong |=
-            asked.again && self.gone.contains(&write) && shown(&self.nodes[at].state(&storage_key())).contains(&write);
+        let write = attempt.request.sequence;
+        self.has_violation |=
+            attempt.is_retry && self.replaced.contains(&write) && visible_writes(&self.nodes[at].state(&storage_key())).contains(&write);
 
         let missed = self.apply(first, &minted.record);
         let mut record = minted.record.clone();
-        if let Some(missed) = missed.filter(|_| asked.how == How::OverAll && minted.may_replace) {
-            // The names of what is replaced: a copy of it may come here.
+        if let Some(missed) = missed.filter(|_| attempt.kind == WriteKind::Overwrite && minted.may_replace) {
+            // Merge the missed record to learn its request IDs, in case their duplicates arrive here.
             if let Some(theirs) =
-                self.nodes[first].stored.get(&storage_key()).cloned().filter(|_| self.plant != Plant::Missed)
+                self.nodes[first].stored.get(&storage_key()).cloned().filter(|_| self.bug != Bug::NoMergeOfMissed)
             {
                 self.apply(at, &theirs);
             }
@@ -231,128 +232,128 @@ impl World {
             self.apply(at, &record);
             self.apply(first, &record);
         }
-        let there: Vec<_> = self.nodes.iter().map(|node| node.found(&storage_key()).as_ref().map(shown)).collect();
+        let visible: Vec<_> = self.nodes.iter().map(|node| node.try_state(&storage_key()).as_ref().map(visible_writes)).collect();
         self.log.push(format!(
-            "n{at} took {}{}{}, which {}: now there are {there:?}",
-            asked.request.sequence,
-            if asked.again { " again" } else { "" },
-            match asked.how {
-                How::AfterRead => "",
-                How::OverAll => " in place of all",
-                How::Beside => " beside all",
+            "n{at} coordinated {}{}{}, which {}: the replicas now hold {visible:?}",
+            attempt.request.sequence,
+            if attempt.is_retry { " again" } else { "" },
+            match attempt.kind {
+                WriteKind::AfterRead => "",
+                WriteKind::Overwrite => "as an overwrite",
+                WriteKind::Sibling => "as a sibling",
             },
-            if minted.may_replace { "is the latest" } else { "was done before" },
+            if minted.may_replace { "is the latest" } else { "was a duplicate" },
         ));
-        self.under_way.push((second, record));
+        self.in_transit.push((second, record));
     }
 
-    /// Takes in what the others hold. Returns whether one of them knows that this write was replaced.
-    fn ask_others(&mut self, at: usize, asked: &Asked) -> bool {
+    /// Merges the peers' records. Returns whether any peer reports this write as replaced.
+    fn read_peers(&mut self, at: usize, attempt: &Attempt) -> bool {
         let hash = self.nodes[at].hash;
         let mut was_replaced = false;
         for other in self.others(at) {
             if let Some(record) = self.nodes[other].stored.get(&storage_key()).cloned() {
                 self.apply(at, &record);
             }
-            was_replaced |= self.plant != Plant::Question
-                && self.nodes[other].replaced.vouches(&hash, &storage_key(), asked.request);
+            was_replaced |= self.bug != Bug::NoPeerCheck
+                && self.nodes[other].dedup.was_replaced(&hash, &storage_key(), attempt.request);
         }
         was_replaced
     }
 
-    /// Names a write, unless the node is behind its client. `told` is what the others said, if they were asked.
+    /// Mints a write, unless the node is behind its client. `peer_result` is the result of `read_peers`, if it was
+    /// called.
     fn mint(
         &mut self,
         at: usize,
-        asked: &Asked,
-        told: Option<bool>,
-        extent: Extent,
+        attempt: &Attempt,
+        peer_result: Option<bool>,
+        cutoff: OverwriteCutoff,
     ) -> Result<Option<Minted>, ServeError> {
-        let notes = asked.again && self.plant != Plant::Notes;
+        let is_marked = attempt.is_retry && self.bug != Bug::NoRetryMarkers;
         let mint = Mint {
             storage_key: storage_key(),
-            seen: asked.seen.clone(),
-            replaces_all: asked.how == How::OverAll,
-            request: if notes { asked.request.sent_twice() } else { asked.request },
-            after: asked.after.clone(),
+            seen: attempt.seen.clone(),
+            replaces_all: attempt.kind == WriteKind::Overwrite,
+            request: if is_marked { attempt.request.sent_twice() } else { attempt.request },
+            after: attempt.after.clone(),
             expires_at: None,
-            value: Some(Bytes::from(asked.request.sequence.to_string())),
-            was_replaced: told.unwrap_or_default(),
-            has_asked: told.is_some(),
-            needs_whole: true,
-            extent,
+            value: Some(Bytes::from(attempt.request.sequence.to_string())),
+            was_replaced: peer_result.unwrap_or_default(),
+            has_read_peers: peer_result.is_some(),
+            needs_caught_up: true,
+            cutoff,
             hints: Vec::new(),
         };
-        self.nodes[at].run(&[alone(mint)]).pop().unwrap()
+        self.nodes[at].run(&[single_mint(mint)]).pop().unwrap()
     }
 
-    /// A replica merges a record; what it finds to be late it tells the others.
+    /// Merges a record into a replica. If that removes a duplicate, sends the result to the other replicas.
     fn apply(&mut self, at: usize, record: &Bytes) -> Option<Context> {
         self.nodes[at].apply(&storage_key(), record, &[]).unwrap();
-        let Merged { unseen, corrected } = std::mem::take(&mut self.nodes[at].merged);
-        if corrected {
+        let Merged { unseen, deduplicated } = std::mem::take(&mut self.nodes[at].merged);
+        if deduplicated {
             let own = self.nodes[at].stored[&storage_key()].clone();
             let others = self.others(at);
-            self.under_way.extend(others.map(|other| (other, own.clone())));
+            self.in_transit.extend(others.map(|other| (other, own.clone())));
         }
-        if self.plant == Plant::Memory && self.rng.random_bool(0.2) {
-            self.nodes[at].replaced = Replaced::new(Epoch(1));
+        if self.bug == Bug::ShortMemory && self.rng.random_bool(0.2) {
+            self.nodes[at].dedup = DedupTable::new(Epoch(1));
         }
         unseen
     }
 
-    fn take_up(&mut self) {
-        if let Some(which) = (0..self.late.len()).collect::<Vec<_>>().choose(&mut self.rng).copied() {
-            let (at, asked) = self.late.swap_remove(which);
-            self.execute(at, &asked, true);
+    fn deliver_delayed(&mut self) {
+        if let Some(index) = (0..self.delayed.len()).collect::<Vec<_>>().choose(&mut self.rng).copied() {
+            let (at, attempt) = self.delayed.swap_remove(index);
+            self.execute(at, &attempt, true);
         }
     }
 
-    fn pass(&mut self) {
+    fn step(&mut self) {
         match self.rng.random_range(0..24) {
             0..12 => self.write(),
-            12..17 if !self.under_way.is_empty() => {
-                let which = self.rng.random_range(0..self.under_way.len());
-                let (to, record) = self.under_way.swap_remove(which);
+            12..17 if !self.in_transit.is_empty() => {
+                let index = self.rng.random_range(0..self.in_transit.len());
+                let (to, record) = self.in_transit.swap_remove(index);
                 self.apply(to, &record);
             }
-            17..19 => self.take_up(),
-            19 if self.rng.random_bool(0.3) => self.drop_names(),
+            17..19 => self.deliver_delayed(),
+            19 if self.rng.random_bool(0.3) => self.release_dedup_entries(),
             20.. if self.restarts => {
                 let at = self.rng.random_range(0..NODES);
                 self.nodes[at].restart();
-                if self.plant == Plant::Storage {
-                    self.nodes[at].replaced = Replaced::new(Epoch(1));
+                if self.bug == Bug::NoPersistence {
+                    self.nodes[at].dedup = DedupTable::new(Epoch(1));
                 }
             }
             _ => {}
         }
     }
 
-    /// Whether everything ends with what must be there, at each node, and nothing was shown that had been replaced.
-    /// Where more requests were sent twice than records have room for, that may happen until replicas have told each
-    /// other.
-    fn ends_well(&mut self) -> bool {
-        let went_back = self.went_back && self.restarts && self.few;
-        self.bring_all_back();
-        !went_back && !self.went_wrong && self.nodes.iter().all(|node| shown(&node.state(&storage_key())) == self.live)
+    /// Checks that every node converges to the live writes and that no read returned a replaced write. With more
+    /// retries than a record can list, such reads are allowed until the replicas have synchronized.
+    fn is_correct(&mut self) -> bool {
+        let saw_replaced = self.saw_replaced && self.restarts && self.few_retries;
+        self.converge();
+        !saw_replaced && !self.has_violation && self.nodes.iter().all(|node| visible_writes(&node.state(&storage_key())) == self.live)
     }
 
-    /// What `repair::names` does.
-    fn drop_names(&mut self) {
-        let needed: Vec<_> = self.nodes.iter().map(|node| node.replaced.needed_until()).collect();
-        if self.plant != Plant::Proof {
-            self.bring_all_back();
+    /// Releases deduplication entries, as the repair job does.
+    fn release_dedup_entries(&mut self) {
+        let needed: Vec<_> = self.nodes.iter().map(|node| node.dedup.needed_until()).collect();
+        if self.bug != Bug::EarlyRelease {
+            self.converge();
         }
         for (node, until) in self.nodes.iter_mut().zip(needed) {
-            until.into_iter().for_each(|until| node.replaced.release(until));
+            until.into_iter().for_each(|until| node.dedup.release(until));
         }
     }
 
-    /// Every copy is taken up, and the owners compare what they have.
-    fn bring_all_back(&mut self) {
-        while !self.late.is_empty() {
-            self.take_up();
+    /// Delivers every delayed attempt and record, and synchronizes the owners.
+    fn converge(&mut self) {
+        while !self.delayed.is_empty() {
+            self.deliver_delayed();
         }
         for record in std::mem::take(&mut self.hidden) {
             let at = self.rng.random_range(0..NODES);
@@ -368,64 +369,63 @@ impl World {
     }
 }
 
-/// The writes that a reader sees.
-fn shown(state: &Siblings) -> BTreeSet<u64> {
+/// Returns the writes that a reader sees.
+fn visible_writes(state: &Siblings) -> BTreeSet<u64> {
     state.live(1).map(|version| version.request.sequence).collect()
 }
 
-fn play(seed: u64, plant: Plant) -> (bool, Vec<String>) {
-    let mut world = World::new(seed, plant);
+fn run_history(seed: u64, bug: Bug) -> (bool, Vec<String>) {
+    let mut world = World::new(seed, bug);
     world.write();
     for _ in 0..world.rng.random_range(5..80) {
-        world.pass();
+        world.step();
     }
-    (world.ends_well(), world.log)
+    (world.is_correct(), world.log)
 }
 
 #[test]
-fn however_late_a_copy_is_taken_up_nothing_replaced_returns_and_nothing_later_goes() {
+fn delayed_duplicates_have_no_effect() {
     for seed in 0..SEEDS {
-        let (right, log) = play(seed, Plant::Nothing);
-        assert!(right, "seed {seed}: {}", log.join("\n"));
+        let (is_correct, log) = run_history(seed, Bug::None);
+        assert!(is_correct, "seed {seed}: {}", log.join("\n"));
     }
 }
 
 #[test]
-fn an_answer_without_one_of_its_parts_is_found_out() {
-    use Plant::{Dates, Memory, Missed, Notes, Notice, Proof, Question, Storage};
-    let unnoticed = [Notes, Memory, Question, Dates, Missed, Storage, Notice, Proof]
+fn injected_bugs_are_detected() {
+    use Bug::{NoSendTimes, ShortMemory, NoMergeOfMissed, NoRetryMarkers, NoFinalRetry, EarlyRelease, NoPeerCheck, NoPersistence};
+    let undetected = [NoRetryMarkers, ShortMemory, NoPeerCheck, NoSendTimes, NoMergeOfMissed, NoPersistence, NoFinalRetry, EarlyRelease]
         .into_iter()
-        .filter(|plant| (0..PLANTED_SEEDS).all(|seed| play(seed, *plant).0));
-    assert_eq!(unnoticed.collect::<Vec<_>>(), [], "these are left out, and nothing went wrong");
+        .filter(|bug| (0..BUG_SEEDS).all(|seed| run_history(seed, *bug).0));
+    assert_eq!(undetected.collect::<Vec<_>>(), [], "these injected bugs were not detected");
 }
 
-/// A node that reached nobody has replaced an acknowledged write, and then loses the record: the write is all that is
-/// left.
+/// An isolated node replaces an acknowledged write and then loses the record, so that write is the only value left.
 #[test]
-fn a_name_takes_nothing_away_once_the_record_that_replaced_its_write_is_damaged() {
-    let mut world = World::new(0, Plant::Nothing);
-    let asked = |sequence, again| Asked {
+fn corrupt_record_invalidates_its_dedup_entries() {
+    let mut world = World::new(0, Bug::None);
+    let attempt = |sequence, is_retry| Attempt {
         request: RequestId { client: 1, sequence },
-        how: How::OverAll,
+        kind: WriteKind::Overwrite,
         seen: Context::new(),
         after: Vec::new(),
         sent_ms: None,
-        again,
+        is_retry,
     };
-    world.execute(0, &asked(1, true), false);
-    world.bring_all_back();
-    world.mint(0, &asked(2, false), Some(false), Extent::ALL).unwrap();
+    world.execute(0, &attempt(1, true), false);
+    world.converge();
+    world.mint(0, &attempt(2, false), Some(false), OverwriteCutoff::NONE).unwrap();
     let record = world.nodes[0].stored.get_mut(&storage_key()).unwrap();
     record.truncate(record.len() - 1);
 
     let acknowledged = world.nodes[1].stored[&storage_key()].clone();
     world.apply(0, &acknowledged);
-    assert_eq!(shown(&world.nodes[0].state(&storage_key())), [1].into());
+    assert_eq!(visible_writes(&world.nodes[0].state(&storage_key())), [1].into());
 
     world.nodes[0].restart();
-    world.execute(1, &Asked { how: How::Beside, ..asked(3, false) }, false);
-    world.bring_all_back();
+    world.execute(1, &Attempt { kind: WriteKind::Sibling, ..attempt(3, false) }, false);
+    world.converge();
     for node in &world.nodes {
-        assert_eq!(shown(&node.state(&storage_key())), [1, 3].into());
+        assert_eq!(visible_writes(&node.state(&storage_key())), [1, 3].into());
     }
 }

@@ -1,4 +1,4 @@
-//! What is fetched need not be on disk before it is done, and what is acknowledged must be.
+//! Tests that transferred records may skip the sync, while acknowledged writes are always on disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +8,12 @@ use crate::common::env::Env;
 use crate::model::types::{Namespace, NamespacePolicy, Partitions};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::Replica;
-use crate::replication::replica::places::Places;
+use crate::replication::replica::places::KeyLocator;
 use crate::replication::replica::trees::Trees;
 use crate::storage::{Disk, Durability, Engine, StoreIdentity};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
-/// The loops of a replica on this disk.
+/// Starts a replica on this disk.
 pub(super) fn replica(disk: &Disk, env: &Env) -> Replica {
     let cluster = ClusterName::new("demo").unwrap();
     let name = "n1".parse().unwrap();
@@ -32,25 +32,25 @@ pub(super) fn replica(disk: &Disk, env: &Env) -> Replica {
     let engine = Engine::Embedded(engine);
     let epoch = engine.epoch();
     let trees = Trees::new(&ClusterView::new(info.with_initial_layout()).unwrap(), epoch);
-    let places = Places::new(ClusterHash::new(&cluster), buckets);
+    let places = KeyLocator::new(ClusterHash::new(&cluster), buckets);
     Replica::start(engine, (places, NodeId(1)), Duration::from_secs(1), Arc::default(), Arc::new(trees), 10, env)
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_came_unsynced_is_on_disk_once_somebody_else_is_told_that_it_is_here() {
+async fn unsynced_record_is_synced_before_it_is_acknowledged() {
     let disk = Disk::new([1; 32]);
     let env = Env::real().child();
     let replica = replica(&disk, &env);
     let storage_key = key("a");
-    let record = Bench::new(2).mint(&storage_key, &[]).record;
+    let record = TestReplica::new(2).mint(&storage_key, &[]).record;
     let apply = async |unsynced: bool| {
         let apply = Apply { storage_key: storage_key.clone(), record: record.clone(), hints: Vec::new(), unsynced };
         replica.apply(apply).await.unwrap();
         disk.unsynced()
     };
-    assert!(apply(true).await > 0, "a batch that nobody waits for was synced by itself");
-    assert!(apply(true).await > 0, "whoever fetches it again does not wait for the disk either");
-    assert_eq!(apply(false).await, 0, "a power cut would take what was acknowledged");
+    assert!(apply(true).await > 0, "an unsynced batch was synced");
+    assert!(apply(true).await > 0, "a repeated unsynced merge was synced");
+    assert_eq!(apply(false).await, 0, "a power failure would lose an acknowledged write");
     assert_eq!(apply(false).await, 0);
     env.stop();
 }

@@ -1,4 +1,4 @@
-//! Going through records reads each once, wherever pages end, and rests after each page.
+//! Tests that a walk reads each record once and sleeps after each page.
 
 use std::time::Duration;
 
@@ -11,43 +11,43 @@ use crate::replication::replica::walk::Walk;
 use crate::storage::Disk;
 use crate::wire::properties::RequestKind;
 
-/// The partition that is the bucket of [`key`].
+/// Returns the partition that corresponds to the bucket of [`key`].
 fn partition() -> PartitionId {
     Partitions::new(16).unwrap().nth(key("a").bucket.0)
 }
 
-/// The keys of each page.
+/// Returns the keys of each page.
 async fn pages(mut walk: Walk<'_>) -> Vec<Vec<Bytes>> {
     let mut pages = Vec::new();
     while let Some(page) = walk.next().await.unwrap() {
         pages.push(page.into_iter().map(|(key, _)| key).collect());
     }
-    assert_eq!(walk.place(), None, "nothing is behind the end");
+    assert_eq!(walk.cursor(), None, "a finished walk has no cursor");
     pages
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_record_is_on_one_page_and_a_walk_may_begin_in_the_middle() {
+async fn walk_reads_each_record_once_and_resumes() {
     let disk = Disk::new([1; 32]);
     let env = Env::real().child();
     let replica = replica(&disk, &env);
     let partition = partition();
     let walk = || replica.walk(partition, (2, limits::SYNC_BYTES));
-    assert!(pages(walk()).await.concat().is_empty(), "there is nothing yet");
+    assert!(pages(walk()).await.concat().is_empty(), "the store is empty");
 
     let names = ["a", "b", "c", "d", "e"];
     for name in names {
-        let record = Bench::new(2).mint(&key(name), &[]).record;
+        let record = TestReplica::new(2).mint(&key(name), &[]).record;
         let hints = vec![hint_record::storage_key(NodeId(7), &key(name))];
         replica.apply(Apply { storage_key: key(name), record, hints, unsynced: false }).await.unwrap();
     }
     assert_eq!(pages(walk()).await, [vec!["a", "b"], vec!["c", "d"], vec!["e"]]);
-    assert_eq!(pages(walk().behind(Some("c".into()))).await, [["d", "e"]]);
+    assert_eq!(pages(walk().start_after(Some("c".into()))).await, [["d", "e"]]);
 
     let mut half = walk();
     half.next().await.unwrap();
-    assert_eq!(half.place(), Some("b".into()));
-    half.leap("d".into());
+    assert_eq!(half.cursor(), Some("b".into()));
+    half.skip_to("d".into());
     assert_eq!(pages(half).await, [["e"]]);
 
     let hints = |node| replica.walk_hints(&hint_record::prefix(NodeId(node)), 2);
@@ -57,14 +57,14 @@ async fn each_record_is_on_one_page_and_a_walk_may_begin_in_the_middle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn beside_requests_a_paced_walk_rests_for_each_page_once() {
+async fn paced_walk_sleeps_once_per_page_under_load() {
     let disk = Disk::new([1; 32]);
     let env = Env::real().child();
     let replica = replica(&disk, &env);
     let pace = Pace::new(Duration::from_millis(50));
     tokio::time::advance(Duration::from_secs(1)).await;
     replica.meters.requests(RequestKind::Put).record(Duration::from_millis(1));
-    pace.look(&replica.meters);
+    pace.adjust(&replica.meters);
 
     let mut walk = replica.walk(partition(), (2, limits::SYNC_BYTES)).paced(&pace, &replica.meters);
     walk.next().await.unwrap();
@@ -72,7 +72,7 @@ async fn beside_requests_a_paced_walk_rests_for_each_page_once() {
     tokio::time::advance(work).await;
     let began = Instant::now();
     walk.throttle().await;
-    assert!(began.elapsed() > work, "the page was not rested for");
+    assert!(began.elapsed() > work, "the walk did not sleep after the page");
     let began = Instant::now();
     assert_eq!(walk.next().await.unwrap(), None);
     assert_eq!(began.elapsed(), Duration::ZERO);

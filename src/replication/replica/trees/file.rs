@@ -1,8 +1,8 @@
-//! The trees of a node that was shut down in order, kept beside its storage so that it need not be read again.
+//! Saves the hash trees at a clean shutdown, so that the next start does not have to rebuild them from the store.
 //!
-//! The file is removed as soon as it was read, before anything is written to the storage, so a crash never leaves one
-//! behind that is older than the storage. It counts only in the epoch in which it was made, and only if its checksum
-//! holds and its trees add up. Without it everything is read anew.
+//! The file is removed as soon as it is loaded, before any write to the store, so a crash never leaves a stale file. It
+//! is used only if its epoch matches, its checksum is correct and its trees are consistent. Otherwise the trees are
+//! rebuilt.
 
 use std::fs::File;
 use std::io;
@@ -36,29 +36,29 @@ struct SavedTree {
     leaves: Vec<u128>,
 }
 
-/// Writes the trees that are known; they are on disk when this returns.
+/// Writes the trees that have been built and syncs the file.
 pub(crate) fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result<()> {
     let copies = trees.copies();
-    let kept = |(copies, tree): (&Copies, &Tree)| SavedTree {
+    let to_saved = |(copies, tree): (&Copies, &Tree)| SavedTree {
         copies: *copies,
         records: tree.records(),
         root: tree.root(),
         leaves: tree.leaves().to_vec(),
     };
-    let kept = trees.with(|forest| SavedTrees {
+    let saved = trees.with(|forest| SavedTrees {
         epoch: forest.epoch(),
         copies,
-        partitions: forest.known().map(|(partition, trees)| (partition, trees.iter().map(kept).collect())).collect(),
+        partitions: forest.known().map(|(partition, trees)| (partition, trees.iter().map(to_saved).collect())).collect(),
     });
 
-    let body = postcard::to_stdvec(&kept).map_err(io::Error::other)?;
+    let body = postcard::to_stdvec(&saved).map_err(io::Error::other)?;
     storage::replace_file(path, &envelope::wrap(MAGIC, &body, checksum(hash)))
 }
 
-/// Reads what was kept, if anything, and removes it. Returns the number of partitions that are known now.
+/// Loads the saved trees, if any, and removes the file. Returns the number of partitions that were restored.
 ///
 /// # Errors
-/// When the file can be neither emptied nor removed: a later start would believe it, however old it is by then.
+/// Fails if the file can be neither truncated nor removed, because a later start would trust its stale contents.
 pub(crate) fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result<usize> {
     let read = storage::read_file(path, limits::TREE_FILE_MAX);
     invalidate(path)?;
@@ -66,53 +66,53 @@ pub(crate) fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
         Ok(Some(bytes)) => bytes,
         Ok(None) => return Ok(0),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "the kept hash trees cannot be read; the storage is read anew");
+            tracing::warn!(path = %path.display(), %error, "failed to read the saved hash trees; rebuilding them from the store");
             return Ok(0);
         }
     };
 
-    let Some(kept) = decode(&bytes, hash) else {
-        tracing::warn!(path = %path.display(), "the kept hash trees are damaged; the storage is read anew");
+    let Some(saved) = decode(&bytes, hash) else {
+        tracing::warn!(path = %path.display(), "the saved hash trees are corrupt; rebuilding them from the store");
         return Ok(0);
     };
-    if kept.copies != trees.copies() {
+    if saved.copies != trees.copies() {
         return Ok(0);
     }
 
     trees.with(|forest| {
-        let mut known = 0;
-        for (partition, trees) in kept.partitions {
-            let whole = trees.into_iter().map(|tree| restore(forest.shape(), tree)).collect::<Option<_>>();
-            if kept.epoch == forest.epoch()
-                && let Some(trees) = whole
+        let mut restored = 0;
+        for (partition, trees) in saved.partitions {
+            let valid = trees.into_iter().map(|tree| restore(forest.shape(), tree)).collect::<Option<_>>();
+            if saved.epoch == forest.epoch()
+                && let Some(trees) = valid
             {
                 forest.restore(partition, trees);
-                known += 1;
+                restored += 1;
             }
         }
-        Ok(known)
+        Ok(restored)
     })
 }
 
-/// Sees to it that nobody believes the file any more, also after a power cut: it is emptied, and then removed. One of
-/// the two is enough.
+/// Truncates and then removes the file, so that it cannot be used again even after a power failure. It is sufficient
+/// that one of the two steps succeeds.
 fn invalidate(path: &Path) -> io::Result<()> {
-    let emptied = match File::options().write(true).truncate(true).open(path) {
+    let truncated = match File::options().write(true).truncate(true).open(path) {
         Ok(file) => file.sync_all(),
         Err(error) => Err(error),
     };
 
     match storage::remove_file(path) {
-        Err(error) if emptied.is_ok() => {
-            tracing::warn!(path = %path.display(), %error, "the kept hash trees could be emptied only, not removed");
+        Err(error) if truncated.is_ok() => {
+            tracing::warn!(path = %path.display(), %error, "failed to remove the saved hash trees; truncated the file instead");
             Ok(())
         }
         removed => removed,
     }
 }
 
-fn restore(shape: Shape, kept: SavedTree) -> Option<(Copies, Tree)> {
-    Some((kept.copies, Tree::from_leaves(shape, kept.leaves, kept.root, kept.records)?))
+fn restore(shape: Shape, saved: SavedTree) -> Option<(Copies, Tree)> {
+    Some((saved.copies, Tree::from_leaves(shape, saved.leaves, saved.root, saved.records)?))
 }
 
 fn decode(bytes: &[u8], hash: &ClusterHash) -> Option<SavedTrees> {
@@ -160,8 +160,8 @@ mod tests {
         .unwrap()
     }
 
-    /// Trees that know one partition with one record.
-    fn grown(view: &ClusterView) -> Trees {
+    /// Returns trees with one built partition that holds one record.
+    fn built(view: &ClusterView) -> Trees {
         let trees = Trees::new(view, Epoch(7));
         trees.with(|forest| {
             forest.begin_scan(PARTITION);
@@ -174,30 +174,30 @@ mod tests {
     }
 
     #[test]
-    fn trees_that_cannot_be_removed_are_emptied_or_no_node_starts_on_them() {
+    fn load_fails_if_file_cannot_be_invalidated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("trees");
         let view = view(3);
-        // A directory with something in it can be neither emptied nor removed like a file.
+        // A non-empty directory can be neither truncated nor removed like a file.
         fs::create_dir_all(path.join("stuck")).unwrap();
         load(&path, view.hash(), &Trees::new(&view, Epoch(7))).unwrap_err();
         assert!(path.exists());
     }
 
     #[test]
-    fn kept_trees_count_once_in_their_epoch_and_only_undamaged() {
+    fn saved_trees_load_once_and_only_if_valid() {
         let dir = tempfile::tempdir().unwrap();
         let (path, view, other) = (dir.path().join("trees"), view(3), view(2));
         let hash = *view.hash();
-        let grown = grown(&view);
+        let built = built(&view);
         let tree = TreeId { partition: PARTITION, copies: Copies::settled(3) };
-        save(&path, &hash, &grown).unwrap();
-        let whole = fs::read(&path).unwrap();
+        save(&path, &hash, &built).unwrap();
+        let contents = fs::read(&path).unwrap();
         let trees = Trees::new(&view, Epoch(7));
         assert_eq!(load(&path, &hash, &trees).unwrap(), 1);
-        assert_eq!(trees.root(tree), grown.root(tree));
+        assert_eq!(trees.root(tree), built.root(tree));
         let unknown = TreeId { partition: PartitionId(16 + 4), copies: Copies::settled(3) };
-        assert!(trees.root(unknown).is_none(), "that one was not known");
+        assert!(trees.root(unknown).is_none(), "that partition was never built");
         assert!(!path.exists());
         assert_eq!(load(&path, &hash, &Trees::new(&view, Epoch(7))).unwrap(), 0);
 
@@ -205,14 +205,14 @@ mod tests {
             fs::write(&path, bytes).unwrap();
             load(&path, &hash, &Trees::new(view, epoch)).unwrap()
         };
-        assert_eq!(try_with(&whole, Epoch(8), &view), 0, "trees of another epoch were believed");
-        assert_eq!(try_with(&whole, Epoch(7), &other), 0, "trees of other copies were believed");
-        assert_eq!(try_with(&whole, Epoch(7), &view), 1);
-        for at in (0..whole.len()).step_by(7) {
-            let mut bent = whole.clone();
-            bent[at] ^= 1;
-            assert_eq!(try_with(&bent, Epoch(7), &view), 0, "byte {at}");
-            assert_eq!(try_with(&whole[..at], Epoch(7), &view), 0, "cut at {at}");
+        assert_eq!(try_with(&contents, Epoch(8), &view), 0, "trees from another epoch were loaded");
+        assert_eq!(try_with(&contents, Epoch(7), &other), 0, "trees for another replica count were loaded");
+        assert_eq!(try_with(&contents, Epoch(7), &view), 1);
+        for at in (0..contents.len()).step_by(7) {
+            let mut corrupted = contents.clone();
+            corrupted[at] ^= 1;
+            assert_eq!(try_with(&corrupted, Epoch(7), &view), 0, "byte {at}");
+            assert_eq!(try_with(&contents[..at], Epoch(7), &view), 0, "cut at {at}");
         }
     }
 }
