@@ -16,7 +16,7 @@ use crate::model::version::RequestId;
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::node::serve::Serve;
-use crate::node::served::Caller;
+use crate::node::request::Caller;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;

@@ -8,10 +8,10 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::TraceId;
 use crate::model::version::{Ballot, Context};
 use crate::net::Identity;
-use crate::node::served::Caller;
+use crate::node::request::Caller;
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, twins};
+use crate::replication::coordinate::{Coordinator, dedup};
 use crate::replication::replica::{Apply, Merged};
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
@@ -58,7 +58,7 @@ pub(crate) async fn merge(
             replica.last_seen_writes().record_coordinated(sender, &pending.storage_key);
         }
         if deduplicated {
-            twins::propagate(coordinator, pending.storage_key);
+            dedup::propagate(coordinator, pending.storage_key);
         }
         Ok(unseen)
     };

@@ -14,7 +14,7 @@ use crate::net::{Handler, Identity, Incoming, Responder};
 use crate::node::admission::Admitted;
 use crate::node::core::Core;
 use crate::node::examine::{self, ExplainGuard};
-use crate::node::served::{Caller, RequestTracker};
+use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, merge, rights, status, tasks};
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
 use crate::replication::coordinate::{self, FetchOptions, PutOutcomes, ClientPut, ClientKind, consensus};

@@ -14,7 +14,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
 use crate::replication::replica::pace::Pace;
-use crate::replication::replica::places::KeyLocator;
+use crate::replication::replica::locator::KeyLocator;
 use crate::replication::stats::Meters;
 
 /// A cheaply cloneable bundle of a node's shared handles.

@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::node::admin::answer;
-use crate::node::admin::desk::AdminState;
+use crate::node::admin::routes;
+use crate::node::admin::state::AdminState;
 
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -119,7 +119,7 @@ async fn serve(stream: TcpStream, state: AdminState) {
     let service = service_fn(|request: Request<Incoming>| {
         let state = state.clone();
         async move {
-            let accepts_html = answer::accepts_html(request.headers());
+            let accepts_html = routes::accepts_html(request.headers());
             let response = answer::handle(request.method(), request.uri().path(), accepts_html, &state).await;
             Ok::<_, Infallible>(response.map(body))
         }

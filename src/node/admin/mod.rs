@@ -3,15 +3,15 @@
 //! The endpoints are read-only because they are unauthenticated. Administrative changes go through the QUIC listener
 //! and require an administrator certificate. This module only renders metrics; it neither collects nor interprets them.
 
-mod answer;
-mod desk;
+mod routes;
+mod state;
 mod listener;
 mod overview;
 mod process;
 mod render;
 mod report;
 
-pub use desk::AdminState;
+pub use state::AdminState;
 pub use listener::{Admin, AdminError};
 pub use process::{disk, read_system_value, usage};
 pub use render::text;

@@ -2,16 +2,16 @@
 //!
 //! This module only gathers facts. [`crate::doctor`] turns them into findings.
 
-mod all;
+mod collect;
 mod explain;
 mod hour;
 mod key;
-mod own;
+mod checkup;
 mod rounds;
 
 use std::sync::Arc;
 
-pub(crate) use all::{activity, examination, last_examination};
+pub(crate) use collect::{activity, examination, last_examination};
 pub(crate) use explain::{ExplainGuard, unwrap_explain};
 pub(crate) use hour::ActivityHistory;
 pub(crate) use rounds::ReportCache;
@@ -25,7 +25,7 @@ use crate::wire::rpc::{Request, ServeError};
 /// Serves a diagnostic request. The caller must already have authorized it.
 pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<ExamineReply, ServeError> {
     match request {
-        ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(own::checkup(core).await))),
+        ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(checkup::checkup(core).await))),
         ExamineRequest::Tombstones => Ok(ExamineReply::Tombstones(gc::status(&core.repairer).into())),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),

@@ -17,7 +17,7 @@ use crate::replication::coordinate::digests::DigestRequest;
 use crate::replication::coordinate::hedge::ReadHedge;
 use crate::replication::coordinate::outbox::Outbox;
 use crate::replication::coordinate::scope::StageTimings;
-use crate::replication::coordinate::spread::Replicator;
+use crate::replication::coordinate::fanout::Replicator;
 use crate::replication::replica::health_status;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::stats::Stage;

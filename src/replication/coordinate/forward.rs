@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 use crate::membership::members::peers::PeerError;
 use crate::model::types::NodeId;
-use crate::replication::coordinate::coordination::PutContext;
+use crate::replication::coordinate::put_context::PutContext;
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::stats::Stage;

@@ -29,7 +29,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, quorum_size, policy, quorum_error, ring, timed_out};
 use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
 use crate::replication::replica::Apply;
-use crate::replication::replica::places::{Owners, KeyLocation, key_ref};
+use crate::replication::replica::locator::{Owners, KeyLocation, key_ref};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
 use crate::storage::{Held, StorageKey};

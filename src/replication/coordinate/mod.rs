@@ -12,41 +12,41 @@
 
 mod changes;
 pub(crate) mod consensus;
-mod coordination;
+mod put_context;
 mod coordinator;
 mod digests;
-mod entry;
+mod key_write;
 mod forward;
 mod get;
-mod glance;
+mod fast_get;
 mod hedge;
-mod learn;
+mod peer_read;
 mod outbox;
 mod put;
 pub(crate) mod records;
-mod replace;
+mod overwrite;
 pub(crate) mod restore;
 mod scan;
 pub(crate) mod scope;
-mod spread;
-mod table;
-pub(crate) mod twins;
+mod fanout;
+mod put_batcher;
+pub(crate) mod dedup;
 
 pub(crate) use changes::changes;
-pub(crate) use coordination::{PutOutcomes, ClientPut};
+pub(crate) use put_context::{PutOutcomes, ClientPut};
 pub(crate) use coordinator::{Coordinator, ReplicaTimeouts};
 pub(crate) use get::{FetchOptions, ClientKind, fetch, get, span as get_span};
-pub(crate) use glance::begin_get;
+pub(crate) use fast_get::begin_get;
 pub(crate) use put::{begin_put, put};
 pub(crate) use scan::{live_page, page, scan};
-pub(crate) use table::PutBatcher;
+pub(crate) use put_batcher::PutBatcher;
 
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::quorum::ReplicaFailure;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
 
 /// Returns the policy of a namespace, or an error that lists the existing namespaces.

@@ -14,7 +14,7 @@ use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scan::Scan;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, quorum_size, policy, ring};
-use crate::replication::replica::places::KeyLocator;
+use crate::replication::replica::locator::KeyLocator;
 use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Fetched, ServeError, Verb};

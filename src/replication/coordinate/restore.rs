@@ -25,7 +25,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{has_quorums, write_quorums, joint_quorums, policy, quorum_error};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::Apply;
-use crate::replication::replica::places::{Owners, KeyLocation, key_ref};
+use crate::replication::replica::locator::{Owners, KeyLocation, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;

@@ -22,7 +22,7 @@ use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, quorum_size, policy, quorum_error, ring};
 use crate::replication::quorum::ReplicaFailure;
-use crate::replication::replica::places::key_ref;
+use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::storage_error;
 use crate::replication::stats::StorageCall;
 use crate::storage::{ScanPage, StorageKey, StoreError};

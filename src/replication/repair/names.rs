@@ -1,4 +1,4 @@
-//! Drops the request IDs of retried writes (`replica::replaced`) once no duplicate of those writes can exist.
+//! Drops the request IDs of retried writes (`replica::dedup`) once no duplicate of those writes can exist.
 //!
 //! A duplicate is either a request in flight, or a version that only another node has. The IDs that are present at the
 //! start of a pass are dropped after these steps:

@@ -15,7 +15,7 @@ use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
 use crate::replication::replica::acceptor::Acceptor;
-use crate::replication::replica::asked::SendTimes;
+use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
@@ -23,11 +23,11 @@ use crate::replication::replica::op::MintResult;
 use crate::replication::replica::op::{
     Apply, Cleanup, OverwriteCutoff, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Purge, RemoveHint,
 };
-use crate::replication::replica::replaced::{DedupTable, DedupUpdate};
-use crate::replication::replica::sent_twice::{self, Fingerprint};
+use crate::replication::replica::dedup::{DedupTable, DedupUpdate};
+use crate::replication::replica::dedup_store::{self, Fingerprint};
 use crate::replication::replica::stored::{PreviousRecord, StoredRecord, HeaderOnlyRecords};
 use crate::replication::replica::system;
-use crate::replication::stats::crowds;
+use crate::replication::stats::siblings;
 use crate::storage::{Mutation, StorageKey};
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
@@ -222,7 +222,7 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
             entry.record = Some(record::encode(context.hash, &storage_key.key, state));
         }
         if entry.before == PreviousRecord::Unreadable && entry.state.is_some() && context.dedup.persisted.len() > 0 {
-            retried.push(sent_twice::corruption_marker(context.hash, storage_key));
+            retried.push(dedup_store::corruption_marker(context.hash, storage_key));
         }
     }
     renew_hints(ops, &mut entries, context.wall_ms);
@@ -438,7 +438,7 @@ impl Planner<'_, '_> {
             let siblings = state.versions().len();
             *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
             self.record_replaced(&mint.storage_key, removed);
-            if siblings >= crowds::MANY_SIBLINGS {
+            if siblings >= siblings::MANY_SIBLINGS {
                 self.crowded = Some((mint.storage_key.clone(), siblings));
             }
         }
@@ -457,11 +457,11 @@ impl Planner<'_, '_> {
 
     /// Returns the fingerprint that identifies a request in the deduplication table.
     fn fingerprint(&self, storage_key: &StorageKey, request: RequestId) -> Fingerprint {
-        sent_twice::fingerprint(self.context.hash, storage_key, request)
+        dedup_store::fingerprint(self.context.hash, storage_key, request)
     }
 
     fn record_replaced(&mut self, storage_key: &StorageKey, removed: RemovedRequests) {
-        let fingerprint = |request| sent_twice::fingerprint(self.context.hash, storage_key, request);
+        let fingerprint = |request| dedup_store::fingerprint(self.context.hash, storage_key, request);
         self.replaced.extend(removed.replaced.into_iter().map(fingerprint));
         self.retried.extend(removed.retried.into_iter().map(fingerprint));
     }
@@ -552,7 +552,7 @@ impl Planner<'_, '_> {
                 // is full by then.
                 self.promised = self.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
-                self.replaced.extend(displaced.map(|request| sent_twice::fingerprint(hash, key, *request)));
+                self.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
                 Ok(Vote::Accepted)
             }
             Err(floor) => Ok(Vote::Rejected(floor)),

@@ -20,7 +20,7 @@ use crate::model::version::{Actor, Ballot, Dot, Siblings, Stamp};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::Replica;
 use crate::replication::replica::errors::storage_error;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::storage::StorageKey;
 use crate::wire::recovery::{DroppedReply, DroppedRequest};
 use crate::wire::rpc::ServeError;

@@ -7,14 +7,14 @@
 //! Start with [`op`] (the operations), then read `writes` (the loop) and [`batch`] (the rules).
 
 pub(crate) mod acceptor;
-mod asked;
+mod send_times;
 pub(crate) mod batch;
 mod dropped;
 mod errors;
 pub(crate) mod floor;
 pub(crate) mod garbage;
 mod gated;
-mod gauge;
+mod size_cache;
 pub(crate) mod hint_record;
 pub(crate) mod hints;
 pub(crate) mod in_flight;
@@ -22,11 +22,11 @@ pub(crate) mod journal;
 pub(crate) mod last_seen_writes;
 pub(crate) mod op;
 pub(crate) mod pace;
-pub(crate) mod places;
+pub(crate) mod locator;
 pub(crate) mod read_gate;
 mod reads;
-pub(crate) mod replaced;
-mod sent_twice;
+pub(crate) mod dedup;
+mod dedup_store;
 mod storage;
 pub(crate) mod stored;
 pub(crate) mod system;
@@ -57,11 +57,11 @@ use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
 use crate::replication::replica::acceptor::Acceptor;
-use crate::replication::replica::asked::SendTimes;
+use crate::replication::replica::send_times::SendTimes;
 pub(crate) use crate::replication::replica::errors::stopped_midway;
 use crate::replication::replica::errors::shutting_down;
 use crate::replication::replica::floor::DotFloor;
-use crate::replication::replica::gauge::SizeGauge;
+use crate::replication::replica::size_cache::SizeGauge;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::{Journal, JournalPage};
 use crate::replication::replica::last_seen_writes::LastSeenWrites;
@@ -70,10 +70,10 @@ pub(crate) use crate::replication::replica::op::{
     STRIPPED_KEYS_MAX,
 };
 use crate::replication::replica::op::{Op, Purge, ReplyTo};
-use crate::replication::replica::places::KeyLocator;
+use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
-use crate::replication::replica::replaced::SharedDedupTable;
+use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::trees::Trees;
 use crate::replication::replica::walk::{WalkRange, Walk};
 use crate::replication::replica::writes::{QueuedWrite, Writer};
@@ -232,7 +232,7 @@ impl Replica {
         let hash = self.locator.hash();
         let mut dedup = self.dedup.lock();
         if request.is_sent_twice() {
-            dedup.queue_retry_marker(sent_twice::fingerprint(hash, storage_key, request))?;
+            dedup.queue_retry_marker(dedup_store::fingerprint(hash, storage_key, request))?;
         }
         Ok(dedup.is_for_epoch(self.epoch()) && dedup.was_replaced(hash, storage_key, request))
     }

@@ -12,14 +12,14 @@ use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
-use crate::replication::replica::asked::SendTimes;
+use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::batch::{RecordChange, PlanContext, PlannedMint, OpOutcome, BatchPlan, plan};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::garbage::{Garbage, NEVER};
 use crate::replication::replica::op::{
     Apply, OverwriteCutoff, KEYS_MAX, Merged, Mint, Minted, Op, RemoveHint, fitting_len,
 };
-use crate::replication::replica::replaced::DedupTable;
+use crate::replication::replica::dedup::DedupTable;
 use crate::replication::replica::stored::{PreviousRecord, HeaderOnlyRecords, count_corrupt, decode, storage_keys};
 use crate::replication::replica::writes::gather;
 use crate::replication::replica::{QueuedWrite, hint_record, system};
@@ -277,7 +277,7 @@ mod cleanup;
 mod gaps;
 pub(crate) mod gc;
 mod headers;
-mod twins;
+mod deduplication;
 mod unsynced;
 mod walk;
 

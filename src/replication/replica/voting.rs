@@ -11,7 +11,7 @@ use crate::model::record;
 use crate::model::version::{Ballot, Siblings};
 use crate::replication::replica::acceptor::{Acceptor, Ticket};
 use crate::replication::replica::op::{Op, PrepareVote, Proposal};
-use crate::replication::replica::places::key_ref;
+use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::stored::decode_one;
 use crate::replication::replica::{Apply, Replica, storage_error};
 use crate::storage::StorageKey;

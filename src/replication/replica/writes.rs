@@ -14,7 +14,7 @@ use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::model::version::{Ballot, Clock};
 use crate::replication::replica::acceptor::{Acceptor, BatchResult, CEILING_MARGIN};
-use crate::replication::replica::asked::SendTimes;
+use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::batch::{self, PlanContext, PlannedMint, OpOutcome, BatchPlan};
 use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
@@ -22,8 +22,8 @@ use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
 use crate::replication::replica::op::{self, Mint, MintResult, Op};
 use crate::replication::replica::read_gate::ReadGate;
-use crate::replication::replica::replaced::SharedDedupTable;
-use crate::replication::replica::sent_twice::{self, DedupStore};
+use crate::replication::replica::dedup::SharedDedupTable;
+use crate::replication::replica::dedup_store::{self, DedupStore};
 use crate::replication::replica::stored::{StoredRecord, HeaderOnlyRecords};
 use crate::replication::replica::trees::Trees;
 use crate::replication::replica::{hint_record, stored, system};
@@ -34,7 +34,7 @@ use crate::wire::rpc::ServeError;
 /// A batch is closed once its operations reach this size.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// A batch is closed once it touches this many keys, which leaves capacity for its last operation.
-const KEYS_MAX: usize = limits::STORE_CALL_MAX - op::KEYS_MAX - sent_twice::MUTATIONS_MAX;
+const KEYS_MAX: usize = limits::STORE_CALL_MAX - op::KEYS_MAX - dedup_store::MUTATIONS_MAX;
 /// The number of times the loop yields to other tasks before it closes a batch that is not full.
 const GATHER_YIELDS: usize = 3;
 /// The maximum number of attempts for a batch whose storage epoch keeps changing.

@@ -1,11 +1,11 @@
 //! The counters and histograms of one node. The metrics endpoint and the status report read them.
 
-pub(crate) mod crowds;
+pub(crate) mod siblings;
 
 use std::time::Duration;
 
 use crate::common::meter::{Counter, Gauge, Histogram, labels};
-use crate::replication::stats::crowds::SiblingPeak;
+use crate::replication::stats::siblings::SiblingPeak;
 use crate::wire::properties::RequestKind;
 use crate::wire::rpc::{Reply, ServeError};
 

@@ -19,7 +19,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::sync;
 use crate::replication::replica::Cleanup;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::transfer::{Rebalancer, poll_interval, wait_for_change, orphans, tasks};
 use crate::wire::sync::TreeId;
 

@@ -8,7 +8,7 @@ use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::replica::hint_record::{self, HintRecord};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{RemoveHint, Replica, storage_error};
 use crate::wire::rpc::ServeError;
 

@@ -9,7 +9,7 @@ use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
 use crate::replication::coordinate::consensus::queue::{Key, Pending};
 use crate::replication::coordinate::{Coordinator, policy, quorum_error};
 use crate::replication::quorum::ReplicaFailure;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::{Reply, Request, ServeError, Verb};

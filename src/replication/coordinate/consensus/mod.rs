@@ -27,7 +27,7 @@ pub(super) use votes::OutgoingAccept;
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, quorum_size, policy};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;
 use crate::wire::consensus::{Applied, Operation, Submission};

@@ -4,7 +4,7 @@ use crate::model::types::{Namespace, NamespacePolicy, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::coordinate::{has_quorums, joint_quorums};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::storage::Health;
 
 /// Whether consensus can decide on a key, as far as this node knows.

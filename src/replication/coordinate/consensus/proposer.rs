@@ -21,7 +21,7 @@ use crate::replication::coordinate::consensus::owners::{is_healthy, prefers_anot
 use crate::replication::coordinate::consensus::queue::{Key, Pending};
 use crate::replication::coordinate::consensus::round::{Failure, Promises, Proposed, Round};
 use crate::replication::replica::acceptor::Unconfirmed;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Unprepared, Write};
 use crate::wire::rpc::ServeError;

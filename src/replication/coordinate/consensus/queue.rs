@@ -17,7 +17,7 @@ use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::model::types::{Namespace, TraceId};
 use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::replica::places::KeyLocation;
+use crate::replication::replica::locator::KeyLocation;
 use crate::storage::StorageKey;
 use crate::wire::command::Interpreter;
 use crate::wire::consensus::{Applied, Operation, Submission};

@@ -16,7 +16,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::gc::round::{self, Members};
 use crate::replication::repair::gc::{grace_period, member};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::wire::gc::{GcReply, GcRequest};
 use crate::wire::rpc::{Reply, Request};
 use crate::wire::sync::TreeId;

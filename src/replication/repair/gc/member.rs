@@ -16,7 +16,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::repair::gc::{HeaderScan, Mortal, grace_period, owned_trees};
 use crate::replication::repair::{Repairer, recovery, sync};
 use crate::replication::replica::pace::Priority;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{PURGED_KEYS_MAX, storage_error};
 use crate::storage::Health;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};

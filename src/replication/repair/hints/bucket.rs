@@ -16,7 +16,7 @@ use crate::replication::repair::hints::page::deliver_page;
 use crate::replication::repair::{Repairer, sync};
 use crate::replication::replica::RemoveHint;
 use crate::replication::replica::hint_record::{self, HintRecord};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::replica::trees::copies_of;
 use crate::wire::sync::TreeId;
 

@@ -18,7 +18,7 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
 use crate::replication::replica::RemoveHint;
 use crate::replication::replica::hint_record::{self, HintRecord};
-use crate::replication::replica::places::{Owners, key_ref};
+use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError};

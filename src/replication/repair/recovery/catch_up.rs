@@ -29,7 +29,7 @@ use crate::replication::repair::recovery::{RETRY_INTERVAL, decide, lost_hints, s
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
 use crate::replication::repair::sync::{DescentResult, descend, fill};
 use crate::replication::replica::Replica;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use crate::wire::sync::TreeId;
 

@@ -8,7 +8,7 @@ use crate::model::types::NodeId;
 use crate::model::version::Dot;
 use crate::replication::base::Base;
 use crate::replication::replica::last_seen_writes::PeerWrites;
-use crate::replication::replica::places::{Owners, key_ref};
+use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StoreError;
 use crate::wire::recovery::SeenWrite;
 

@@ -7,7 +7,7 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::PartitionId;
 use crate::replication::base::Base;
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use crate::model::types::NodeId;
 use crate::replication::base::Base;
 use crate::replication::repair::{Repairer, sync};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::wire::sync::TreeId;
 
 /// The number of pairs that are exchanged concurrently.

@@ -15,7 +15,7 @@ use crate::replication::base::Base;
 use crate::replication::merkle::{Leaves, PeerDigests};
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::records::{LeafRange, walk};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::replication::replica::storage_error;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ServeError;

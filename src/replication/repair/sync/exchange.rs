@@ -26,7 +26,7 @@ use crate::replication::repair::packing::pack;
 use crate::replication::repair::sync::records::{LeafRange, walk};
 use crate::replication::replica::Apply;
 use crate::replication::replica::pace::Priority;
-use crate::replication::replica::places::key_ref;
+use crate::replication::replica::locator::key_ref;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError};

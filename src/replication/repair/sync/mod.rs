@@ -32,7 +32,7 @@ use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::busy::PartitionGuard;
 use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, Transferred};
-use crate::replication::replica::places::Owners;
+use crate::replication::replica::locator::Owners;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// Random jitter for the interval between comparisons, which spreads them over time.

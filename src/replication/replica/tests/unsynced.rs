@@ -8,7 +8,7 @@ use crate::common::env::Env;
 use crate::model::types::{Namespace, NamespacePolicy, Partitions};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::Replica;
-use crate::replication::replica::places::KeyLocator;
+use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::trees::Trees;
 use crate::storage::{Disk, Durability, Engine, StoreIdentity};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};

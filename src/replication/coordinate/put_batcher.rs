@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use crate::replication::coordinate::Coordinator;
-use crate::replication::coordinate::entry::{KeyWrite, WriteStep, slow_storage};
-use crate::replication::coordinate::spread::Replication;
+use crate::replication::coordinate::key_write::{KeyWrite, WriteStep, slow_storage};
+use crate::replication::coordinate::fanout::Replication;
 use crate::replication::replica::{Mint, MintResult, Replica, OpCapacity};
 use crate::wire::rpc::ServeError;
 

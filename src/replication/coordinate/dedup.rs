@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::membership::members::peers::CallOptions;
 use crate::replication::coordinate::Coordinator;
-use crate::replication::replica::places::{Owners, key_ref};
+use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ReplicaWrite;

@@ -18,7 +18,7 @@ use crate::replication::coordinate::digests::DigestResponse;
 use crate::replication::coordinate::get::{self, StartedRead, ReplicaResponse, ReadLevel, ReadMode, GetOutcomes, ClientKind};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{Coordinator, quorum_size, policy, ring};
-use crate::replication::replica::places::{KeyLocation, key_ref};
+use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
 use crate::wire::rpc::{self, Fetched, GetRequest, Verb};

@@ -43,7 +43,7 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::model::version::RequestId;
-use crate::replication::replica::sent_twice::{self, Fingerprint, FingerprintSet, DedupStore, DedupStoreUpdate, retry_marker};
+use crate::replication::replica::dedup_store::{self, Fingerprint, FingerprintSet, DedupStore, DedupStoreUpdate, retry_marker};
 use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 
@@ -119,7 +119,7 @@ impl DedupTable {
 
     /// Checks whether this request was replaced here by a version that has not been lost since.
     pub(crate) fn was_replaced(&self, hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> bool {
-        self.contains(sent_twice::fingerprint(hash, storage_key, request))
+        self.contains(dedup_store::fingerprint(hash, storage_key, request))
             && !self.persisted.contains(sent_twice::corruption_marker(hash, storage_key))
     }
 

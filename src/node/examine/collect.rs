@@ -12,7 +12,7 @@ use crate::doctor::{self, QueryResult};
 use crate::membership::members::peers::{Peers, unexpected};
 use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
-use crate::node::examine::own;
+use crate::node::examine::checkup;
 use crate::node::examine::rounds::{Activity, Examination};
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
@@ -66,7 +66,7 @@ async fn examine(core: &Core) -> Examination {
         QueryResult { node: name, checkup: said: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
     });
 
-    let (mut reports, own) = tokio::join!(join_all(requests), own::checkup(core));
+    let (mut reports, own) = tokio::join!(join_all(requests), checkup::checkup(core));
     reports.push(QueryResult { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, checkup: Ok(own) });
     reports.sort_by(|one, other| one.node.cmp(&other.node));
     let findings = doctor::examine(&reports);

@@ -27,7 +27,7 @@ use crate::model::version::Context;
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get};
-use crate::replication::replica::places::KeyLocation;
+use crate::replication::replica::locator::KeyLocation;
 use crate::replication::replica::{Apply, Minted};
 use crate::wire::rpc::{GetRequest, PutItem, ServeError};
 

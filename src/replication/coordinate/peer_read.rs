@@ -15,7 +15,7 @@ use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, FetchOptions, has_quorums, get};
 use crate::replication::replica::Apply;
-use crate::replication::replica::places::{Owners, key_ref};
+use crate::replication::replica::locator::{Owners, key_ref};
 use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
 use crate::wire::rpc::{Fetched, Reply, Request};

@@ -5,7 +5,7 @@ use hyper::{HeaderMap, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::node::Observer;
-use crate::node::admin::desk::AdminState;
+use crate::node::admin::state::AdminState;
 use crate::node::admin::report::{findings, report};
 use crate::node::admin::{overview, render};
 

@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::model::version::request_ids;
-use crate::replication::replica::sent_twice;
+use crate::replication::replica::dedup_store;
 
 /// The number of histories that must all be correct.
 const SEEDS: u64 = 1_000;
@@ -199,7 +199,7 @@ impl World {
         let [first, second] = self.others(at);
         if attempt.is_retry && self.bug != Bug::NoRetryMarkers {
             // Only the replicas that acknowledge the write are certain to get the marker.
-            let name = sent_twice::fingerprint(&self.nodes[at].hash, &storage_key(), attempt.request);
+            let name = dedup_store::fingerprint(&self.nodes[at].hash, &storage_key(), attempt.request);
             [at, first].into_iter().for_each(|node| self.nodes[node].dedup.queue_retry_marker(name).unwrap());
         }
 

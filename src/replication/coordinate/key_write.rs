@@ -13,12 +13,12 @@ use crate::common::env::millis;
 use crate::model::types::NodeId;
 use crate::model::version::{Context, RequestId};
 use crate::replication::coordinate::consensus::{self, Availability, Key, Pending};
-use crate::replication::coordinate::coordination::{PutContext, replaces_all};
+use crate::replication::coordinate::put_context::{PutContext, replaces_all};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::spread::{Replication, Fallbacks, ReplicationOptions};
-use crate::replication::coordinate::{ClientKind, learn, joint_quorums, replace};
+use crate::replication::coordinate::fanout::{Replication, Fallbacks, ReplicationOptions};
+use crate::replication::coordinate::{ClientKind, peer_read, joint_quorums, overwrite};
 use crate::replication::quorum::PutQuorum;
-use crate::replication::replica::places::{Owners, KeyLocation};
+use crate::replication::replica::locator::{Owners, KeyLocation};
 use crate::replication::replica::{Mint, Minted, MintResult};
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
@@ -165,7 +165,7 @@ impl KeyWrite {
 
     fn must_read_first(&self, item: &PutItem) -> bool {
         replaces_all(self.request.mode, item)
-            && replace::has_old_owner(&self.request.coordinator, self.owners().read)
+            && overwrite::has_old_owner(&self.request.coordinator, self.owners().read)
     }
 
     /// Checks whether the peers may hold something that this node must see first: an earlier attempt of this write, or,
@@ -328,7 +328,7 @@ impl KeyWrite {
         }
 
         let request = &*self.request;
-        replace::read_first(&request.coordinator, &request.head.namespace, item, request.scope()).await;
+        overwrite::read_first(&request.coordinator, &request.head.namespace, item, request.scope()).await;
         self.replaces = item.context.is_empty() || request.settings.last_wins();
         item.context.is_empty()
     }
@@ -354,7 +354,7 @@ impl KeyWrite {
         let request_id = if request.is_retry { request_id.sent_twice() } else { request_id.plain() };
         // Queue the retry marker on this replica too. The result is not needed, because minting checks the local table.
         request.coordinator.replica.was_replaced(storage_key, request_id)?;
-        Ok(learn::read_peers(
+        Ok(peer_read::read_peers(
             &request.coordinator,
             storage_key,
             Some(request_id),
@@ -402,9 +402,9 @@ impl KeyWrite {
         let scope = self.scope();
         coordinator.meters.replaced_again.increment();
         // Merge the missed records to learn their request IDs, so that their duplicates are recognized here.
-        learn::read_peers(coordinator, &self.location.storage_key, None, self.owners(), self.request.settings.needed, scope).await;
+        peer_read::read_peers(coordinator, &self.location.storage_key, None, self.owners(), self.request.settings.needed, scope).await;
 
-        let written = timeout_at(scope.deadline, replace::supersede(coordinator, &self.location, minted, missed));
+        let written = timeout_at(scope.deadline, overwrite::supersede(coordinator, &self.location, minted, missed));
         let slow = |_| Err(ServeError::Deadline("the storage is slow".to_owned()));
         let written = written.await.unwrap_or_else(slow);
         // A quorum already stores the write, as a sibling of the versions that it should have replaced.

@@ -24,7 +24,7 @@ use crate::replication::coordinate::{quorum_error, timed_out};
 use crate::replication::quorum::{PutQuorum, PutStep, SendTo};
 use crate::replication::replica::Minted;
 use crate::replication::replica::in_flight::WorkGuard;
-use crate::replication::replica::places::{KeyLocation, key_ref};
+use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
