@@ -6,7 +6,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::node::admission::Admission;
-use crate::node::examine::{ActivityHistory, ReportCache};
+use crate::node::activity::ActivityHistory;
+use crate::node::report_cache::ReportCache;
 use crate::node::process_host::ProcessHost;
 use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;

@@ -5,6 +5,7 @@
 //! `admission` to [`crate::replication`]. `status`, `metrics` and `examine` report on the node, and `admin` serves
 //! those reports over HTTP. This module reads no configuration files and prints nothing.
 
+mod activity;
 #[cfg(feature = "cli")]
 pub mod admin;
 mod admission;
@@ -18,6 +19,7 @@ mod observer;
 mod own_state;
 mod process_host;
 mod readiness;
+mod report_cache;
 mod rights;
 mod serve;
 mod request;
@@ -29,7 +31,7 @@ mod timeouts;
 mod watch;
 
 pub use admission::AdmissionLimits;
-pub use examine::{Activity, Examination};
+pub use report_cache::{Activity, Examination};
 pub use local::{Local, Principal};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
@@ -58,7 +60,8 @@ use crate::net::tls::TlsError;
 use crate::net::{Endpoint, Identity, TlsMaterial};
 use crate::node::admission::Admission;
 use crate::node::core::Core;
-use crate::node::examine::{ActivityHistory, ReportCache};
+use crate::node::activity::ActivityHistory;
+use crate::node::report_cache::ReportCache;
 use crate::node::serve::Serve;
 use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::common::meter::Family;
 use crate::model::types::NodeName;
 use crate::node::core::Core;
-use crate::node::examine::{Activity, Examination};
+use crate::node::report_cache::{Activity, Examination};
 use crate::node::{examine, metrics, readiness, status};
 use crate::wire::gossip::MembersReport;
 use crate::wire::status::NodeStatus;

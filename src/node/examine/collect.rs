@@ -13,7 +13,7 @@ use crate::membership::members::peers::{Peers, unexpected};
 use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
 use crate::node::examine::checkup;
-use crate::node::examine::rounds::{Activity, Examination};
+use crate::node::report_cache::{Activity, Examination};
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
 

@@ -4,19 +4,15 @@
 
 mod collect;
 mod explain;
-mod hour;
 mod key;
 mod checkup;
-mod rounds;
 
 use std::sync::Arc;
 
 pub(crate) use collect::{activity, examination, last_examination};
 pub(crate) use explain::{ExplainGuard, unwrap_explain};
-pub(crate) use hour::ActivityHistory;
-pub(crate) use rounds::ReportCache;
-pub use rounds::{Activity, Examination};
 
+use crate::node::activity;
 use crate::node::core::Core;
 use crate::replication::repair::gc;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
@@ -40,7 +36,7 @@ pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<E
 /// Runs the job that records the activity history.
 pub(crate) async fn record(core: Arc<Core>) {
     loop {
-        core.env.tick(hour::INTERVAL).await;
+        core.env.tick(activity::INTERVAL).await;
         core.activity.end_interval(&core.meters);
     }
 }

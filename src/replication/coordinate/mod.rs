@@ -3,15 +3,17 @@
 //! | Request | Start at | Then |
 //! |---|---|---|
 //! | put | `put` | `put_context`, `key_write`, `put_batcher`, `fanout`; `overwrite` and `peer_read` for special cases |
-//! | overwrite, conditional write, command | `consensus` | |
+//! | overwrite, conditional write, command | `consensus` | `consensus_queue`, `accepts` |
 //! | get | `get` | `fast_get`, `digests`, `hedge` |
 //! | scan, watch | `scan`, `changes` | |
 //! | backup, restore | `records`, `restore` | |
 //!
 //! `outbox` batches the messages to each peer.
 
+mod accepts;
 mod changes;
 pub(crate) mod consensus;
+mod consensus_queue;
 mod put_context;
 mod coordinator;
 mod digests;

@@ -6,7 +6,7 @@ use crate::common::env::millis;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
-use crate::replication::coordinate::consensus::queue::{Key, Pending};
+use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::{Coordinator, policy, quorum_error};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;

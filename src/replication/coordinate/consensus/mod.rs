@@ -11,7 +11,6 @@ mod evaluate;
 mod forward;
 mod owners;
 mod proposer;
-mod queue;
 mod round;
 mod votes;
 
@@ -19,12 +18,10 @@ use std::sync::Arc;
 
 pub(super) use owners::{Availability, availability, majority};
 pub(crate) use proposer::submit;
-pub(crate) use queue::Queues;
-pub(super) use queue::{Key, Pending};
 use tokio::sync::oneshot;
-pub(super) use votes::OutgoingAccept;
 
 use crate::replication::base::Base;
+use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, quorum_size, policy};
 use crate::replication::replica::locator::Owners;

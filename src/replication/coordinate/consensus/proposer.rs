@@ -18,7 +18,7 @@ use crate::replication::coordinate::Coordinator;
 use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluation, History, Outcome, evaluate};
 use crate::replication::coordinate::consensus::forward::{Forwarded, forward};
 use crate::replication::coordinate::consensus::owners::{is_healthy, prefers_another};
-use crate::replication::coordinate::consensus::queue::{Key, Pending};
+use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::consensus::round::{Failure, Promises, Proposed, Round};
 use crate::replication::replica::acceptor::Unconfirmed;
 use crate::replication::replica::locator::Owners;

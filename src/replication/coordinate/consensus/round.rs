@@ -13,7 +13,7 @@ use crate::model::types::{Copies, NamespacePolicy, NodeId};
 use crate::model::version::{Ballot, RequestId, Siblings};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus::owners::{can_vote, majority};
-use crate::replication::coordinate::consensus::queue::{Key, Pending};
+use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::consensus::votes::{Responses, Tally};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::fanout::{Replication, Fallbacks, ReplicationOptions};

@@ -1,23 +1,17 @@
-//! Sends proposals to owners and counts their votes.
+//! Collects the owners' responses and counts their votes.
 
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::oneshot;
-use tracing::{Id, Span};
 
-use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
+use crate::membership::members::peers::PeerError;
 use crate::model::types::NodeId;
 use crate::model::version::Ballot;
 use crate::replication::base::Base;
-use crate::replication::coordinate::outbox::{Outbox, OutboxItem, send_batch};
 use crate::replication::quorum::ReplicaFailure;
-use crate::replication::replica::stopped_midway;
 use crate::storage::StorageKey;
-use crate::wire::consensus::{Accept, Vote};
-use crate::wire::rpc::{Reply, Request};
+use crate::wire::consensus::Vote;
 
 /// The requests to owners that have no response yet.
 pub(super) struct Responses<T>(Vec<(NodeId, BoxFuture<'static, Result<T, PeerError>>)>);
@@ -92,51 +86,5 @@ impl Tally {
         !self.accepted.is_empty()
             || self.responses.nodes().next().is_some()
             || self.misses.iter().any(|miss| miss.maybe_applied)
-    }
-}
-
-/// A proposal on its way to one owner. Proposals for the same owner share a message.
-pub(in crate::replication::coordinate) struct OutgoingAccept {
-    accept: Accept,
-    options: CallOptions,
-    span: Span,
-    reply: oneshot::Sender<Result<Vote, PeerError>>,
-}
-
-impl Outbox<OutgoingAccept> {
-    /// Sends a proposal now, and returns a future for the vote.
-    pub(super) fn accept(
-        self: &Arc<Self>,
-        node: NodeId,
-        accept: Accept,
-        options: CallOptions,
-    ) -> impl Future<Output = Result<Vote, PeerError>> + use<> {
-        let (reply, vote) = oneshot::channel();
-        self.post(node, OutgoingAccept { accept, options, span: Span::current(), reply });
-        async { vote.await.map_err(|_| stopped_midway())? }
-    }
-}
-
-impl OutboxItem for OutgoingAccept {
-    fn size(&self) -> usize {
-        self.accept.record.len() + self.accept.key.key.len()
-    }
-
-    fn options(&self) -> CallOptions {
-        self.options
-    }
-
-    fn span(&self) -> Option<Id> {
-        self.span.id()
-    }
-
-    async fn send(message: Vec<Self>, peers: &Peers, node: NodeId) {
-        let request = Request::Accept(message.iter().map(|one| (one.options.trace, one.accept.clone())).collect());
-        let votes = |reply| match reply {
-            Reply::Votes(votes) => Ok(votes),
-            other => Err(unexpected(other)),
-        };
-        let votes = send_batch(peers, node, "apply", request, &message, votes).await;
-        message.into_iter().zip(votes).for_each(|(one, vote)| drop(one.reply.send(vote)));
     }
 }

@@ -29,13 +29,13 @@ const CONTENDED_FOR: Duration = Duration::from_secs(2);
 const CONTENTION_FLAGS: usize = 8 * 1024;
 
 /// Receives the result of an operation. It is dropped without a call if the node shuts down first.
-pub(in crate::replication::coordinate) type Responder = Box<dyn FnOnce(Result<Applied, ServeError>) + Send + Sync>;
+pub(super) type Responder = Box<dyn FnOnce(Result<Applied, ServeError>) + Send + Sync>;
 
 /// A key and its location.
 #[derive(Debug, Clone)]
 pub(crate) struct Key {
-    pub(in crate::replication::coordinate) namespace: Namespace,
-    pub(in crate::replication::coordinate) location: KeyLocation,
+    pub(super) namespace: Namespace,
+    pub(super) location: KeyLocation,
 }
 
 /// An operation that has no result yet.
@@ -52,7 +52,7 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    pub(in crate::replication::coordinate) fn new(
+    pub(super) fn new(
         submission: Submission,
         scope: RequestScope<'_>,
         respond: Responder,
@@ -84,7 +84,7 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    pub(in crate::replication::coordinate) fn new(env: &Env) -> Self {
+    pub(super) fn new(env: &Env) -> Self {
         Self {
             waiting: Mutex::default(),
             contended: std::iter::repeat_with(ExpiringFlag::unset).take(CONTENTION_FLAGS).collect(),
