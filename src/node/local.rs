@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use rand::Rng;
 use tokio::time::Instant;
 
@@ -202,14 +201,7 @@ impl Local {
         }
     }
 
-    // Boxed, or the compiler looks through all that a node does for each command of the listener: a fifth of its checks.
-    fn serve<'a>(
-        &'a self,
-        principal: &'a Principal,
-        request: Request,
-        bytes: usize,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Reply> {
+    async fn serve(&self, principal: &Principal, request: Request, bytes: usize, deadline: Instant) -> Reply {
         let trace = TraceId(self.0.session.wrapping_add(self.0.sequence.fetch_add(1, Ordering::Relaxed)));
         let caller = Caller {
             identity: &principal.identity,
@@ -220,7 +212,7 @@ impl Local {
             deadline,
             bytes,
         };
-        Box::pin(self.0.serve.answer(caller, Ok(Traced { trace, layout: None, request })))
+        self.0.serve.answer(caller, Ok(Traced { trace, layout: None, request })).await
     }
 
     /// Returns the node's current cluster view.

@@ -35,16 +35,11 @@ pub use report_cache::{Activity, Examination};
 pub use local::{Local, Principal};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
-
-/// The earlier name of [`ProcessHost`].
-#[deprecated(note = "use `ProcessHost`")]
-pub type Oversight = ProcessHost;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 pub use timeouts::Timeouts;
 
 use crate::common::env::Env;
@@ -83,6 +78,10 @@ use crate::storage::{Engine, StoreError};
 use crate::wire::gossip::MembersReport;
 use crate::wire::layout::Shown;
 use crate::wire::rpc::{ClusterInfo, ServeError};
+
+/// The earlier name of [`ProcessHost`].
+#[deprecated(note = "use `ProcessHost`")]
+pub type Oversight = ProcessHost;
 
 /// The maximum time spent sending the final checkpoint to the peers at shutdown.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -210,26 +209,12 @@ impl std::fmt::Debug for Node {
     }
 }
 
-/// Starts the background jobs.
-fn start_services(core: &Arc<Core>, joining: Option<JoinRole>) {
-    let opening = core.clone();
-    core.env.spawn("gate", async move { opening.gate.open_when_connected(&opening.base).await });
-    repair::start(&core.repairer);
-    core.env.job("activity", examine::record(core.clone()));
-    transfer::start(&core.rebalancer, joining);
-}
-
 impl Node {
     /// Starts the node. It serves requests once this returns.
     ///
     /// # Errors
     /// Returns a [`StartError`] if the cluster description is invalid, or if saved state cannot be loaded.
-    pub fn start(parts: Parts, env: &Env) -> BoxFuture<'_, Result<Self, StartError>> {
-        // Boxed, as the end is, so that a node is compiled with this crate, and not with each that starts one.
-        Box::pin(Self::start_now(parts, env))
-    }
-
-    async fn start_now(parts: Parts, env: &Env) -> Result<Self, StartError> {
+    pub async fn start(parts: Parts, env: &Env) -> Result<Self, StartError> {
         let Parts { cluster, engine, endpoint, links, timeouts, bounds, clock_drift, hints_max, .. } = parts;
         let Parts { gossip, oversight, trees: trees_path, ownership: OwnershipParts { data_dir, joining }, .. } = parts;
         let (ownership, saved) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
@@ -291,7 +276,11 @@ impl Node {
             watchers: Watchers::default(),
         });
 
-        start_services(&core, joining);
+    let opening = core.clone();
+    core.env.spawn("gate", async move { opening.gate.open_when_connected(&opening.base).await });
+    repair::start(&core.repairer);
+    core.env.job("activity", examine::record(core.clone()));
+    transfer::start(&core.rebalancer, joining);
         endpoint.serve(Serve(core.clone()));
         gossip::start(core.clone(), &core.gossip, prepared);
         Ok(Self { core, endpoint, storage, trees: trees_path })
@@ -370,11 +359,7 @@ impl Node {
     /// # Errors
     /// Returns a [`StoreError`] if the store was not closed cleanly. No acknowledged write is lost, but the store gets
     /// a new epoch at the next start.
-    pub fn shutdown(self) -> BoxFuture<'static, Result<(), StoreError>> {
-        Box::pin(self.shutdown_now())
-    }
-
-    async fn shutdown_now(self) -> Result<(), StoreError> {
+    pub async fn shutdown(self) -> Result<(), StoreError> {
         let budget = TimeBudget::new(self.core.timeouts.shutdown);
         recovery::send_final_checkpoint(&self.core.repairer, (budget.remaining() / 8).min(FINAL_CHECKPOINT_TIMEOUT)).await;
 

@@ -650,9 +650,7 @@ impl Planner<'_, '_> {
     fn is_hinted(&self, target: NodeId, storage_key: &StorageKey) -> bool {
         hint_record::hint_and_bucket_hint_keys(target, storage_key).iter().any(|key| self.entries.get(key).is_some_and(BatchEntry::exists))
     }
-}
 
-impl Planner<'_, '_> {
     /// Removes a record that was handed over, unless it has changed or has a hint. Returns whether it was removed.
     fn clean_up(&mut self, cleanup: &Cleanup) -> bool {
         // Bucket hints need no check, because every owner has already received the record.
