@@ -65,7 +65,7 @@ impl Overload {
 /// Admission control for one class of requests.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    bounds: AdmissionLimits,
+    limits: AdmissionLimits,
     work: Semaphore,
     waiting: Gauge,
     bytes: Gauge,
@@ -94,10 +94,10 @@ impl Drop for Admitted {
 }
 
 impl Admission {
-    pub(crate) fn new(bounds: AdmissionLimits) -> Arc<Self> {
+    pub(crate) fn new(limits: AdmissionLimits) -> Arc<Self> {
         Arc::new(Self {
-            bounds,
-            work: Semaphore::new(bounds.work),
+            limits,
+            work: Semaphore::new(limits.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
             unit_us: AtomicU64::new(0),
@@ -108,7 +108,7 @@ impl Admission {
     /// Admits a request if there is capacity now. Otherwise records nothing, and the caller falls back to
     /// [`Admission::enter`].
     pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
-        let held = self.bytes.hold_within(self.bounds.bytes, bytes)?;
+        let held = self.bytes.hold_within(self.limits.bytes, bytes)?;
         let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;
         Some(self.admitted(permit, held, bytes))
     }
@@ -124,14 +124,14 @@ impl Admission {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Admitted, ServeError> {
-        let held = self.bytes.hold_within(self.bounds.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
-        let units = units.clamp(1, self.bounds.work);
+        let held = self.bytes.hold_within(self.limits.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
+        let units = units.clamp(1, self.limits.work);
         let permits = u32::try_from(units).unwrap_or(u32::MAX);
         if let Ok(permit) = self.work.try_acquire_many(permits) {
             return Ok(self.admitted(permit, held, bytes));
         }
 
-        let capacity = self.bounds.waiting.max(units * self.may_wait());
+        let capacity = self.limits.waiting.max(units * self.may_wait());
         let _waiting = self.waiting.hold_within(capacity, units).ok_or_else(|| self.reject(Overload::Full))?;
         if Instant::now() + self.expected_wait() > deadline {
             return Err(self.reject(Overload::Late));
@@ -146,7 +146,7 @@ impl Admission {
 
     /// Returns 1 if queueing is enabled, which lets even the largest request wait in an otherwise empty queue.
     fn may_wait(&self) -> usize {
-        usize::from(self.bounds.waiting > 0)
+        usize::from(self.limits.waiting > 0)
     }
 
     /// Converts the borrowed guards into an owned permit, which can outlive the caller's stack frame.
@@ -160,7 +160,7 @@ impl Admission {
     /// Estimates how long a request that joins the queue now will take to finish.
     fn expected_wait(&self) -> Duration {
         let waiting = self.waiting.get() as u64;
-        let work = self.bounds.work.max(1) as u64;
+        let work = self.limits.work.max(1) as u64;
         let unit = self.unit_us.load(Ordering::Relaxed);
         Duration::from_micros(unit.saturating_mul(waiting) / work + unit)
     }
@@ -186,7 +186,7 @@ impl Admission {
 
     /// Returns the units of work in progress.
     pub(crate) fn working(&self) -> usize {
-        self.bounds.work.saturating_sub(self.work.available_permits())
+        self.limits.work.saturating_sub(self.work.available_permits())
     }
 
     /// Returns the queued units of work.
@@ -199,8 +199,8 @@ impl Admission {
         self.bytes.get()
     }
 
-    pub(crate) fn bounds(&self) -> AdmissionLimits {
-        self.bounds
+    pub(crate) fn limits(&self) -> AdmissionLimits {
+        self.limits
     }
 
     /// Returns the number of requests rejected for this reason.

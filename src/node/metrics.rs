@@ -195,9 +195,9 @@ fn queues(core: &Core) -> Vec<Family> {
         ("replica_writes", writes, limits::REPLICA_QUEUE_MAX),
         ("replica_reads", reads, limits::REPLICA_QUEUE_MAX),
         ("background", background, limits::BACKGROUND_MAX),
-        ("client_work", core.clients.working(), core.clients.bounds().work),
-        ("client_work_waiting", core.clients.waiting(), core.clients.bounds().waiting),
-        ("node_work", core.nodes.working(), core.nodes.bounds().work),
+        ("client_work", core.clients.working(), core.clients.limits().work),
+        ("client_work_waiting", core.clients.waiting(), core.clients.limits().waiting),
+        ("node_work", core.nodes.working(), core.nodes.limits().work),
     ];
 
     let mut length = Family::new("dynamomini_queue_length", "Work that is queued or in progress, by queue.");

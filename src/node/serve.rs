@@ -1,4 +1,4 @@
-//! The door for requests: decode, check who asks, dispatch, encode.
+//! The entry point for requests: decodes, admits, authorizes and dispatches them, and encodes the response.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::wire::rpc::{
     Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
 };
 
-/// Serves every connection of a node.
+/// The request handler for all connections of a node.
 #[derive(Clone)]
 pub(crate) struct Serve(pub(crate) Arc<Core>);
 
@@ -51,13 +51,13 @@ impl Handler for Serve {
 }
 
 impl Serve {
-    /// The turn of a client's put or get, if [`Serve::admit`] would let it in without a wait. It needs no task then.
+    /// Admits a client's put or get if that needs no waiting. Such a request is served without a task of its own.
     fn admit_now(&self, incoming: &Incoming, traced: &Traced) -> Option<Admitted> {
         let core = &self.0;
         let from = incoming.peer.identity();
         let is_plain = matches!(traced.request, Request::Put(_) | Request::Set(_) | Request::Get(_));
-        let is_of_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
-        if !is_plain || !is_of_client || !core.gate.is_open() {
+        let is_from_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
+        if !is_plain || !is_from_client || !core.gate.is_open() {
             return None;
         }
 
@@ -65,42 +65,42 @@ impl Serve {
         core.clients.try_enter(traced.request.properties().cost, incoming.body.len())
     }
 
-    /// Hands such a request to the coordinator, with what is to be done when it ends.
+    /// Hands a request that [`Serve::admit_now`] admitted to the coordinator, with a callback that sends the response.
     fn begin(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
-        let asker = Caller::of(&incoming);
-        let (served, scope) = RequestTracker::begin(&self.0, &asker, Some(&traced));
-        let _entered = asker.span(&traced).entered();
+        let caller = Caller::of(&incoming);
+        let (tracker, scope) = RequestTracker::begin(&self.0, &caller, Some(&traced));
+        let _entered = caller.span(&traced).entered();
 
-        let resolves_duplicates = asker.resolves_duplicates();
+        let resolves_duplicates = caller.resolves_duplicates();
         let peer = incoming.peer;
-        let answer = move |reply: Result<Reply, ServeError>, stages: &StageTimings| {
+        let respond = move |reply: Result<Reply, ServeError>, stages: &StageTimings| {
             drop(admitted);
             let reply = reply.unwrap_or_else(Reply::Error);
-            served.end(peer.label(), &reply, stages);
-            responder.send_with(room_for(&reply), |frame| encode(&reply, frame));
+            tracker.end(peer.label(), &reply, stages);
+            responder.send_with(estimated_size(&reply), |frame| encode(&reply, frame));
         };
 
         match traced.request.normalize() {
             Normalized::Write(ClientWrite { put: request, mode, age }) => {
                 let put = ClientPut { request, mode, is_forwarded: false, age, resolves_duplicates, client_kind: ClientKind::Native };
-                let answer = move |outcomes: PutOutcomes, stages: &StageTimings| answer(outcomes.map(Reply::Put), stages);
-                coordinate::begin_put(&self.0.puts, put, scope, Box::new(answer));
+                let respond = move |outcomes: PutOutcomes, stages: &StageTimings| respond(outcomes.map(Reply::Put), stages);
+                coordinate::begin_put(&self.0.puts, put, scope, Box::new(respond));
             }
             Normalized::Other(Request::Get(get)) => {
-                let answer = move |outcomes: Result<_, _>, stages: &StageTimings| answer(outcomes.map(Reply::Get), stages);
-                coordinate::begin_get(&self.0.coordinator, get, scope, answer);
+                let respond = move |outcomes: Result<_, _>, stages: &StageTimings| respond(outcomes.map(Reply::Get), stages);
+                coordinate::begin_get(&self.0.coordinator, get, scope, respond);
             }
-            // No other is let in here.
+            // `admit_now` admits no other requests.
             _ => {}
         }
     }
 
-    /// Answers a request, if it could be read.
-    pub(crate) async fn answer(&self, asker: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
+    /// Serves a request, or returns an error if it could not be decoded.
+    pub(crate) async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
-        let (decoded, explained) = examine::unwrap_explain(asker.identity, decoded);
-        let (served, scope) = RequestTracker::begin(core, &asker, decoded.as_ref().ok());
-        let explaining = explained.then(|| ExplainGuard::begin(core, scope.trace, asker.arrived));
+        let (decoded, explained) = examine::unwrap_explain(caller.identity, decoded);
+        let (tracker, scope) = RequestTracker::begin(core, &caller, decoded.as_ref().ok());
+        let explaining = explained.then(|| ExplainGuard::begin(core, scope.trace, caller.arrived));
 
         let reply = match decoded {
             Ok(traced) => {
@@ -108,30 +108,30 @@ impl Serve {
                     core.rebalancer.ownership.notify_newer_layout();
                 }
 
-                let span = asker.span(&traced);
+                let span = caller.span(&traced);
                 match core.rebalancer.ownership.check(traced.layout) {
-                    Ok(()) => self.admit(asker, traced.request, scope.borrow()).instrument(span).await,
+                    Ok(()) => self.admit(caller, traced.request, scope.borrow()).instrument(span).await,
                     Err(error) => Err(error),
                 }
             }
             Err(error) => {
-                Err(ServeError::Invalid(format!("the request cannot be read ({error}): is the other side newer?")))
+                Err(ServeError::Invalid(format!("failed to decode the request: {error}; the sender may run a newer release")))
             }
         };
 
         let reply = reply.unwrap_or_else(Reply::Error);
-        served.end(asker.label, &reply, &scope.stages);
+        tracker.end(caller.label, &reply, &scope.stages);
         match explaining {
             Some(explaining) => explaining.end(reply, &scope.stages),
             None => reply,
         }
     }
 
-    /// Answers a request once it has its turn.
-    async fn admit(&self, asker: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    /// Waits for admission, checks the caller's permissions and serves the request.
+    async fn admit(&self, caller: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
         let about = request.properties();
-        let door = match asker.identity {
+        let admission = match caller.identity {
             Identity::Node(_) => &core.nodes,
             Identity::Client { .. } | Identity::Admin(_) => {
                 if matches!(about.kind, RequestKind::Put | RequestKind::Get | RequestKind::Scan) {
@@ -143,24 +143,24 @@ impl Serve {
 
         let _admitted = match about.cost {
             0 => None,
-            work => Some(door.enter(work, asker.bytes, scope.deadline).await?),
+            work => Some(admission.enter(work, caller.bytes, scope.deadline).await?),
         };
 
         match &request {
-            Request::Submit(submission) if asker.peer.is_none() => rights::check_command(asker.identity, submission)?,
-            request => rights::check(core, asker.identity, request)?,
+            Request::Submit(submission) if caller.peer.is_none() => rights::check_command(caller.identity, submission)?,
+            request => rights::check(core, caller.identity, request)?,
         }
-        self.reply(asker, request, scope).await
+        self.reply(caller, request, scope).await
     }
 
-    /// What is rare is boxed here: each request is moved with the room for all that it could be.
-    async fn reply(&self, asker: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    /// Dispatches a request. Rare branches are boxed, because a future is as large as its largest branch.
+    async fn reply(&self, caller: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
-        let from = asker.identity;
+        let from = caller.identity;
         let request = match request.normalize() {
-            Normalized::Write(write) => return self.put(asker, write, scope).await,
+            Normalized::Write(write) => return self.put(caller, write, scope).await,
             Normalized::Merge { writes, traces, reports_uncovered } => {
-                let _spans = merge::spans(asker.label, traces);
+                let _spans = merge::spans(caller.label, traces);
                 let outcomes = Box::pin(merge::merge(&core.coordinator, from, writes)).await;
                 return Ok(match reports_uncovered {
                     true => Reply::Replaced(outcomes),
@@ -174,27 +174,27 @@ impl Serve {
         };
 
         match request {
-            Request::Get(get) => self.get(get, asker.client_kind(), scope).await,
+            Request::Get(get) => self.get(get, caller.client_kind(), scope).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
             Request::View => Ok(Reply::View(core.view().info().clone())),
-            Request::Watch { known } => match asker.peer {
+            Request::Watch { known } => match caller.peer {
                 Some(peer) => Box::pin(core.watchers.watch(&core.base, peer, known, scope.deadline)).await,
-                None => Err(ServeError::Invalid("news of the cluster go to connections of clients".to_owned())),
+                None => Err(ServeError::Invalid("watching the cluster view requires a QUIC connection".to_owned())),
             },
-            Request::Changes(changes) => Box::pin(self.changes(asker, changes, scope)).await,
+            Request::Changes(changes) => Box::pin(self.changes(caller, changes, scope)).await,
             Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status(core)).await))),
             Request::WasReplaced { slot: storage_key, request } => {
                 core.replica.was_replaced(&core.locator.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
             Request::Submit(submission) => {
-                let is_forwarded = asker.peer.is_some();
+                let is_forwarded = caller.peer.is_some();
                 Box::pin(consensus::run(&core.coordinator, submission, is_forwarded, scope)).await.map(Reply::Applied)
             }
             Request::Prepare(prepare) => {
                 Box::pin(core.replica.prepare(prepare, scope.deadline)).await.map(Reply::Prepared)
             }
             Request::Accept(proposals) => {
-                Box::pin(merge::accept(core, asker, proposals, scope)).await.map(Reply::Votes)
+                Box::pin(merge::accept(core, caller, proposals, scope)).await.map(Reply::Votes)
             }
             Request::Fence(ballot) => Box::pin(core.replica.fence(ballot)).await.map(Reply::Fenced),
             Request::Reserve(_) => Err(merge::no_reservations()),
@@ -239,24 +239,23 @@ impl Serve {
         }
     }
 
-    // The next three are boxed, so that the many small requests of other coordinators need not have room for all their
-    // state.
+    // The coordinator futures are boxed, so that the many small requests from other nodes do not carry their state.
 
-    async fn put(&self, asker: Caller<'_>, write: ClientWrite, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn put(&self, caller: Caller<'_>, write: ClientWrite, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let put = ClientPut {
             request: write.put,
             mode: write.mode,
-            is_forwarded: matches!(asker.identity, Identity::Node(_)),
+            is_forwarded: matches!(caller.identity, Identity::Node(_)),
             age: write.age,
-            resolves_duplicates: asker.resolves_duplicates(),
-            reader: asker.client_kind(),
+            resolves_duplicates: caller.resolves_duplicates(),
+            client_kind: caller.client_kind(),
         };
         Box::pin(coordinate::put(&self.0.puts, put, scope)).await.map(Reply::Put)
     }
 
-    async fn get(&self, get: GetRequest, reader: ClientKind, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn get(&self, get: GetRequest, client_kind: ClientKind, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let span = coordinate::get_span(&get);
-        Box::pin(coordinate::get(&self.0.coordinator, get, reader, scope).instrument(span)).await.map(Reply::Get)
+        Box::pin(coordinate::get(&self.0.coordinator, get, client_kind, scope).instrument(span)).await.map(Reply::Get)
     }
 
     async fn scan(&self, scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
@@ -266,12 +265,12 @@ impl Serve {
 
     async fn changes(
         &self,
-        asker: Caller<'_>,
+        caller: Caller<'_>,
         request: ChangesRequest,
         scope: RequestScope<'_>,
     ) -> Result<Reply, ServeError> {
-        let Some(peer) = asker.peer else {
-            return Err(ServeError::Invalid("changes of keys go to connections of clients".to_owned()));
+        let Some(peer) = caller.peer else {
+            return Err(ServeError::Invalid("watching keys requires a QUIC connection".to_owned()));
         };
         let done = coordinate::changes(&self.0.coordinator, peer, request, scope).await?;
         Ok(Reply::Changes(Box::new(done)))
@@ -280,7 +279,7 @@ impl Serve {
     async fn fetch(
         &self,
         storage_keys: Vec<StorageKeyRef>,
-        wanted: FetchOptions,
+        options: FetchOptions,
         until: Instant,
     ) -> Result<Reply, ServeError> {
         let core = &self.0;
@@ -293,7 +292,7 @@ impl Serve {
             .map(|storage_key| core.locator.storage_key_of(storage_key))
             .collect::<Result<Vec<_>, _>>()?;
         let epoch = core.replica.wait_until_readable(until).await?;
-        let fetched = coordinate::fetch(&core.coordinator, storage_keys, wanted, until).await;
+        let fetched = coordinate::fetch(&core.coordinator, storage_keys, options, until).await;
         core.replica.check_still_readable(epoch).map(|()| Reply::Fetch(fetched))
     }
 
@@ -305,7 +304,7 @@ impl Serve {
         Ok(Reply::FetchPage { items, more })
     }
 
-    /// Sets the filters of the log, if they are given, and says which are in force.
+    /// Sets the log filters if any are given, and returns the current ones.
     fn log(&self, from: &Identity, filters: Option<&str>) -> Result<String, ServeError> {
         let host = &self.0.process.host;
         if let Some(filters) = filters {
@@ -323,24 +322,24 @@ impl Serve {
 }
 
 fn encoded(reply: &Reply) -> Bytes {
-    let mut frame = BytesMut::with_capacity(room_for(reply));
+    let mut frame = BytesMut::with_capacity(estimated_size(reply));
     encode(reply, &mut frame);
     frame.freeze()
 }
 
-/// Bytes that a reply takes, roughly: a frame that grows piece by piece is copied again and again.
-fn room_for(reply: &Reply) -> usize {
-    /// With a causal context.
-    const HEAD: usize = 192;
+/// Estimates the encoded size of a reply, so that its buffer does not have to grow repeatedly.
+fn estimated_size(reply: &Reply) -> usize {
+    /// The size of a result without its value, including a causal context.
+    const OVERHEAD: usize = 192;
     const DIGEST: usize = 12;
     let values = match reply {
         Reply::Get(outcomes) => {
             let siblings = outcomes.iter().flatten().flat_map(|done| &done.siblings);
-            siblings.map(|sibling| sibling.value.len() + HEAD).sum()
+            siblings.map(|sibling| sibling.value.len() + OVERHEAD).sum()
         }
         Reply::Changes(done) => {
             let siblings = done.items.iter().flat_map(|(_, found)| &found.siblings);
-            siblings.map(|sibling| sibling.value.len() + HEAD).sum()
+            siblings.map(|sibling| sibling.value.len() + OVERHEAD).sum()
         }
         Reply::Fetch(outcomes) => {
             let size = |fetched: &Fetched| if let Fetched::Record(record) = fetched { record.len() } else { DIGEST };
@@ -348,5 +347,5 @@ fn room_for(reply: &Reply) -> usize {
         }
         _ => 0,
     };
-    HEAD + values
+    OVERHEAD + values
 }

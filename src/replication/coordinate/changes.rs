@@ -205,9 +205,9 @@ impl WatchPoll<'_> {
     /// write that replaces a scanned record is reported even if the scan is interrupted and restarted.
     fn begin_scan(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
         let then = current_cursor(self.coordinator);
-        let begun = node_cursor.filter(|node_cursor| node_cursor.unread).map(|node_cursor| node_cursor.place);
-        let begun = begun.filter(|offset| self.coordinator.replica.changes_since(*offset, b"").is_some());
-        let then = NodeCursor { place: begun.unwrap_or(then.place), ..then };
+        let scan_start = node_cursor.filter(|node_cursor| node_cursor.unread).map(|node_cursor| node_cursor.place);
+        let scan_start = scan_start.filter(|offset| self.coordinator.replica.changes_since(*offset, b"").is_some());
+        let then = NodeCursor { place: scan_start.unwrap_or(then.place), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
         ChangesReply {
             items: Items::new(),

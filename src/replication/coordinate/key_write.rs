@@ -122,7 +122,7 @@ impl KeyWrite {
             value: item.value,
             condition: item.condition,
             context: item.context,
-            sees_newest_only: request.reader == ClientKind::SingleValue,
+            sees_newest_only: request.client_kind == ClientKind::SingleValue,
         };
         let submission = Submission {
             namespace: request.head.namespace.clone(),

@@ -40,7 +40,7 @@ pub(crate) struct ClientPut {
     /// See [`Write::resolves_duplicates`](crate::wire::consensus::Write::resolves_duplicates).
     pub(crate) resolves_duplicates: bool,
     /// The kind of client.
-    pub(crate) reader: ClientKind,
+    pub(crate) client_kind: ClientKind,
 }
 
 /// The validated settings that apply to all items of a request.
@@ -136,7 +136,7 @@ pub(super) struct PutContext {
     pub(super) is_retry: bool,
     /// The time between the first attempt and this one.
     pub(super) age: Duration,
-    pub(super) reader: ClientKind,
+    pub(super) client_kind: ClientKind,
     pub(super) resolves_duplicates: bool,
     pub(super) mode: WriteMode,
     scope: OwnedScope,
@@ -179,7 +179,7 @@ impl PutContext {
             is_forwarded: put.is_forwarded,
             is_retry,
             age: put.age.unwrap_or(if is_retry { limits::RETRY_AGE_ASSUMED } else { Duration::ZERO }),
-            reader: put.reader,
+            client_kind: put.client_kind,
             resolves_duplicates: put.resolves_duplicates && !put.is_forwarded,
             mode: put.mode,
             scope,

@@ -128,8 +128,8 @@ impl Scan<'_> {
         let mut at_once = 1;
 
         while first < buckets {
-            let some = (first..buckets).take(at_once).map(|bucket| self.merged(Bucket(bucket), after.take()));
-            let mut pages = std::pin::pin!(stream::iter(some).buffered(at_once));
+            let reads = (first..buckets).take(at_once).map(|bucket| self.merged(Bucket(bucket), after.take()));
+            let mut pages = std::pin::pin!(stream::iter(reads).buffered(at_once));
             while let Some(page) = pages.next().await {
                 let page = page?;
                 skipped += page.skipped;
@@ -307,7 +307,7 @@ impl Scan<'_> {
         {
             Ok(state) => Ok((key, state)),
             Err(error) => {
-                Err(PeerError { reason: format!("holds a record that cannot be read: {error}"), maybe_executed: false })
+                Err(PeerError { reason: format!("has an unreadable record: {error}"), maybe_executed: false })
             }
         };
         records.into_iter().map(decode).collect()

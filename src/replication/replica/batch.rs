@@ -280,12 +280,12 @@ fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_
         for hint in hints {
             let entry = entries.entry(hint.clone()).or_default();
             let before = entry.record.as_deref().filter(|_| !entry.drop).and_then(HintRecord::decode);
-            let made_ms = before.map_or(wall_ms, |before| before.created_ms);
+            let created_ms = before.map_or(wall_ms, |before| before.created_ms);
             let is_bucket_hint = hint_record::record_key(&hint.key).is_some_and(|record_key| hint_record::is_whole_bucket(&record_key));
             let renewals = || before.map_or(1, |before| before.digest.wrapping_add(1));
             let digest = if is_bucket_hint { renewals() } else { digest };
 
-            entry.record = Some(HintRecord { digest, created_ms: made_ms }.encode());
+            entry.record = Some(HintRecord { digest, created_ms }.encode());
             (entry.dirty, entry.drop) = (true, false);
         }
     }

@@ -30,20 +30,20 @@ pub(crate) struct HintCounts {
 
 impl HintCounts {
     /// Counts one hint.
-    pub(crate) fn add(&mut self, bytes: usize, made_ms: u64) {
+    pub(crate) fn add(&mut self, bytes: usize, created_ms: u64) {
         self.count += 1;
         self.bytes += bytes as u64;
-        self.update_oldest(made_ms);
+        self.update_oldest(created_ms);
     }
 
     /// Counts a bucket hint, which may exist already.
-    pub(crate) fn add_bucket_hint(&mut self, bucket: Bucket, made_ms: u64) {
+    pub(crate) fn add_bucket_hint(&mut self, bucket: Bucket, created_ms: u64) {
         self.hinted_buckets.insert(bucket);
-        self.update_oldest(made_ms);
+        self.update_oldest(created_ms);
     }
 
-    fn update_oldest(&mut self, made_ms: u64) {
-        self.oldest_ms = Some(self.oldest_ms.map_or(made_ms, |oldest| oldest.min(made_ms)));
+    fn update_oldest(&mut self, created_ms: u64) {
+        self.oldest_ms = Some(self.oldest_ms.map_or(created_ms, |oldest| oldest.min(created_ms)));
     }
 
     fn is_empty(&self) -> bool {

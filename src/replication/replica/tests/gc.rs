@@ -91,42 +91,42 @@ fn put_in_the_same_batch_survives_a_purge() {
 
 #[test]
 fn strip_and_purge_need_only_headers() {
-    let mut bench = TestReplica { headers: Some(BTreeMap::new()), ..TestReplica::new(1) };
+    let mut replica = TestReplica { headers: Some(BTreeMap::new()), ..TestReplica::new(1) };
     let (stripped, purged) = (key("a"), key("b"));
-    let original = bench.put_expiring(&stripped, 50);
-    bench.put_expiring(&purged, 50);
-    bench.wall_ms = 50;
+    let original = replica.put_expiring(&stripped, 50);
+    replica.put_expiring(&purged, 50);
+    replica.wall_ms = 50;
 
-    assert!(bench.strip(&stripped, 50) && bench.purge(&purged));
-    assert_eq!(bench.read_whole, 0);
-    assert_eq!(Some(&bench.stored[&stripped]), record::strip(&bench.hash, &stripped.key, &original).as_ref());
+    assert!(replica.strip(&stripped, 50) && replica.purge(&purged));
+    assert_eq!(replica.read_whole, 0);
+    assert_eq!(Some(&replica.stored[&stripped]), record::strip(&replica.hash, &stripped.key, &original).as_ref());
 }
 
 #[test]
 fn strip_keeps_live_values() {
-    let mut bench = TestReplica::new(1);
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    bench.put_expiring(&storage_key, 50);
-    assert!(!bench.strip(&storage_key, 49));
+    replica.put_expiring(&storage_key, 50);
+    assert!(!replica.strip(&storage_key, 49));
 
-    let sibling = bench.mint_op(&storage_key, Some(Context::new()), &[]);
-    bench.run(&[sibling]);
-    assert!(!bench.strip(&storage_key, 50), "a sibling is still live");
-    assert_eq!(bench.values(&storage_key).len(), 2);
+    let sibling = replica.mint_op(&storage_key, Some(Context::new()), &[]);
+    replica.run(&[sibling]);
+    assert!(!replica.strip(&storage_key, 50), "a sibling is still live");
+    assert_eq!(replica.values(&storage_key).len(), 2);
 }
 
 #[test]
 fn stripped_record_ignores_its_original_and_older_states() {
-    let mut bench = TestReplica::new(1);
+    let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    let older = bench.mint(&storage_key, &[]).record;
-    let original = bench.put_expiring(&storage_key, 50);
-    assert!(bench.strip(&storage_key, 50));
-    let stripped = bench.stored[&storage_key].clone();
+    let older = replica.mint(&storage_key, &[]).record;
+    let original = replica.put_expiring(&storage_key, 50);
+    assert!(replica.strip(&storage_key, 50));
+    let stripped = replica.stored[&storage_key].clone();
 
     for record in [older, original] {
-        bench.apply(&storage_key, &record, &[]).unwrap();
-        assert_eq!(bench.stored[&storage_key], stripped);
+        replica.apply(&storage_key, &record, &[]).unwrap();
+        assert_eq!(replica.stored[&storage_key], stripped);
     }
 }
 

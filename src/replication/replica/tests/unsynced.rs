@@ -32,8 +32,8 @@ pub(super) fn replica(disk: &Disk, env: &Env) -> Replica {
     let engine = Engine::Embedded(engine);
     let epoch = engine.epoch();
     let trees = Trees::new(&ClusterView::new(info.with_initial_layout()).unwrap(), epoch);
-    let places = KeyLocator::new(ClusterHash::new(&cluster), buckets);
-    Replica::start(engine, (places, NodeId(1)), Duration::from_secs(1), Arc::default(), Arc::new(trees), 10, env)
+    let locator = KeyLocator::new(ClusterHash::new(&cluster), buckets);
+    Replica::start(engine, (locator, NodeId(1)), Duration::from_secs(1), Arc::default(), Arc::new(trees), 10, env)
 }
 
 #[tokio::test(start_paused = true)]
