@@ -128,7 +128,8 @@ pub(super) async fn update_systemd_status(node: &Observer, env: &Env) {
     let mut reported = STATUS_READY.to_owned();
     loop {
         env.tick(STATUS_INTERVAL).await;
-        let status = node.not_ready_reasons().first().map_or_else(|| STATUS_READY.to_owned(), |reason| waiting_status(reason));
+        let status =
+            node.not_ready_reasons().first().map_or_else(|| STATUS_READY.to_owned(), |reason| waiting_status(reason));
         if status != reported {
             notify_systemd(&[NotifyState::Status(&status)]);
             reported = status;

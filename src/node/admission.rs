@@ -169,7 +169,8 @@ impl Admission {
     fn record_duration(&self, record_duration: Duration) {
         let record_duration = u64::try_from(record_duration.as_micros()).unwrap_or(u64::MAX);
         let known = self.unit_us.load(Ordering::Relaxed);
-        let next = if known == 0 { record_duration } else { (known.saturating_mul(15).saturating_add(record_duration)) / 16 };
+        let next =
+            if known == 0 { record_duration } else { (known.saturating_mul(15).saturating_add(record_duration)) / 16 };
         self.unit_us.store(next, Ordering::Relaxed);
     }
 
@@ -179,7 +180,9 @@ impl Admission {
         ServeError::Overloaded(match reason {
             Overload::Full => format!("this node's queue is full, with {waiting} requests waiting"),
             Overload::Bytes => "this node has reached its memory limit for requests".to_owned(),
-            Overload::Late => format!("this node has {waiting} requests waiting and cannot respond before the deadline"),
+            Overload::Late => {
+                format!("this node has {waiting} requests waiting and cannot respond before the deadline")
+            }
             Overload::Expired => "this node was too busy to start the request before its deadline".to_owned(),
         })
     }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::node::admission::Admission;
 use crate::node::activity::ActivityHistory;
-use crate::node::report_cache::ReportCache;
+use crate::node::admission::Admission;
 use crate::node::process_host::ProcessHost;
+use crate::node::report_cache::ReportCache;
 use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Timeouts;

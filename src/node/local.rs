@@ -14,8 +14,8 @@ use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, Tra
 use crate::model::version::RequestId;
 use crate::net::Identity;
 use crate::node::core::Core;
-use crate::node::serve::Serve;
 use crate::node::request::Caller;
+use crate::node::serve::Serve;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;
@@ -194,7 +194,12 @@ impl Local {
     ///
     /// # Errors
     /// As [`Local::get`].
-    pub async fn scan(&self, principal: &Principal, request: ScanRequest, deadline: Instant) -> Result<ScanReply, ServeError> {
+    pub async fn scan(
+        &self,
+        principal: &Principal,
+        request: ScanRequest,
+        deadline: Instant,
+    ) -> Result<ScanReply, ServeError> {
         match self.serve(principal, Request::Scan(request), 0, deadline).await {
             Reply::Scan(page) => Ok(page),
             other => Err(into_error(other)),

@@ -20,7 +20,7 @@ use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
 use crate::replication::base::Base;
 use crate::replication::repair::gc::{self, Blocker};
-use crate::replication::stats::{StorageCall, Meters, RequestOutcome, Stage};
+use crate::replication::stats::{Meters, RequestOutcome, Stage, StorageCall};
 use crate::wire::gossip::MemberState;
 use crate::wire::properties::RequestKind;
 use crate::wire::status::ProcessUsage;
@@ -166,14 +166,19 @@ fn layout(core: &Core) -> Vec<Family> {
         share,
         Family::gauge("dynamomini_layout_version", "Version of the layout that the node uses.", layout_status.version),
         stages,
-        Family::gauge("dynamomini_copies_left", "Partitions that this node still has to fetch in the ownership change.", left),
+        Family::gauge(
+            "dynamomini_copies_left",
+            "Partitions that this node still has to fetch in the ownership change.",
+            left,
+        ),
     ]
 }
 
 /// Returns the activity of the background jobs.
 fn jobs(env: &Env) -> [Family; 2] {
     let mut running = Family::new("dynamomini_job_working", "1 while a background job is running, 0 while it is idle.");
-    let mut worked = Family::new("dynamomini_job_working_seconds_total", "Time that each background job has spent running.");
+    let mut worked =
+        Family::new("dynamomini_job_working_seconds_total", "Time that each background job has spent running.");
     for job in env.jobs() {
         let labels = [("job", job.name)];
         running = running.with(labels, Value::Gauge(f64::from(u8::from(job.is_busy))));
@@ -209,11 +214,13 @@ fn queues(core: &Core) -> Vec<Family> {
 
     let help = "Requests rejected because of overload, by source and reason.";
     let mut shed = Family::new("dynamomini_requests_shed_total", help);
-    let mut bytes = Family::new("dynamomini_request_bytes", "Bytes of requests that are in progress or queued, by source.");
+    let mut bytes =
+        Family::new("dynamomini_request_bytes", "Bytes of requests that are in progress or queued, by source.");
     for (from, admission) in [("clients", &core.clients), ("nodes", &core.nodes)] {
         bytes = bytes.with([("from", from)], Value::Gauge(total(admission.bytes()) as f64));
         for reason in Overload::ALL {
-            shed = shed.with([("from", from), ("reason", reason.label())], Value::Counter(admission.rejected(reason) as f64));
+            shed = shed
+                .with([("from", from), ("reason", reason.label())], Value::Counter(admission.rejected(reason) as f64));
         }
     }
 
@@ -222,12 +229,12 @@ fn queues(core: &Core) -> Vec<Family> {
         capacity,
         shed,
         bytes,
+        Family::gauge("dynamomini_requests_in_flight", "Requests in progress.", total(core.meters.requests_open.get())),
         Family::gauge(
-            "dynamomini_requests_in_flight",
-            "Requests in progress.",
-            total(core.meters.requests_open.get()),
+            "dynamomini_hints",
+            "Hints that this node stores for other nodes.",
+            core.replica.hint_budget().total(),
         ),
-        Family::gauge("dynamomini_hints", "Hints that this node stores for other nodes.", core.replica.hint_budget().total()),
         Family::gauge(
             "dynamomini_hints_marked",
             "Bucket hints, which replace individual hints for a node that has too many.",
@@ -324,7 +331,11 @@ fn network(peers: &Peers) -> Vec<Family> {
         });
 
     let mut families = vec![
-        Family::gauge("dynamomini_connections", "Open connections, inbound and outbound.", total(endpoint.open_connections())),
+        Family::gauge(
+            "dynamomini_connections",
+            "Open connections, inbound and outbound.",
+            total(endpoint.open_connections()),
+        ),
         Family::gauge(
             "dynamomini_connections_served",
             "Inbound connections from peers and clients.",
@@ -362,7 +373,11 @@ fn net_counters(net: &NetCounters) -> [(&'static str, &'static str, &Counter); 1
     [
         ("handshakes_ok", "Successful handshakes, inbound and outbound.", &net.handshakes_ok),
         ("refusals_logged", "Rejected peers that were logged.", &net.rejections_logged),
-        ("connections_over_limit", "Connections rejected because of the connection limit.", &net.connections_over_limit),
+        (
+            "connections_over_limit",
+            "Connections rejected because of the connection limit.",
+            &net.connections_over_limit,
+        ),
         ("frames_sent", "Frames sent.", &net.frames_sent),
         ("frames_received", "Frames received.", &net.frames_received),
         ("sent_bytes", "Bytes of frames sent.", &net.bytes_sent),

@@ -20,9 +20,9 @@ mod own_state;
 mod process_host;
 mod readiness;
 mod report_cache;
+mod request;
 mod rights;
 mod serve;
-mod request;
 mod slow_log;
 mod startup_gate;
 mod status;
@@ -30,16 +30,16 @@ mod tasks;
 mod timeouts;
 mod watch;
 
-pub use admission::AdmissionLimits;
-pub use report_cache::{Activity, Examination};
-pub use local::{Local, Principal};
-pub use observer::{Observer, Overview, Share};
-pub use process_host::{Host, NoHost, ProcessHost};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use admission::AdmissionLimits;
+pub use local::{Local, Principal};
+pub use observer::{Observer, Overview, Share};
+pub use process_host::{Host, NoHost, ProcessHost};
+pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
 
 use crate::common::env::Env;
@@ -53,9 +53,9 @@ use crate::model::types::{ClusterName, NodeName};
 use crate::net::link::LinkSettings;
 use crate::net::tls::TlsError;
 use crate::net::{Endpoint, Identity, TlsMaterial};
+use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::core::Core;
-use crate::node::activity::ActivityHistory;
 use crate::node::report_cache::ReportCache;
 use crate::node::serve::Serve;
 use crate::node::slow_log::SlowLog;
@@ -65,15 +65,15 @@ use crate::node::watch::Watchers;
 use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
 use crate::replication::base::Base;
-use crate::replication::coordinate::{Coordinator, ReplicaTimeouts, PutBatcher};
+use crate::replication::coordinate::{Coordinator, PutBatcher, ReplicaTimeouts};
 use crate::replication::repair::{self, Repairer, recovery};
 use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
-use crate::replication::replica::pace::Pace;
 use crate::replication::replica::locator::KeyLocator;
+use crate::replication::replica::pace::Pace;
 use crate::replication::replica::trees::{self, Trees};
 use crate::replication::stats::Meters;
-use crate::replication::transfer::{self, JoinRole, Rebalancer, Ownership};
+use crate::replication::transfer::{self, JoinRole, Ownership, Rebalancer};
 use crate::storage::{Engine, StoreError};
 use crate::wire::gossip::MembersReport;
 use crate::wire::layout::Shown;
@@ -145,7 +145,9 @@ pub enum StartError {
         error: io::Error,
     },
     /// The cluster name, partition count or node name differs. None of them can change while a node runs.
-    #[error("the description of cluster {0} does not match the running node's cluster name, partition count or node name")]
+    #[error(
+        "the description of cluster {0} does not match the running node's cluster name, partition count or node name"
+    )]
     Another(ClusterName),
 }
 
@@ -276,11 +278,11 @@ impl Node {
             watchers: Watchers::default(),
         });
 
-    let opening = core.clone();
-    core.env.spawn("gate", async move { opening.gate.open_when_connected(&opening.base).await });
-    repair::start(&core.repairer);
-    core.env.job("activity", examine::record(core.clone()));
-    transfer::start(&core.rebalancer, joining);
+        let opening = core.clone();
+        core.env.spawn("gate", async move { opening.gate.open_when_connected(&opening.base).await });
+        repair::start(&core.repairer);
+        core.env.job("activity", examine::record(core.clone()));
+        transfer::start(&core.rebalancer, joining);
         endpoint.serve(Serve(core.clone()));
         gossip::start(core.clone(), &core.gossip, prepared);
         Ok(Self { core, endpoint, storage, trees: trees_path })
@@ -361,7 +363,8 @@ impl Node {
     /// a new epoch at the next start.
     pub async fn shutdown(self) -> Result<(), StoreError> {
         let budget = TimeBudget::new(self.core.timeouts.shutdown);
-        recovery::send_final_checkpoint(&self.core.repairer, (budget.remaining() / 8).min(FINAL_CHECKPOINT_TIMEOUT)).await;
+        recovery::send_final_checkpoint(&self.core.repairer, (budget.remaining() / 8).min(FINAL_CHECKPOINT_TIMEOUT))
+            .await;
 
         let gossip = &self.core.gossip;
         if !gossip.yielded.is_cancelled() {
@@ -385,7 +388,9 @@ impl Node {
             // All writes have finished. If saving fails, the next start only has to rebuild the trees.
             let saving = self.core.env.blocking(move || trees::file::save(&path, &hash, replica.trees()));
             match tokio::time::timeout(budget.remaining(), saving).await {
-                Ok(Some(Err(error))) => tracing::warn!(%error, "failed to save the hash trees; the next start will rebuild them"),
+                Ok(Some(Err(error))) => {
+                    tracing::warn!(%error, "failed to save the hash trees; the next start will rebuild them")
+                }
                 Ok(_) => {}
                 Err(_) => tracing::warn!("timed out saving the hash trees; the next start will rebuild them"),
             }

@@ -63,7 +63,9 @@ fn quorums(base: &Base) -> Vec<String> {
     }
 
     // One cause, such as a different CA, usually applies to all of them.
-    let cause = disconnected.iter().find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.why)));
+    let cause = disconnected
+        .iter()
+        .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.why)));
     let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
     let disconnected = names.join(", ") + &cause.unwrap_or_default();
 
@@ -114,8 +116,6 @@ mod tests {
         assert_eq!(unusable(&own, 15_000), None);
         assert!(unusable(&own, 9_000).unwrap().contains("not valid yet"));
         assert!(unusable(&own, 21_000).unwrap().contains("the node's certificate has expired"));
-        assert!(
-            unusable(&ChainLink { is_leaf: false, ..own }, 21_000).unwrap().contains("CA CN=shop has expired")
-        );
+        assert!(unusable(&ChainLink { is_leaf: false, ..own }, 21_000).unwrap().contains("CA CN=shop has expired"));
     }
 }

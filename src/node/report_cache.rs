@@ -77,7 +77,8 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
         };
-        let (one, other) = tokio::join!(cache.get_or_refresh(MAX_AGE, refresh()), cache.get_or_refresh(MAX_AGE, refresh()));
+        let (one, other) =
+            tokio::join!(cache.get_or_refresh(MAX_AGE, refresh()), cache.get_or_refresh(MAX_AGE, refresh()));
         assert_eq!((*one, *other), (1, 1));
         tokio::time::advance(MAX_AGE).await;
         assert_eq!(cache.last().map(|(_, value)| *value), Some(1));

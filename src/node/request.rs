@@ -11,7 +11,7 @@ use crate::model::types::TraceId;
 use crate::net::{FIRST_PROTOCOL, Identity, Incoming, Peer};
 use crate::node::core::Core;
 use crate::replication::coordinate::ClientKind;
-use crate::replication::coordinate::scope::{TraceIds, OwnedScope, StageTimings};
+use crate::replication::coordinate::scope::{OwnedScope, StageTimings, TraceIds};
 use crate::replication::replica::in_flight::{InFlight, WorkGuard};
 use crate::replication::stats::RequestOutcome;
 use crate::wire::properties::{AwaitedBy, RequestKind};

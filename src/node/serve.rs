@@ -17,7 +17,7 @@ use crate::node::examine::{self, ExplainGuard};
 use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, merge, rights, status, tasks};
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
-use crate::replication::coordinate::{self, FetchOptions, PutOutcomes, ClientPut, ClientKind, consensus};
+use crate::replication::coordinate::{self, ClientKind, ClientPut, FetchOptions, PutOutcomes, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
@@ -82,12 +82,21 @@ impl Serve {
 
         match traced.request.normalize() {
             Normalized::Write(ClientWrite { put: request, mode, age }) => {
-                let put = ClientPut { request, mode, is_forwarded: false, age, resolves_duplicates, client_kind: ClientKind::Native };
-                let respond = move |outcomes: PutOutcomes, stages: &StageTimings| respond(outcomes.map(Reply::Put), stages);
+                let put = ClientPut {
+                    request,
+                    mode,
+                    is_forwarded: false,
+                    age,
+                    resolves_duplicates,
+                    client_kind: ClientKind::Native,
+                };
+                let respond =
+                    move |outcomes: PutOutcomes, stages: &StageTimings| respond(outcomes.map(Reply::Put), stages);
                 coordinate::begin_put(&self.0.puts, put, scope, Box::new(respond));
             }
             Normalized::Other(Request::Get(get)) => {
-                let respond = move |outcomes: Result<_, _>, stages: &StageTimings| respond(outcomes.map(Reply::Get), stages);
+                let respond =
+                    move |outcomes: Result<_, _>, stages: &StageTimings| respond(outcomes.map(Reply::Get), stages);
                 coordinate::begin_get(&self.0.coordinator, get, scope, respond);
             }
             // `admit_now` admits no other requests.
@@ -114,9 +123,9 @@ impl Serve {
                     Err(error) => Err(error),
                 }
             }
-            Err(error) => {
-                Err(ServeError::Invalid(format!("failed to decode the request: {error}; the sender may run a newer release")))
-            }
+            Err(error) => Err(ServeError::Invalid(format!(
+                "failed to decode the request: {error}; the sender may run a newer release"
+            ))),
         };
 
         let reply = reply.unwrap_or_else(Reply::Error);
@@ -253,7 +262,12 @@ impl Serve {
         Box::pin(coordinate::put(&self.0.puts, put, scope)).await.map(Reply::Put)
     }
 
-    async fn get(&self, get: GetRequest, client_kind: ClientKind, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn get(
+        &self,
+        get: GetRequest,
+        client_kind: ClientKind,
+        scope: RequestScope<'_>,
+    ) -> Result<Reply, ServeError> {
         let span = coordinate::get_span(&get);
         Box::pin(coordinate::get(&self.0.coordinator, get, client_kind, scope).instrument(span)).await.map(Reply::Get)
     }

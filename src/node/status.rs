@@ -81,7 +81,8 @@ fn used<const N: usize>(distributions: [(&str, Distribution); N]) -> Vec<(String
 /// Returns the storage health as one word, followed by the reason unless it is `ok`.
 pub(crate) fn health(base: &Base) -> String {
     let health = &base.replica.health();
-    if let (StorageHealth::CatchingUp, Some(reason)) = (base.replica.health_status(), base.replica.gate().catching_up()) {
+    if let (StorageHealth::CatchingUp, Some(reason)) = (base.replica.health_status(), base.replica.gate().catching_up())
+    {
         return format!("{}: {reason}", StorageHealth::CatchingUp.as_str());
     }
 

@@ -21,7 +21,11 @@ use crate::wire::tasks::{Task, TaskOrder, TasksReport, TasksRequest};
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves a task request. The caller must already have authorized it.
-pub(crate) async fn serve(core: &Arc<Core>, request: TasksRequest, deadline: Instant) -> Result<TasksReport, ServeError> {
+pub(crate) async fn serve(
+    core: &Arc<Core>,
+    request: TasksRequest,
+    deadline: Instant,
+) -> Result<TasksReport, ServeError> {
     let TasksRequest { order, everywhere } = request;
     if let TaskOrder::Pause(id) | TaskOrder::Resume(id) = &order
         && id.len() > limits::TASK_ID_MAX

@@ -13,8 +13,8 @@ use crate::model::types::{NodeId, NodeName};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
-use crate::replication::replica::pace::Pace;
 use crate::replication::replica::locator::KeyLocator;
+use crate::replication::replica::pace::Pace;
 use crate::replication::stats::Meters;
 
 /// A cheaply cloneable bundle of a node's shared handles.

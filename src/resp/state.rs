@@ -6,13 +6,13 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::model::types::Consistency;
-use crate::node::Party;
+use crate::node::Principal;
 
 /// The state of a connection. An in-flight command keeps the state that was current when the command started.
 #[derive(Debug, Clone)]
 pub(super) struct ConnectionState {
     /// The authenticated principal, or `Off` if the client must still authenticate.
-    pub(super) principal: Option<Party>,
+    pub(super) principal: Option<Principal>,
     /// Whether the client uses RESP3.
     pub(super) resp3: bool,
     /// The index of the selected database.

@@ -88,7 +88,10 @@ async fn node_rejects_oversized_input() {
     let text = rejection(link, get((0..many).map(|index| Blob::copy(&index.to_be_bytes())).collect())).await;
     assert_eq!(text, "1001 keys in one request, the limit is 1000");
     let text = rejection(link, put((0..3).map(|index| item(b"b", limits::VALUE_MAX, index)).collect())).await;
-    assert_eq!(text, "the keys and values of this request total 25165827 bytes, the limit is 16777216: send fewer keys");
+    assert_eq!(
+        text,
+        "the keys and values of this request total 25165827 bytes, the limit is 16777216: send fewer keys"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +160,8 @@ async fn quorums_above_n_are_rejected() {
 async fn unknown_namespace_error_lists_existing_ones() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await.in_namespace(namespace("nowhere"));
-    let text = "there is no namespace nowhere: this cluster has default; to add one, list it in every node's configuration";
+    let text =
+        "there is no namespace nowhere: this cluster has default; to add one, list it in every node's configuration";
     assert_eq!(client.put("k", "v", PutOptions::default()).await.unwrap_err().to_string(), text);
     assert_eq!(client.get("k").await.unwrap_err().to_string(), text);
     assert_eq!(client.scan("", ScanOptions::default()).next().await.unwrap_err().to_string(), text);

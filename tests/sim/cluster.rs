@@ -292,7 +292,13 @@ impl Cluster {
                 reap_after: self.setup.reap_after,
                 ..Timeouts::default()
             },
-            bounds: self.setup.node_bounds.get(&number).copied().or(self.setup.bounds).unwrap_or(AdmissionLimits::CLIENTS),
+            bounds: self
+                .setup
+                .node_bounds
+                .get(&number)
+                .copied()
+                .or(self.setup.bounds)
+                .unwrap_or(AdmissionLimits::CLIENTS),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
             clock_drift: Duration::from_secs(60),
             oversight: ProcessHost::default(),

@@ -3,16 +3,16 @@
 //! The endpoints are read-only because they are unauthenticated. Administrative changes go through the QUIC listener
 //! and require an administrator certificate. This module only renders metrics; it neither collects nor interprets them.
 
-mod routes;
-mod state;
 mod listener;
 mod overview;
 mod process;
 mod render;
 mod report;
+mod routes;
+mod state;
 
-pub use state::AdminState;
 pub use listener::{Admin, AdminError};
 pub use process::{disk, read_system_value, usage};
 pub use render::text;
 pub use report::{findings, hints_for, report, sync};
+pub use state::AdminState;

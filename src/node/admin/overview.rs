@@ -73,7 +73,8 @@ fn checkup_fields(checkup: &NodeReport) -> [(String, Value); 8] {
 /// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.
 fn tasks(reports: &[QueryResult]) -> Vec<Value> {
     let mut merged: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
-    let all = reports.iter().filter_map(|node_report| node_report.checkup.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
+    let all =
+        reports.iter().filter_map(|node_report| node_report.checkup.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
     // Copy tasks are skipped because they show up as the progress of their ownership change.
     for task in all.filter(|task| task.kind != TaskKind::Copy) {
         match merged.get_mut(task.id.as_str()) {

@@ -5,8 +5,8 @@ use hyper::{HeaderMap, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::node::Observer;
-use crate::node::admin::state::AdminState;
 use crate::node::admin::report::{findings, report};
+use crate::node::admin::state::AdminState;
 use crate::node::admin::{overview, render};
 
 const INDEX: &str = "\
@@ -71,7 +71,9 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
             Ok(filters) => response(StatusCode::OK, TEXT, format!("{filters}\n")),
             Err(reason) => response(StatusCode::NOT_FOUND, TEXT, format!("{reason}\n")),
         },
-        _ => response(StatusCode::NOT_FOUND, TEXT, format!("{path:?} was not found; the available paths are:\n{INDEX}")),
+        _ => {
+            response(StatusCode::NOT_FOUND, TEXT, format!("{path:?} was not found; the available paths are:\n{INDEX}"))
+        }
     }
 }
 

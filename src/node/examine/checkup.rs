@@ -47,7 +47,11 @@ pub(super) async fn checkup(core: &Core) -> NodeReport {
         gc: gc::status(&core.repairer).into(),
         siblings: core.meters.sibling_peak.read(),
         hints: core.replica.hint_budget().total(),
-        tasks: tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).filter(is_active).collect(),
+        tasks: tasks::list(&core.rebalancer)
+            .into_iter()
+            .chain(sync::repair_task(&core.repairer))
+            .filter(is_active)
+            .collect(),
     }
 }
 
@@ -114,7 +118,8 @@ fn peers(base: &Base, sights: Vec<PeerSummary>) -> Vec<PeerReport> {
         let PeerSummary { state, since_ms, detours, silent_ms, .. } =
             sights.get(&node).cloned().unwrap_or_else(by_connection);
         let losses = base.peers.recent_failures(node);
-        let is_healthy = state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < INDIRECT_PROBES_MIN;
+        let is_healthy =
+            state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < INDIRECT_PROBES_MIN;
         let name = view.name_of(node);
         (!is_healthy).then_some(PeerReport { name, state, since_ms, unreached, losses, detours, silent_ms })
     };

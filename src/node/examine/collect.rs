@@ -59,11 +59,12 @@ async fn examine(core: &Core) -> Examination {
         let within_ms = millis(began.elapsed()) / 2;
         // A node of an older release cannot report its tombstones.
         if let Ok(checkup) = &mut result
-            && let Ok(ExamineReply::Tombstones(report)) = query_member(&core.peers, node, ExamineRequest::Tombstones).await
+            && let Ok(ExamineReply::Tombstones(report)) =
+                query_member(&core.peers, node, ExamineRequest::Tombstones).await
         {
             checkup.gc = report;
         }
-        QueryResult { node: name, checkup: said: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
+        QueryResult { node: name, checkup: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
     });
 
     let (mut reports, own) = tokio::join!(join_all(requests), checkup::checkup(core));
@@ -133,7 +134,8 @@ mod tests {
 
     #[test]
     fn unaligned_intervals_are_summed() {
-        let interval = |ago_ms, puts| TrafficInterval { ago_ms, length_ms: INTERVAL_MS, puts, ..TrafficInterval::default() };
+        let interval =
+            |ago_ms, puts| TrafficInterval { ago_ms, length_ms: INTERVAL_MS, puts, ..TrafficInterval::default() };
         // Timers fire a few milliseconds late, by varying amounts.
         let first = vec![interval(60_010, 1), interval(29_990, 2), interval(3, 4)];
         let second = vec![interval(59_000, 10), interval(29_001, 20)];

@@ -5,7 +5,7 @@ use crate::model::types::Namespace;
 use crate::model::version::Version;
 use crate::replication::base::Base;
 use crate::replication::replica::hint_record;
-use crate::replication::replica::locator::{Owners, KeyLocator};
+use crate::replication::replica::locator::{KeyLocator, Owners};
 use crate::storage::StorageKey;
 use crate::wire::examine::{KeyContent, KeyState, StoredVersion};
 use crate::wire::rpc::{self, ServeError};

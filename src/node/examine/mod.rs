@@ -2,10 +2,10 @@
 //!
 //! This module only gathers facts. [`crate::doctor`] turns them into findings.
 
+mod checkup;
 mod collect;
 mod explain;
 mod key;
-mod checkup;
 
 use std::sync::Arc;
 

@@ -70,9 +70,7 @@ pub(crate) async fn changes(
 ) -> Result<ChangesReply, ServeError> {
     let Ok(_permit) = coordinator.replica.journal().watcher_permits.try_acquire() else {
         let max = limits::KEY_WATCHERS_MAX;
-        return Err(ServeError::Limit(format!(
-            "this node already serves {max} key watches, which is the limit"
-        )));
+        return Err(ServeError::Limit(format!("this node already serves {max} key watches, which is the limit")));
     };
 
     let unavailable = |reason: &str| Err(ServeError::Unavailable(reason.to_owned()));
@@ -227,7 +225,8 @@ impl WatchPoll<'_> {
                 // known once all nodes have reported well beyond its stamp.
                 let reported = |node: &NodeId| {
                     let reach = self.known.cursor(*node).and_then(|cursor| cursor.reach);
-                    reach.is_some_and(|reach| version.stamp.wall_ms().saturating_add(REPLAY_MS) <= reach.stamp.wall_ms())
+                    reach
+                        .is_some_and(|reach| version.stamp.wall_ms().saturating_add(REPLAY_MS) <= reach.stamp.wall_ms())
                 };
                 version.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
             }
@@ -264,7 +263,8 @@ impl WatchPoll<'_> {
 
             let after = cursor.after.as_ref().map(|after| record::namespaced_key(&self.request.namespace, after));
             let page_limits = (limits::CHANGES_MAX, limits::SCAN_PAGE_BYTES);
-            let mut pages = coordinator.replica.walk_bucket(cursor.bucket, &self.prefix, page_limits).start_after(after);
+            let mut pages =
+                coordinator.replica.walk_bucket(cursor.bucket, &self.prefix, page_limits).start_after(after);
             let page = pages.next().await.map_err(|error| storage_error(&error))?.unwrap_or_default();
 
             let is_changed = |key: &Bytes, record: &Bytes| {

@@ -52,11 +52,7 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn new(
-        submission: Submission,
-        scope: RequestScope<'_>,
-        respond: Responder,
-    ) -> Self {
+    pub(super) fn new(submission: Submission, scope: RequestScope<'_>, respond: Responder) -> Self {
         let sent = scope.sent.unwrap_or(scope.arrived);
         let RequestScope { deadline, trace, .. } = scope;
         Self { submission, sent, deadline, trace, span: Span::current(), is_pinned: false, respond }

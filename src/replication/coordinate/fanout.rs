@@ -64,7 +64,8 @@ impl Fallbacks {
         let Some(copies) = self.copies else { return self.includes_self.then_some(base.id).into_iter().collect() };
         let all = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);
-        let is_available = |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).accepts_writes();
+        let is_available =
+            |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).accepts_writes();
         let others = all.into_iter().filter(is_available);
         self.includes_self.then_some(base.id).into_iter().chain(others).collect()
     }
@@ -118,7 +119,14 @@ impl Replication {
         fallbacks: Fallbacks,
         (quorum, sends): (PutQuorum, Vec<SendTo>),
     ) -> Arc<Self> {
-        let state = ReplicationState { quorum, step: PutStep::Wait, outstanding: 0, missed: Context::new(), waker: None, background_permit: None };
+        let state = ReplicationState {
+            quorum,
+            step: PutStep::Wait,
+            outstanding: 0,
+            missed: Context::new(),
+            waker: None,
+            background_permit: None,
+        };
         let replication = Arc::new(Self {
             replicator: replicator.clone(),
             options: scope.call_options(scope.deadline),
@@ -265,7 +273,11 @@ impl Replication {
                 missed.iter().filter(|_| self.settings.replaces).for_each(|missed| state.missed.merge(missed));
                 // A fallback node holds the record only temporarily.
                 if !state.quorum.is_fallback(node) {
-                    base.replica.last_seen_writes().record_acknowledged(node, &self.location.storage_key, self.minted.dot);
+                    base.replica.last_seen_writes().record_acknowledged(
+                        node,
+                        &self.location.storage_key,
+                        self.minted.dot,
+                    );
                 }
                 let step = state.quorum.ack(node);
                 state.decide(step);

@@ -15,9 +15,11 @@ use crate::model::types::{ConflictPolicy, Namespace};
 use crate::model::version::Siblings;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::digests::DigestResponse;
-use crate::replication::coordinate::get::{self, StartedRead, ReplicaResponse, ReadLevel, ReadMode, GetOutcomes, ClientKind};
+use crate::replication::coordinate::get::{
+    self, ClientKind, GetOutcomes, ReadLevel, ReadMode, ReplicaResponse, StartedRead,
+};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
-use crate::replication::coordinate::{Coordinator, quorum_size, policy, ring};
+use crate::replication::coordinate::{Coordinator, policy, quorum_size, ring};
 use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
@@ -29,18 +31,25 @@ pub(crate) trait GetResponder: FnOnce(GetOutcomes, &StageTimings) + Send + Sync 
 impl<A: FnOnce(GetOutcomes, &StageTimings) + Send + Sync + 'static> GetResponder for A {}
 
 /// Starts a get and returns without waiting. `respond` receives the result.
-pub(crate) fn begin_get(coordinator: &Arc<Coordinator>, request: GetRequest, scope: OwnedScope, respond: impl GetResponder) {
+pub(crate) fn begin_get(
+    coordinator: &Arc<Coordinator>,
+    request: GetRequest,
+    scope: OwnedScope,
+    respond: impl GetResponder,
+) {
     let span = get::span(&request);
     let Some(local) = span.in_scope(|| LocalRead::try_new(coordinator, &request)) else {
         let task_coordinator = coordinator.clone();
-        let get =
-            async move { respond(get::get(&task_coordinator, request, ClientKind::Native, scope.borrow()).await, &scope.stages) };
+        let get = async move {
+            respond(get::get(&task_coordinator, request, ClientKind::Native, scope.borrow()).await, &scope.stages)
+        };
         return coordinator.env.spawn("get", get.instrument(span));
     };
 
     coordinator.meters.gets.increment();
     coordinator.read_hedge.on_read();
-    FastGet { coordinator: coordinator.clone(), namespace: request.namespace, local, scope, span, respond }.request_digest();
+    FastGet { coordinator: coordinator.clone(), namespace: request.namespace, local, scope, span, respond }
+        .request_digest();
 }
 
 /// The local half of a fast get.
@@ -77,7 +86,9 @@ impl LocalRead {
 
         let ticket = level.is_confirmed().then(|| coordinator.replica.acceptor().ticket(&location.storage_key));
         let held = coordinator.replica.read_cached(&location.storage_key)?;
-        if ticket.is_some_and(|ticket| !coordinator.replica.confirms(&location.storage_key, ticket, held.value.as_ref())) {
+        if ticket
+            .is_some_and(|ticket| !coordinator.replica.confirms(&location.storage_key, ticket, held.value.as_ref()))
+        {
             return None;
         }
         let (digest, state) = match &held.value {
@@ -114,7 +125,13 @@ impl<A: GetResponder> FastGet<A> {
 
         let confirmed = self.local.level.is_confirmed();
         let outbox = coordinator.digests(confirmed).clone();
-        outbox.digest_with_callback(node, request, confirmed, slow_at, Box::new(move |response| self.on_response(response)));
+        outbox.digest_with_callback(
+            node,
+            request,
+            confirmed,
+            slow_at,
+            Box::new(move |response| self.on_response(response)),
+        );
     }
 
     fn on_response(self, response: DigestResponse) {

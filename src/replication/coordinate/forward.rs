@@ -42,14 +42,16 @@ impl PutContext {
 
     /// Checks whether this node may coordinate as a fallback node. A node with weight zero stores no data.
     fn may_act_as_fallback(&self) -> bool {
-        self.settings.sloppy && self.settings.view.members().get(&self.coordinator.id).is_some_and(|member| member.weight > 0)
+        self.settings.sloppy
+            && self.settings.view.members().get(&self.coordinator.id).is_some_and(|member| member.weight > 0)
     }
 
     /// Checks whether this owner's store is unwritable while another owner accepts writes.
     pub(super) fn has_healthier_owner(&self, owners: &[NodeId]) -> bool {
         let is_unwritable =
             !matches!(self.coordinator.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
-        is_unwritable && !self.is_forwarded
+        is_unwritable
+            && !self.is_forwarded
             && owners
                 .iter()
                 .any(|owner| *owner != self.coordinator.id && self.coordinator.peer(*owner).accepts_writes())

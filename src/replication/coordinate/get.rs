@@ -26,10 +26,10 @@ use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, quorum_size, policy, quorum_error, ring, timed_out};
+use crate::replication::coordinate::{Coordinator, policy, quorum_error, quorum_size, ring, timed_out};
 use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
 use crate::replication::replica::Apply;
-use crate::replication::replica::locator::{Owners, KeyLocation, key_ref};
+use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
 use crate::storage::{Held, StorageKey};
@@ -125,7 +125,12 @@ async fn collect_within_limit(
 }
 
 /// Converts a key's state to the result that a client sees.
-pub(crate) fn to_get_result(conflict: ConflictPolicy, location: &KeyLocation, state: &Siblings, wall_ms: u64) -> KeyRead {
+pub(crate) fn to_get_result(
+    conflict: ConflictPolicy,
+    location: &KeyLocation,
+    state: &Siblings,
+    wall_ms: u64,
+) -> KeyRead {
     let info = |version: &Version| SiblingInfo {
         value: Blob(version.value.clone().unwrap_or_default()),
         expires_at: version.expires_at,
@@ -286,7 +291,11 @@ pub(super) async fn resume(
 }
 
 /// Waits for the responses, and resolves any difference between them.
-async fn finish_read(mut fast: QuorumRead<'_>, ring: &Ring, candidates: Vec<(NodeId, Role)>) -> Result<Siblings, ServeError> {
+async fn finish_read(
+    mut fast: QuorumRead<'_>,
+    ring: &Ring,
+    candidates: Vec<(NodeId, Role)>,
+) -> Result<Siblings, ServeError> {
     let QuorumRead { coordinator, storage_key, scope, rtt, level, .. } = fast;
     let owners = || ring.preference_list(coordinator.locator.partition_in(ring, storage_key));
     let step = fast.decide().await;
@@ -402,7 +411,9 @@ type PendingRead = BoxFuture<'static, (NodeId, Result<ReplicaResponse, PeerError
 
 /// Returns the next response, or `None` if no request is left. With so few requests, polling each is cheaper than
 /// tracking wakeups.
-fn next_response(pending: &mut Vec<PendingRead>) -> impl Future<Output = Option<(NodeId, Result<ReplicaResponse, PeerError>)>> {
+fn next_response(
+    pending: &mut Vec<PendingRead>,
+) -> impl Future<Output = Option<(NodeId, Result<ReplicaResponse, PeerError>)>> {
     poll_fn(|context| {
         for at in 0..pending.len() {
             if let Poll::Ready(response) = pending[at].as_mut().poll(context) {
@@ -694,7 +705,11 @@ pub(super) async fn read_replica(
 }
 
 /// Records the latency of a peer's successful response.
-fn record_latency(coordinator: &Coordinator, started: Instant, response: Result<ReplicaResponse, PeerError>) -> Result<ReplicaResponse, PeerError> {
+fn record_latency(
+    coordinator: &Coordinator,
+    started: Instant,
+    response: Result<ReplicaResponse, PeerError>,
+) -> Result<ReplicaResponse, PeerError> {
     response.inspect(|_| coordinator.read_hedge.record_latency(started.elapsed()))
 }
 
@@ -704,7 +719,12 @@ fn single_result(mut responses: Vec<Result<Fetched, ServeError>>) -> Result<Fetc
 }
 
 /// Reads from the local replica, if it serves reads. A full record is verified later, when it is decoded.
-async fn read_local(base: &Base, storage_key: StorageKey, fetch_options: FetchOptions, options: CallOptions) -> Result<ReplicaResponse, ServeError> {
+async fn read_local(
+    base: &Base,
+    storage_key: StorageKey,
+    fetch_options: FetchOptions,
+    options: CallOptions,
+) -> Result<ReplicaResponse, ServeError> {
     let epoch = base.replica.wait_until_readable(options.deadline).await?;
     let response = if fetch_options.digest_only {
         let fetched = Box::pin(fetch(base, vec![storage_key], fetch_options, options.deadline)).await.pop();

@@ -77,11 +77,7 @@ mod tests {
         (0..1_000).for_each(|_| hedge.record_latency(Duration::from_micros(300)));
         assert_eq!(hedge.delay(MS), MAX_DELAY / 5);
         (0..10_000).for_each(|_| hedge.record_latency(Duration::from_millis(20)));
-        assert!(
-            hedge.delay(MS) >= Duration::from_millis(30) && hedge.delay(MS) < MAX_DELAY,
-            "{:?}",
-            hedge.delay(MS)
-        );
+        assert!(hedge.delay(MS) >= Duration::from_millis(30) && hedge.delay(MS) < MAX_DELAY, "{:?}", hedge.delay(MS));
         (0..10_000).for_each(|_| hedge.record_latency(Duration::from_secs(1)));
         assert_eq!(hedge.delay(MS), MAX_DELAY);
     }

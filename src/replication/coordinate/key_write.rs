@@ -14,13 +14,13 @@ use crate::model::types::NodeId;
 use crate::model::version::{Context, RequestId};
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
+use crate::replication::coordinate::fanout::{Fallbacks, Replication, ReplicationOptions};
 use crate::replication::coordinate::put_context::{PutContext, replaces_all};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::fanout::{Replication, Fallbacks, ReplicationOptions};
-use crate::replication::coordinate::{ClientKind, peer_read, joint_quorums, overwrite};
+use crate::replication::coordinate::{ClientKind, joint_quorums, overwrite, peer_read};
 use crate::replication::quorum::PutQuorum;
-use crate::replication::replica::locator::{Owners, KeyLocation};
-use crate::replication::replica::{Mint, Minted, MintResult};
+use crate::replication::replica::locator::{KeyLocation, Owners};
+use crate::replication::replica::{Mint, MintResult, Minted};
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
 use crate::wire::rpc::{self, KeyContext, PutAck, PutItem, ServeError};
@@ -165,8 +165,7 @@ impl KeyWrite {
     }
 
     fn must_read_first(&self, item: &PutItem) -> bool {
-        replaces_all(self.request.mode, item)
-            && overwrite::has_old_owner(&self.request.coordinator, self.owners().read)
+        replaces_all(self.request.mode, item) && overwrite::has_old_owner(&self.request.coordinator, self.owners().read)
     }
 
     /// Checks whether the peers may hold something that this node must see first: an earlier attempt of this write, or,
@@ -403,7 +402,15 @@ impl KeyWrite {
         let scope = self.scope();
         coordinator.meters.replaced_again.increment();
         // Merge the missed records to learn their request IDs, so that their duplicates are recognized here.
-        peer_read::read_peers(coordinator, &self.location.storage_key, None, self.owners(), self.request.settings.needed, scope).await;
+        peer_read::read_peers(
+            coordinator,
+            &self.location.storage_key,
+            None,
+            self.owners(),
+            self.request.settings.needed,
+            scope,
+        )
+        .await;
 
         let written = timeout_at(scope.deadline, overwrite::supersede(coordinator, &self.location, minted, missed));
         let slow = |_| Err(ServeError::Deadline("the storage is slow".to_owned()));

@@ -13,7 +13,7 @@ use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, FetchOptions, has_quorums, get};
+use crate::replication::coordinate::{Coordinator, FetchOptions, get, has_quorums};
 use crate::replication::replica::Apply;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::replication::stats::Stage;

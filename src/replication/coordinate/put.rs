@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::replication::coordinate::put_context::{PutResponder, PutContext, PutOutcomes, ClientPut};
 use crate::replication::coordinate::key_write::{KeyWrite, WriteStep};
-use crate::replication::coordinate::scope::{OwnedScope, RequestScope, StageTimings};
 use crate::replication::coordinate::put_batcher::{BatcherGuard, PutBatcher};
+use crate::replication::coordinate::put_context::{ClientPut, PutContext, PutOutcomes, PutResponder};
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, StageTimings};
 use crate::replication::replica::stopped_midway;
 
 /// Writes the items of a request and waits for their outcomes.

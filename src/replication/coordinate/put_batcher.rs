@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use crate::replication::coordinate::Coordinator;
-use crate::replication::coordinate::key_write::{KeyWrite, WriteStep, slow_storage};
 use crate::replication::coordinate::fanout::Replication;
-use crate::replication::replica::{Mint, MintResult, Replica, OpCapacity};
+use crate::replication::coordinate::key_write::{KeyWrite, WriteStep, slow_storage};
+use crate::replication::replica::{Mint, MintResult, OpCapacity, Replica};
 use crate::wire::rpc::ServeError;
 
 /// The deadlines in a batch differ by at most the timeout divided by this. The batch's timer uses the earliest one.
@@ -69,7 +69,8 @@ impl<'a> BatcherGuard<'a> {
     /// Adds a write with its mint operation.
     pub(super) fn add(&mut self, write: KeyWrite, mint: Mint) {
         let deadline = write.scope().deadline;
-        let has_similar_deadline = |batch: &&mut PutBatch| batch.deadline <= deadline && deadline <= batch.deadline + batch.slack;
+        let has_similar_deadline =
+            |batch: &&mut PutBatch| batch.deadline <= deadline && deadline <= batch.deadline + batch.slack;
         let similar = self.batches.iter_mut().rev().take(BATCHES_SEARCHED).find(has_similar_deadline);
         match similar.and_then(|batch| batch.capacity.try_add(&mint).then_some(batch)) {
             Some(batch) => {

@@ -16,7 +16,7 @@ use crate::model::types::{ConflictPolicy, Copies, NamespacePolicy};
 use crate::model::version::RequestId;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, StageTimings};
-use crate::replication::coordinate::{Coordinator, ClientKind, quorum_size, write_quorums, policy};
+use crate::replication::coordinate::{ClientKind, Coordinator, policy, quorum_size, write_quorums};
 use crate::replication::replica::OverwriteCutoff;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
@@ -98,7 +98,8 @@ fn check_size(items: &[PutItem]) -> Result<usize, ServeError> {
     // A single write is checked against its own limits, which give more specific errors.
     if items.len() > 1 && total > limits::BATCH_BYTES_MAX {
         let max = limits::BATCH_BYTES_MAX;
-        let text = format!("the keys and values of this request total {total} bytes, the limit is {max}: send fewer keys");
+        let text =
+            format!("the keys and values of this request total {total} bytes, the limit is {max}: send fewer keys");
         return Err(ServeError::Limit(text));
     }
     Ok(total)
@@ -206,7 +207,8 @@ impl PutContext {
         let Some(request) = Arc::into_inner(self) else { return };
         let outcomes = request.outcomes.into_inner();
 
-        let aborted = || Err(ServeError::Uncertain("the coordinator stopped while the write was in progress".to_owned()));
+        let aborted =
+            || Err(ServeError::Uncertain("the coordinator stopped while the write was in progress".to_owned()));
         let outcomes = outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(aborted)).collect();
         (request.respond)(Ok(outcomes), request.scope.borrow().stages);
     }

@@ -13,7 +13,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scan::Scan;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, quorum_size, policy, ring};
+use crate::replication::coordinate::{Coordinator, policy, quorum_size, ring};
 use crate::replication::replica::locator::KeyLocator;
 use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;

@@ -22,10 +22,10 @@ use crate::model::types::{Copies, NodeId};
 use crate::model::version::{Dot, Siblings, Stamp};
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{has_quorums, write_quorums, joint_quorums, policy, quorum_error};
+use crate::replication::coordinate::{has_quorums, joint_quorums, policy, quorum_error, write_quorums};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::Apply;
-use crate::replication::replica::locator::{Owners, KeyLocation, key_ref};
+use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
@@ -218,7 +218,9 @@ async fn query_collected(
                 all.frontier = all.frontier.max(response.frontier);
                 all.dropped.iter_mut().zip(response.dropped).for_each(|(all, dots)| all.extend(dots));
             }
-            Err(PeerError { reason: why, .. }) => misses.push(ReplicaFailure { node: *owner, reason: why, maybe_applied: false }),
+            Err(PeerError { reason: why, .. }) => {
+                misses.push(ReplicaFailure { node: *owner, reason: why, maybe_applied: false })
+            }
         }
     }
 

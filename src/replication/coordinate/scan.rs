@@ -20,7 +20,7 @@ use crate::model::version::Siblings;
 use crate::placement::ring::Ring;
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, get, quorum_size, policy, quorum_error, ring};
+use crate::replication::coordinate::{Coordinator, get, policy, quorum_error, quorum_size, ring};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::storage_error;
@@ -58,7 +58,8 @@ pub(crate) async fn scan(
         Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit, wall_ms, with_deletes: false, scope };
 
     let show = |_: &Bytes, key: &Bytes, state: &Siblings| {
-        let mut found = get::to_get_result(policy.conflict, &coordinator.locator.locate(&namespace, key), state, wall_ms);
+        let mut found =
+            get::to_get_result(policy.conflict, &coordinator.locator.locate(&namespace, key), state, wall_ms);
         if keys_only {
             found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
         }
@@ -240,7 +241,11 @@ impl Scan<'_> {
             let missing: Vec<StorageKey> = missing.map(|key| StorageKey { bucket, key: key.clone() }).collect();
             for keys in missing.chunks(FETCH_KEYS) {
                 let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode(records));
-                page.records.extend(fetched.map_err(|error| ReplicaFailure { node: *node, reason: error.reason, maybe_applied: false })?);
+                page.records.extend(fetched.map_err(|error| ReplicaFailure {
+                    node: *node,
+                    reason: error.reason,
+                    maybe_applied: false,
+                })?);
             }
         }
         Ok(())
@@ -303,13 +308,13 @@ impl Scan<'_> {
         &self,
         records: impl IntoIterator<Item = (Bytes, Bytes)>,
     ) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-        let decode = |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.locator.hash(), &key, &record)
-        {
-            Ok(state) => Ok((key, state)),
-            Err(error) => {
-                Err(PeerError { reason: format!("has an unreadable record: {error}"), maybe_executed: false })
-            }
-        };
+        let decode =
+            |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.locator.hash(), &key, &record) {
+                Ok(state) => Ok((key, state)),
+                Err(error) => {
+                    Err(PeerError { reason: format!("has an unreadable record: {error}"), maybe_executed: false })
+                }
+            };
         records.into_iter().map(decode).collect()
     }
 }

@@ -15,17 +15,17 @@ use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
 use crate::replication::replica::acceptor::Acceptor;
-use crate::replication::replica::send_times::SendTimes;
+use crate::replication::replica::dedup::{DedupTable, DedupUpdate};
+use crate::replication::replica::dedup_store::{self, Fingerprint};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
 use crate::replication::replica::op::MintResult;
 use crate::replication::replica::op::{
-    Apply, Cleanup, OverwriteCutoff, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Purge, RemoveHint,
+    Apply, Cleanup, Forget, Merged, Mint, Minted, Op, OverwriteCutoff, PrepareVote, Proposal, Purge, RemoveHint,
 };
-use crate::replication::replica::dedup::{DedupTable, DedupUpdate};
-use crate::replication::replica::dedup_store::{self, Fingerprint};
-use crate::replication::replica::stored::{PreviousRecord, StoredRecord, HeaderOnlyRecords};
+use crate::replication::replica::send_times::SendTimes;
+use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, StoredRecord};
 use crate::replication::replica::system;
 use crate::replication::stats::siblings;
 use crate::storage::{Mutation, StorageKey};
@@ -201,9 +201,15 @@ impl BatchEntry {
 }
 
 /// Plans a batch. `stored` holds the current value of each of `storage_keys`.
-pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<StoredRecord>, context: &mut PlanContext<'_>) -> BatchPlan {
+pub(crate) fn plan(
+    ops: &[Op],
+    storage_keys: Vec<StorageKey>,
+    stored: Vec<StoredRecord>,
+    context: &mut PlanContext<'_>,
+) -> BatchPlan {
     let unread = HeaderOnlyRecords::new(&storage_keys, &stored);
-    let entries = storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, BatchEntry::new(stored)));
+    let entries =
+        storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, BatchEntry::new(stored)));
     let mut batch = Planner {
         entries: entries.collect(),
         context,
@@ -242,7 +248,8 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
 
     // A delete-only batch must stay delete-only, because a full disk accepts no other batch.
     let stores_records = ops.iter().flat_map(Op::records_with_hints).next().is_some();
-    let dedup_update = if stores_records { context.dedup.plan_update(replaced, retried) } else { DedupUpdate::default() };
+    let dedup_update =
+        if stores_records { context.dedup.plan_update(replaced, retried) } else { DedupUpdate::default() };
     mutations.extend(context.dedup.persisted.mutations(context.hash, context.node, &dedup_update.update));
 
     let mut headers = Vec::with_capacity(mutations.len() + entries.len());
@@ -281,7 +288,8 @@ fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_
             let entry = entries.entry(hint.clone()).or_default();
             let before = entry.record.as_deref().filter(|_| !entry.drop).and_then(HintRecord::decode);
             let created_ms = before.map_or(wall_ms, |before| before.created_ms);
-            let is_bucket_hint = hint_record::record_key(&hint.key).is_some_and(|record_key| hint_record::is_whole_bucket(&record_key));
+            let is_bucket_hint =
+                hint_record::record_key(&hint.key).is_some_and(|record_key| hint_record::is_whole_bucket(&record_key));
             let renewals = || before.map_or(1, |before| before.digest.wrapping_add(1));
             let digest = if is_bucket_hint { renewals() } else { digest };
 
@@ -373,7 +381,8 @@ impl Planner<'_, '_> {
         if was_replaced && !state.has_applied(mint.request) {
             let latest = state.last().map(|latest| PlannedMint::Done { dot: latest.dot, may_replace: false });
             return latest.ok_or_else(|| {
-                let text = "the write was already applied, and the version that replaced it is no longer stored on this node";
+                let text =
+                    "the write was already applied, and the version that replaced it is no longer stored on this node";
                 ServeError::Unavailable(text.to_owned())
             });
         }
@@ -397,7 +406,9 @@ impl Planner<'_, '_> {
             // it.
             let OverwriteCutoff { until_ms, arrived_late } = mint.cutoff;
             let was_queued_ahead = |version: &Version| {
-                version.dot.actor == actor && !arrived_late && self.context.send_times.was_sent_by(version.request, until_ms)
+                version.dot.actor == actor
+                    && !arrived_late
+                    && self.context.send_times.was_sent_by(version.request, until_ms)
             };
             seen.to_mut().merge(&state.context_of(|version| version.stamp <= until || was_queued_ahead(version)));
         } else if mint.replaces_all {
@@ -533,8 +544,8 @@ impl Planner<'_, '_> {
                 // has versions that the proposer lacks, or cannot rule out that a request was applied before.
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
-                let is_new = *age_ms <= millis(dedup.history())
-                    && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
+                let is_new =
+                    *age_ms <= millis(dedup.history()) && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
                 if is_covered && is_new && !entry.is_corrupt() {
                     acceptor.accept_unprepared(key, accepted, *base, ballot)
                 } else {
@@ -623,8 +634,10 @@ impl Planner<'_, '_> {
             return;
         }
 
-        if let Some(entry) =
-            self.entries.get_mut(&hint_record::storage_key(removal.target, &removal.storage_key)).filter(|entry| entry.exists())
+        if let Some(entry) = self
+            .entries
+            .get_mut(&hint_record::storage_key(removal.target, &removal.storage_key))
+            .filter(|entry| entry.exists())
         {
             let hint = entry.record.as_deref().and_then(HintRecord::decode);
             if entry.dirty || hint.is_some_and(|hint| hint.digest != removal.hint_digest) {
@@ -636,7 +649,9 @@ impl Planner<'_, '_> {
         // A bucket hint for this target does not keep the record alive, because the target now has the current record.
         // The bucket hint itself stays for the other records.
         let own = self.actor();
-        let Some(entry) = self.entries.get_mut(&removal.storage_key).filter(|entry| is_last && !entry.dirty) else { return };
+        let Some(entry) = self.entries.get_mut(&removal.storage_key).filter(|entry| is_last && !entry.dirty) else {
+            return;
+        };
 
         let handed_over = removal.delivered.is_some();
         let count = entry.state.as_ref().map_or(0, |state| state.context().count(own));
@@ -648,7 +663,9 @@ impl Planner<'_, '_> {
 
     /// Checks whether there is a hint for this target and record, or a bucket hint that covers the record.
     fn is_hinted(&self, target: NodeId, storage_key: &StorageKey) -> bool {
-        hint_record::hint_and_bucket_hint_keys(target, storage_key).iter().any(|key| self.entries.get(key).is_some_and(BatchEntry::exists))
+        hint_record::hint_and_bucket_hint_keys(target, storage_key)
+            .iter()
+            .any(|key| self.entries.get(key).is_some_and(BatchEntry::exists))
     }
 
     /// Removes a record that was handed over, unless it has changed or has a hint. Returns whether it was removed.
@@ -687,7 +704,8 @@ impl Planner<'_, '_> {
         let entry = self.entries.get_mut(storage_key)?;
         let count = entry.state.as_ref()?.context().count(own);
         // A client can put any count into a context, and the floor of all keys must not follow an absurd one.
-        if entry.dirty || entry.drop || entry.before != PreviousRecord::Digest(digest) || count > limits::REAP_COUNT_MAX {
+        if entry.dirty || entry.drop || entry.before != PreviousRecord::Digest(digest) || count > limits::REAP_COUNT_MAX
+        {
             return None;
         }
 
@@ -701,7 +719,8 @@ impl Planner<'_, '_> {
     fn strip(&mut self, storage_key: &StorageKey, now_ms: u64) -> bool {
         let hash = self.context.hash;
         let Some(entry) = self.entries.get_mut(storage_key).filter(|entry| !entry.drop) else { return false };
-        let expired = entry.record.as_deref().filter(|_| entry.state.as_ref().is_some_and(|state| state.is_dead(now_ms)));
+        let expired =
+            entry.record.as_deref().filter(|_| entry.state.as_ref().is_some_and(|state| state.is_dead(now_ms)));
         let Some(stripped) = expired.and_then(|record| record::strip(hash, &storage_key.key, record)) else {
             return false;
         };

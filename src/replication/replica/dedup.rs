@@ -43,7 +43,9 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::model::version::RequestId;
-use crate::replication::replica::dedup_store::{self, Fingerprint, FingerprintSet, DedupStore, DedupStoreUpdate, retry_marker};
+use crate::replication::replica::dedup_store::{
+    self, DedupStore, DedupStoreUpdate, Fingerprint, FingerprintSet, retry_marker,
+};
 use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 
@@ -114,7 +116,8 @@ impl DedupTable {
     }
 
     pub(crate) fn contains(&self, fingerprint: Fingerprint) -> bool {
-        self.generations.iter().any(|fingerprints| fingerprints.contains(&fingerprint)) || self.persisted.contains(fingerprint)
+        self.generations.iter().any(|fingerprints| fingerprints.contains(&fingerprint))
+            || self.persisted.contains(fingerprint)
     }
 
     /// Checks whether this request was replaced here by a version that has not been lost since.
@@ -156,8 +159,13 @@ impl DedupTable {
 
         if !self.pending_markers.is_empty() {
             replaced.sort_unstable();
-            let is_replaced = |fingerprint: Fingerprint| self.contains(fingerprint) || replaced.binary_search(&fingerprint).is_ok();
-            retried.extend(self.pending_markers.iter().map(|fingerprint| if is_replaced(*fingerprint) { *fingerprint } else { retry_marker(*fingerprint) }));
+            let is_replaced =
+                |fingerprint: Fingerprint| self.contains(fingerprint) || replaced.binary_search(&fingerprint).is_ok();
+            retried.extend(
+                self.pending_markers.iter().map(|fingerprint| {
+                    if is_replaced(*fingerprint) { *fingerprint } else { retry_marker(*fingerprint) }
+                }),
+            );
         }
         DedupUpdate { replaced, pending_markers: self.pending_markers.len(), update: self.persisted.update(retried) }
     }
@@ -209,7 +217,10 @@ mod tests {
         let mut replaced = DedupTable { generation_max: 10, ..DedupTable::new(Epoch(1)) };
         (0..1_000).for_each(|fingerprint| replaced.remember(vec![fingerprint]));
         let min_kept = 10 * u128::from(GENERATIONS - 1);
-        assert!((1_000 - min_kept..1_000).all(|fingerprint| replaced.contains(fingerprint)) && !replaced.contains(1_000 - min_kept - 11));
+        assert!(
+            (1_000 - min_kept..1_000).all(|fingerprint| replaced.contains(fingerprint))
+                && !replaced.contains(1_000 - min_kept - 11)
+        );
         assert!(replaced.generations.iter().map(FingerprintSet::len).sum::<usize>() <= 10 * GENERATIONS as usize);
         for _ in 1..GENERATIONS {
             tokio::time::advance(limits::REPLACED_RETENTION / (GENERATIONS - 1)).await;

@@ -82,7 +82,9 @@ impl DedupStore {
         let Some(number) = system::dedup_entry_number(key) else { return };
         // Keep a corrupt entry as an empty one, so that it is eventually deleted. Other owners have its fingerprints
         // too.
-        let Some(mut fingerprints) = system::decode_fingerprints(hash, value) else { return self.add(number, Vec::new()) };
+        let Some(mut fingerprints) = system::decode_fingerprints(hash, value) else {
+            return self.add(number, Vec::new());
+        };
 
         if self.gap_tag.is_some() && fingerprints.pop() != self.gap_tag {
             // The entry predates the gaps, which may have swallowed the only copy of the replacing versions.
@@ -187,7 +189,10 @@ mod tests {
         dedup.release(until);
         store(&mut dedup, Vec::new());
         store(&mut dedup, Vec::new());
-        assert!(dedup.len() == 1 && dedup.contains(fingerprint(100_000)), "entries added after the proof started are kept");
+        assert!(
+            dedup.len() == 1 && dedup.contains(fingerprint(100_000)),
+            "entries added after the proof started are kept"
+        );
 
         let mut read = DedupStore::default();
         stored.iter().for_each(|(storage_key, value)| read.load(&hash, &storage_key.key, value));

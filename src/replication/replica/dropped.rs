@@ -63,7 +63,8 @@ impl Replica {
 
         let frontier_of =
             |key: &[u8]| record::namespace_of(key).and_then(|name| frontiers.get(name)).copied().unwrap_or_default();
-        let dropped = keys.iter().zip(held).map(|((key, versions), held)| dropped(versions, held.as_ref(), frontier_of(key)));
+        let dropped =
+            keys.iter().zip(held).map(|((key, versions), held)| dropped(versions, held.as_ref(), frontier_of(key)));
         let dropped = dropped.collect();
         let frontier = frontiers.values().copied().max().unwrap_or_default();
 

@@ -62,8 +62,7 @@ impl Replica {
         if self.gate.is_checking() {
             self.gate.wait_for_check(deadline).await;
             if self.gate.is_blocked_by_full_disk() {
-                let text =
-                    "storage: the disk is too full to record that this node has started; writes resume when space \
+                let text = "storage: the disk is too full to record that this node has started; writes resume when space \
                      is freed";
                 return Err(ServeError::Unavailable(text.to_owned()));
             }

@@ -140,7 +140,8 @@ impl HintBudget {
     /// Checks whether hinted handoff is about to bring the target up to date: a delivery is in progress, and there are
     /// too few hints for anti-entropy to be faster.
     pub(crate) fn is_delivering(&self, target: NodeId) -> bool {
-        let few = |counts: &HintCounts| counts.count <= limits::HINTS_BEFORE_SYNC_MAX && counts.hinted_buckets.is_empty();
+        let few =
+            |counts: &HintCounts| counts.count <= limits::HINTS_BEFORE_SYNC_MAX && counts.hinted_buckets.is_empty();
         let few = self.counts().get(&target).is_none_or(few);
         few && self.delivering().contains(&target)
     }
@@ -244,7 +245,11 @@ mod tests {
         budget.end_count(NodeId(1), HintCounts { count: 10 - 1, ..HintCounts::default() });
         assert!(!budget.is_exhausted(NodeId(1)) && budget.reserve(NodeId(1), &storage_key, 700));
         assert!(budget.is_exhausted(NodeId(1)) && !budget.reserve(NodeId(1), &storage_key, 700));
-        assert_eq!((budget.total(), budget.hinted_buckets()), (10, 1), "the excess hints collapse into one bucket hint");
+        assert_eq!(
+            (budget.total(), budget.hinted_buckets()),
+            (10, 1),
+            "the excess hints collapse into one bucket hint"
+        );
         assert!(budget.reserve(NodeId(2), &storage_key, 700), "each target has its own budget");
         budget.begin_count(NodeId(1));
         budget.end_count(NodeId(1), HintCounts::default());

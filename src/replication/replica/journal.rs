@@ -104,7 +104,11 @@ impl Journal {
             uncertain: None,
             max_watermark: Stamp::default(),
         };
-        Self { state: Mutex::new(state), changed: Notify::new(), watcher_permits: Semaphore::new(limits::KEY_WATCHERS_MAX) }
+        Self {
+            state: Mutex::new(state),
+            changed: Notify::new(),
+            watcher_permits: Semaphore::new(limits::KEY_WATCHERS_MAX),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, JournalState> {
@@ -292,8 +296,14 @@ mod tests {
         assert_eq!(keys(&page), [b"a/1", b"a/2"]);
         assert_eq!((page.next.number, page.more, page.reach), (3, false, watermark_before(EPOCH, 0, 1_000)));
         assert!(since(&journal, page.next, "a/").unwrap().entries.is_empty());
-        assert!(since(&journal, JournalOffset { journal_id: 8, number: 0 }, "").is_none(), "the offset belongs to another journal");
-        assert!(since(&journal, JournalOffset { journal_id: 7, number: 4 }, "").is_none(), "the offset is in the future");
+        assert!(
+            since(&journal, JournalOffset { journal_id: 8, number: 0 }, "").is_none(),
+            "the offset belongs to another journal"
+        );
+        assert!(
+            since(&journal, JournalOffset { journal_id: 7, number: 4 }, "").is_none(),
+            "the offset is in the future"
+        );
 
         tokio::time::advance(RETENTION * 2).await;
         write(&journal, 50, &["a/3"]);

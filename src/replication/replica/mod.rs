@@ -7,26 +7,26 @@
 //! Start with [`op`] (the operations), then read `writes` (the loop) and [`batch`] (the rules).
 
 pub(crate) mod acceptor;
-mod send_times;
 pub(crate) mod batch;
+pub(crate) mod dedup;
+mod dedup_store;
 mod dropped;
 mod errors;
 pub(crate) mod floor;
 pub(crate) mod garbage;
 mod gated;
-mod size_cache;
 pub(crate) mod hint_record;
 pub(crate) mod hints;
 pub(crate) mod in_flight;
 pub(crate) mod journal;
 pub(crate) mod last_seen_writes;
+pub(crate) mod locator;
 pub(crate) mod op;
 pub(crate) mod pace;
-pub(crate) mod locator;
 pub(crate) mod read_gate;
 mod reads;
-pub(crate) mod dedup;
-mod dedup_store;
+mod send_times;
+mod size_cache;
 mod storage;
 pub(crate) mod stored;
 pub(crate) mod system;
@@ -57,25 +57,25 @@ use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
 use crate::replication::replica::acceptor::Acceptor;
-use crate::replication::replica::send_times::SendTimes;
-pub(crate) use crate::replication::replica::errors::stopped_midway;
+use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::errors::shutting_down;
+pub(crate) use crate::replication::replica::errors::stopped_midway;
 use crate::replication::replica::floor::DotFloor;
-use crate::replication::replica::size_cache::SizeGauge;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::{Journal, JournalPage};
 use crate::replication::replica::last_seen_writes::LastSeenWrites;
+use crate::replication::replica::locator::KeyLocator;
 pub(crate) use crate::replication::replica::op::{
-    Apply, Cleanup, OverwriteCutoff, Forget, Merged, Mint, Minted, MintResult, PURGED_KEYS_MAX, Proposal, RemoveHint, OpCapacity,
-    STRIPPED_KEYS_MAX,
+    Apply, Cleanup, Forget, Merged, Mint, MintResult, Minted, OpCapacity, OverwriteCutoff, PURGED_KEYS_MAX, Proposal,
+    RemoveHint, STRIPPED_KEYS_MAX,
 };
 use crate::replication::replica::op::{Op, Purge, ReplyTo};
-use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
-use crate::replication::replica::dedup::SharedDedupTable;
+use crate::replication::replica::send_times::SendTimes;
+use crate::replication::replica::size_cache::SizeGauge;
 use crate::replication::replica::trees::Trees;
-use crate::replication::replica::walk::{WalkRange, Walk};
+use crate::replication::replica::walk::{Walk, WalkRange};
 use crate::replication::replica::writes::{QueuedWrite, Writer};
 use crate::replication::stats::Meters;
 use crate::storage::{Engine, Held, ScanPage, StorageKey, StoreError};
@@ -419,7 +419,9 @@ impl Replica {
             // The send future holds the whole write and is rarely needed, so it is boxed to keep this future small.
             match self.writes.try_send(write) {
                 Ok(()) => {}
-                Err(TrySendError::Full(write)) => Box::pin(self.writes.send(write)).await.map_err(|_| shutting_down())?,
+                Err(TrySendError::Full(write)) => {
+                    Box::pin(self.writes.send(write)).await.map_err(|_| shutting_down())?
+                }
                 Err(TrySendError::Closed(_)) => return Err(shutting_down()),
             }
             response.await.map_err(|_| stopped_midway())?

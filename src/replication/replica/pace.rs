@@ -173,7 +173,8 @@ impl Pace {
         };
 
         let sleep = worked.saturating_mul(FULL - share) / share;
-        let until = (state.sleep_ends[queue].map_or(now, |sleep_ends| sleep_ends.max(now)) + sleep).min(now + SLEEP_MAX);
+        let until =
+            (state.sleep_ends[queue].map_or(now, |sleep_ends| sleep_ends.max(now)) + sleep).min(now + SLEEP_MAX);
         state.sleep_ends[queue] = Some(until);
         until
     }
@@ -213,7 +214,8 @@ impl PaceState {
 
     /// Returns the number of requests whose kind has a baseline, and how many of those were too slow.
     fn count_slow(&self, recent: &Latencies, target: Duration) -> (u64, u64) {
-        let threshold = |kind| self.baseline.p99(kind).map(|baseline| target.min(baseline * SLOWDOWN_MAX.0 / SLOWDOWN_MAX.1));
+        let threshold =
+            |kind| self.baseline.p99(kind).map(|baseline| target.min(baseline * SLOWDOWN_MAX.0 / SLOWDOWN_MAX.1));
         let known = recent.iter().enumerate().filter_map(|(kind, recent)| Some((recent, threshold(kind)?)));
         known.fold((0, 0), |(all, slow), (recent, max)| (all + recent.count(), slow + recent.longer_than(max)))
     }

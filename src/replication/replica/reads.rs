@@ -11,7 +11,7 @@ use crate::common::limits;
 use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::op::ReplyTo;
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
-use crate::replication::stats::{StorageCall, Meters, Stage};
+use crate::replication::stats::{Meters, Stage, StorageCall};
 use crate::storage::{Engine, Held, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 

@@ -70,7 +70,11 @@ impl Replica {
                     break;
                 }
             }
-            Ok(StoreSize { keys: size.keys.saturating_sub(system_keys), system: size.system.saturating_sub(system_keys), ..size })
+            Ok(StoreSize {
+                keys: size.keys.saturating_sub(system_keys),
+                system: size.system.saturating_sub(system_keys),
+                ..size
+            })
         };
         self.size.read(env, count).await
     }

@@ -90,7 +90,9 @@ pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
             }
             Op::RemoveHint(removal, _) => {
                 let owners = removal.drop_with.iter().flatten().chain([&removal.target]);
-                storage_keys.extend(owners.flat_map(|owner| hint_record::hint_and_bucket_hint_keys(*owner, &removal.storage_key)));
+                storage_keys.extend(
+                    owners.flat_map(|owner| hint_record::hint_and_bucket_hint_keys(*owner, &removal.storage_key)),
+                );
                 &removal.storage_key
             }
         };
@@ -107,7 +109,11 @@ pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
 
 /// Decodes the values that were read. Skips the checksum, which is most of the cost, for records that were verified
 /// earlier and stayed in memory.
-pub(crate) fn decode(hash: &ClusterHash, storage_keys: &[StorageKey], stored: Vec<impl Into<Held>>) -> Vec<StoredRecord> {
+pub(crate) fn decode(
+    hash: &ClusterHash,
+    storage_keys: &[StorageKey],
+    stored: Vec<impl Into<Held>>,
+) -> Vec<StoredRecord> {
     let decode = |(storage_key, held): (&StorageKey, Held)| {
         let record = held.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);
         let state = record.map(|record| match held.is_header {
@@ -132,6 +138,7 @@ pub(crate) fn decode_one(
 /// Counts the corrupt records. Overwriting one loses the dots that this node assigned in it, so the caller must renew
 /// the epoch first.
 pub(crate) fn count_corrupt(stored: &[StoredRecord]) -> usize {
-    let count_corrupt = |stored: &&StoredRecord| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));
+    let count_corrupt =
+        |stored: &&StoredRecord| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));
     stored.iter().filter(count_corrupt).count()
 }

@@ -170,7 +170,11 @@ mod tests {
     #[test]
     fn records_round_trip_and_detect_corruption() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        let own = OwnCheckpoint { checkpoint: Checkpoint { starts: 3, start_id: 4, sequence: 5 }, epoch: Epoch(6), served: true };
+        let own = OwnCheckpoint {
+            checkpoint: Checkpoint { starts: 3, start_id: 4, sequence: 5 },
+            epoch: Epoch(6),
+            served: true,
+        };
         let stored = encode(&hash, &own);
         assert_eq!(decode::<OwnCheckpoint>(&hash, &stored), Some(own));
         for at in 0..stored.len() {

@@ -11,8 +11,8 @@ use crate::model::types::{Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
 use crate::replication::replica::Replica;
 use crate::replication::replica::system::{
-    OwnCheckpoint, self_test_key, decode, decode_frontier, encode, frontier_key, lineage_key, own_checkpoint_key, peer_checkpoint_key, peer_of_checkpoint_key,
-    peer_checkpoint_prefix,
+    OwnCheckpoint, decode, decode_frontier, encode, frontier_key, lineage_key, own_checkpoint_key, peer_checkpoint_key,
+    peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key,
 };
 use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
@@ -38,7 +38,9 @@ impl Replica {
     /// Reads the last seen checkpoints of all peers.
     pub(crate) async fn checkpoints(&self) -> Result<BTreeMap<NodeId, Checkpoint>, StoreError> {
         let mut all = BTreeMap::new();
-        let read = |(key, stored): (Bytes, Bytes)| Some((peer_of_checkpoint_key(&key)?, decode(self.locator.hash(), &stored)?));
+        let read = |(key, stored): (Bytes, Bytes)| {
+            Some((peer_of_checkpoint_key(&key)?, decode(self.locator.hash(), &stored)?))
+        };
         let mut walk = self.walk_hints(&peer_checkpoint_prefix(self.node), limits::SCAN_PAGE_MAX);
         while let Some(page) = walk.next().await? {
             all.extend(page.into_iter().filter_map(read));

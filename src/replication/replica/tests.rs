@@ -12,15 +12,15 @@ use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
-use crate::replication::replica::send_times::SendTimes;
-use crate::replication::replica::batch::{RecordChange, PlanContext, PlannedMint, OpOutcome, BatchPlan, plan};
+use crate::replication::replica::batch::{BatchPlan, OpOutcome, PlanContext, PlannedMint, RecordChange, plan};
+use crate::replication::replica::dedup::DedupTable;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::garbage::{Garbage, NEVER};
 use crate::replication::replica::op::{
-    Apply, OverwriteCutoff, KEYS_MAX, Merged, Mint, Minted, Op, RemoveHint, fitting_len,
+    Apply, KEYS_MAX, Merged, Mint, Minted, Op, OverwriteCutoff, RemoveHint, fitting_len,
 };
-use crate::replication::replica::dedup::DedupTable;
-use crate::replication::replica::stored::{PreviousRecord, HeaderOnlyRecords, count_corrupt, decode, storage_keys};
+use crate::replication::replica::send_times::SendTimes;
+use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, count_corrupt, decode, storage_keys};
 use crate::replication::replica::writes::gather;
 use crate::replication::replica::{QueuedWrite, hint_record, system};
 use crate::storage::{Held, Mutation, StorageKey, UNREADABLE};
@@ -100,7 +100,8 @@ impl TestReplica {
 
     /// Returns the hint keys for these targets.
     pub(crate) fn hint_keys(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
-        let record_key = if self.bucket_hints { hint_record::whole_bucket(storage_key.bucket) } else { storage_key.clone() };
+        let record_key =
+            if self.bucket_hints { hint_record::whole_bucket(storage_key.bucket) } else { storage_key.clone() };
         targets.iter().map(|target| hint_record::storage_key(*target, &record_key)).collect()
     }
 
@@ -110,7 +111,10 @@ impl TestReplica {
         let held = |storage_key| {
             let value = self.stored.get(storage_key).cloned();
             let header = self.headers.as_ref().and_then(|headers| headers.get(storage_key));
-            match value.clone().zip(header.filter(|_| HeaderOnlyRecords::is_allowed(ops) && !full_records.contains(storage_key))) {
+            match value
+                .clone()
+                .zip(header.filter(|_| HeaderOnlyRecords::is_allowed(ops) && !full_records.contains(storage_key)))
+            {
                 Some((value, &end)) => Held { value: Some(value.slice(..end)), is_checked: true, is_header: true },
                 None => value.into(),
             }
@@ -140,7 +144,9 @@ impl TestReplica {
     pub(crate) fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
         let mut plan = self.plan(ops, &[]);
         let before = self.digests();
-        for changed in plan.changed.iter().filter(|changed| changed.after.map(PreviousRecord::Digest) != Some(changed.before)) {
+        for changed in
+            plan.changed.iter().filter(|changed| changed.after.map(PreviousRecord::Digest) != Some(changed.before))
+        {
             self.garbage.announce(gc::TREE, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
         }
         for (mutation, &header) in std::mem::take(&mut plan.mutations).into_iter().zip(&plan.headers) {
@@ -152,7 +158,11 @@ impl TestReplica {
                 Mutation::Delete { slot: storage_key } => drop(self.stored.remove(&storage_key)),
             }
         }
-        assert_eq!(replay(before, std::mem::take(&mut plan.changed)), self.digests(), "the hash trees would diverge from the store");
+        assert_eq!(
+            replay(before, std::mem::take(&mut plan.changed)),
+            self.digests(),
+            "the hash trees would diverge from the store"
+        );
         if self.deduplicates {
             self.dedup.commit(std::mem::take(&mut plan.dedup_update));
         }
@@ -274,10 +284,10 @@ fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<RecordChange>) ->
 
 mod bucket_hints;
 mod cleanup;
+mod deduplication;
 mod gaps;
 pub(crate) mod gc;
 mod headers;
-mod deduplication;
 mod unsynced;
 mod walk;
 
@@ -365,7 +375,9 @@ fn lagging_replica_reads_peers_before_minting() {
     unknown.add(Dot { actor: Actor { node: NodeId(2), epoch: Epoch(1) }, counter: 1 });
     let cases: [(&str, Change); 2] = [
         ("the context has a version that the replica lacks", |mint, unknown| mint.seen = unknown.clone()),
-        ("the client made a write that the replica lacks", |mint, _| mint.after = vec![RequestId { client: 9, sequence: 9 }]),
+        ("the client made a write that the replica lacks", |mint, _| {
+            mint.after = vec![RequestId { client: 9, sequence: 9 }]
+        }),
     ];
     for (case, change) in cases {
         for has_read_peers in [false, true] {
@@ -374,7 +386,11 @@ fn lagging_replica_reads_peers_before_minting() {
             mint.has_read_peers = has_read_peers;
             let before = replica.state(&storage_key);
             let minted = replica.run(&[single_mint(mint)]).pop().unwrap().unwrap();
-            assert_eq!((minted.is_some(), replica.state(&storage_key) != before), (has_read_peers, has_read_peers), "{case}");
+            assert_eq!(
+                (minted.is_some(), replica.state(&storage_key) != before),
+                (has_read_peers, has_read_peers),
+                "{case}"
+            );
         }
     }
     assert!(replica.state(&storage_key).context().covers(local_dot));
@@ -560,7 +576,11 @@ fn rejected_record_does_not_fail_its_operation() {
         apply(&key("b"), &records[1], vec![hint.clone()]),
     ];
     replica.run(&[Op::Apply(applies, oneshot::channel().0)]);
-    assert!(matches!(replica.merge_results[..], [Ok(_), Err(ServeError::Invalid(_)), Ok(_)]), "{:?}", replica.merge_results);
+    assert!(
+        matches!(replica.merge_results[..], [Ok(_), Err(ServeError::Invalid(_)), Ok(_)]),
+        "{:?}",
+        replica.merge_results
+    );
     assert_eq!(replica.stored.keys().cloned().collect::<Vec<_>>(), [key("a"), key("b"), hint]);
 }
 

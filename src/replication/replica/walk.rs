@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Bucket, PartitionId};
-use crate::replication::replica::pace::Pace;
 use crate::replication::replica::locator::KeyLocator;
+use crate::replication::replica::pace::Pace;
 use crate::replication::stats::Meters;
 use crate::storage::{Engine, ScanPage, StoreError};
 

@@ -199,7 +199,11 @@ impl Meters {
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
             ("scans", "Pages scanned through this node.", &self.scans),
-            ("forwarded", "Writes forwarded to another owner because this node could not coordinate them.", &self.forwarded),
+            (
+                "forwarded",
+                "Writes forwarded to another owner because this node could not coordinate them.",
+                &self.forwarded,
+            ),
             ("quorum_failures", "Reads and writes whose quorum was not met.", &self.quorum_failures),
             (
                 "replaced_again",
@@ -258,7 +262,11 @@ impl Meters {
             ("copied_bytes", "Bytes of records fetched in ownership changes.", &self.copied_bytes),
             ("shed", "Deprecated name of cleaned_up.", &self.cleaned_up),
             ("cleaned_up", "Records deleted after an ownership change moved them to other nodes.", &self.cleaned_up),
-            ("siblings_left_out", "Reads by Redis clients that returned only the newest of several siblings.", &self.siblings_left_out),
+            (
+                "siblings_left_out",
+                "Reads by Redis clients that returned only the newest of several siblings.",
+                &self.siblings_left_out,
+            ),
             ("slow_requests", "Requests that took longer than log.slow_ms.", &self.slow_requests),
         ]
     }

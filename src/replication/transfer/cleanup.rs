@@ -20,7 +20,7 @@ use crate::replication::base::Base;
 use crate::replication::repair::sync;
 use crate::replication::replica::Cleanup;
 use crate::replication::replica::locator::Owners;
-use crate::replication::transfer::{Rebalancer, poll_interval, wait_for_change, orphans, tasks};
+use crate::replication::transfer::{Rebalancer, orphans, poll_interval, tasks, wait_for_change};
 use crate::wire::sync::TreeId;
 
 /// The delay after a round that made progress. The remaining trees were usually blocked only briefly, by another
@@ -143,7 +143,9 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
     match drop_records(rebalancer, view, tree).await {
         Ok(0) => {}
         Ok(dropped) => tracing::debug!(partition = %tree.partition, dropped, "deleted records that were handed over"),
-        Err(error) => tracing::debug!(partition = %tree.partition, error, "failed to delete records that were handed over"),
+        Err(error) => {
+            tracing::debug!(partition = %tree.partition, error, "failed to delete records that were handed over")
+        }
     }
     rebalancer.replica.current_root(tree) == Some(0)
 }

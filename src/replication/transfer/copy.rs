@@ -23,7 +23,7 @@ use crate::placement::layout::Stage;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::sync;
-use crate::replication::transfer::{Rebalancer, request_by_name, poll_interval, wait_for_change};
+use crate::replication::transfer::{Rebalancer, poll_interval, request_by_name, wait_for_change};
 use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::sync::TreeId;
@@ -45,8 +45,11 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             && view.layout().next.as_ref().is_some_and(|next| next.placement.has(&rebalancer.own_name()))
             && !rebalancer.ownership.tasks.is_copy_paused(&view);
 
-        let pause =
-            if is_due { if copy(rebalancer, &view).await { Duration::ZERO } else { RETRY_DELAY } } else { poll_interval(rebalancer) };
+        let pause = if is_due {
+            if copy(rebalancer, &view).await { Duration::ZERO } else { RETRY_DELAY }
+        } else {
+            poll_interval(rebalancer)
+        };
         rebalancer.ownership.copying.mark_idle();
         wait_for_change(rebalancer, &view, pause).await;
     }
@@ -192,7 +195,9 @@ async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[GainedTree]
                 ready.insert(owner);
             }
             Ok(_) => tracing::debug!(%name, "an owner has not confirmed the layout yet"),
-            Err(error) => tracing::debug!(%name, error = error.reason, "failed to get an owner's confirmation of the layout"),
+            Err(error) => {
+                tracing::debug!(%name, error = error.reason, "failed to get an owner's confirmation of the layout")
+            }
         }
     }
     ready
@@ -215,8 +220,15 @@ async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced
 }
 
 /// Synchronizes a tree with its ready owners. Returns whether enough of them succeeded.
-async fn fetch(rebalancer: &Arc<Rebalancer>, view: &ClusterView, target: &GainedTree, ready: &BTreeSet<NodeId>) -> bool {
-    let is_cancelled = || rebalancer.view().version() != view.version() || rebalancer.ownership.tasks.is_copy_paused(&rebalancer.view());
+async fn fetch(
+    rebalancer: &Arc<Rebalancer>,
+    view: &ClusterView,
+    target: &GainedTree,
+    ready: &BTreeSet<NodeId>,
+) -> bool {
+    let is_cancelled = || {
+        rebalancer.view().version() != view.version() || rebalancer.ownership.tasks.is_copy_paused(&rebalancer.view())
+    };
     // On a cluster's first change and after a split, the local tree must first be built from the store.
     while rebalancer.replica.current_root(target.tree).is_none() {
         if is_cancelled() {
@@ -290,7 +302,8 @@ mod tests {
                 let may_lack = before.len().saturating_sub(quorum);
                 let lacking = after.iter().filter(|owner| {
                     let wanted = wants[*owner].iter().find(|target| target.tree.partition == partition);
-                    let compared = wanted.map_or(0, |target| target.sources_needed) + usize::from(before.contains(owner));
+                    let compared =
+                        wanted.map_or(0, |target| target.sources_needed) + usize::from(before.contains(owner));
                     compared <= may_lack
                 });
                 let lacking = lacking.count().min(may_lack);

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, ChangeError, Layout};
 use crate::replication::base::Base;
-use crate::replication::transfer::propose::{VOTE_TIMEOUT, ProposeError, announce};
+use crate::replication::transfer::propose::{ProposeError, VOTE_TIMEOUT, announce};
 use crate::replication::transfer::{Rebalancer, request_by_name};
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::ServeError;
@@ -33,7 +33,9 @@ pub(super) async fn impose(
     check(&rebalancer.own_name(), change, &known, &responding)?;
     // A newer layout arrived while the members were probed, so the checks above are stale.
     if rebalancer.view().version() > known.version {
-        return Err(ChangeError::NotWithoutMajority("the layout has just changed; check it and try again".to_owned()).into());
+        return Err(
+            ChangeError::NotWithoutMajority("the layout has just changed; check it and try again".to_owned()).into()
+        );
     }
 
     let wanted = match make(&known) {
@@ -76,7 +78,9 @@ fn check(own: &NodeName, change: &Change, known: &Layout, responding: &BTreeSet<
 
     let voters: Vec<&NodeName> = known.voters().collect();
     if !voters.contains(&own) {
-        return Err(ChangeError::NotWithoutMajority(format!("{own} owns no data; use --node to choose a node that does")));
+        return Err(ChangeError::NotWithoutMajority(format!(
+            "{own} owns no data; use --node to choose a node that does"
+        )));
     }
     if responding.contains(gone) {
         return Err(ChangeError::NotWithoutMajority(format!("{gone} is responding")));
@@ -84,7 +88,8 @@ fn check(own: &NodeName, change: &Change, known: &Layout, responding: &BTreeSet<
 
     let up = voters.iter().filter(|name| responding.contains(**name)).count();
     if up * 2 > voters.len() {
-        let reason = format!("{up} of {} members are responding, which is a majority; retry without the flag", voters.len());
+        let reason =
+            format!("{up} of {} members are responding, which is a majority; retry without the flag", voters.len());
         return Err(ChangeError::NotWithoutMajority(reason));
     }
     Ok(())

@@ -47,7 +47,12 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weig
         }
 
         match propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await {
-            Ok(layout) => return tracing::info!(version = layout.version, "join accepted; this node will receive its share of the data"),
+            Ok(layout) => {
+                return tracing::info!(
+                    version = layout.version,
+                    "join accepted; this node will receive its share of the data"
+                );
+            }
             Err(error) => tracing::info!(%error, "failed to join the layout; will retry"),
         }
         pause(backoff.next(&mut rng)).await;

@@ -20,7 +20,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{Consistency, NodeId, NodeName};
 use crate::placement::layout::{self, ChangeError, Layout, LeaderView, Obstacle, Progress, Report};
 use crate::placement::view::ClusterView;
-use crate::replication::transfer::{Rebalancer, request_by_name, request_node, copy, propose};
+use crate::replication::transfer::{Rebalancer, copy, propose, request_by_name, request_node};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
 /// The polling interval during a change.
@@ -93,7 +93,8 @@ async fn refresh(rebalancer: &Arc<Rebalancer>, others: &[NodeId], is_routine: bo
         }
     }
 
-    if let Ok(LayoutReply::Show(shown)) = request_node(&rebalancer.peers, other, LayoutRequest::Show, REPORT_TIMEOUT).await
+    if let Ok(LayoutReply::Show(shown)) =
+        request_node(&rebalancer.peers, other, LayoutRequest::Show, REPORT_TIMEOUT).await
         && let Err(error) = rebalancer.adopt(shown.layout).await
     {
         tracing::warn!(node = %other, %error, "failed to adopt a member's layout");
@@ -153,10 +154,11 @@ impl Leader {
         let request = LayoutRequest::Tell(Box::new(layout.clone()));
         let members: Vec<NodeName> =
             layout.members().into_keys().filter(|name| !layout.is_dead(name)).cloned().collect();
-        let request_report = async |name: &NodeName| match request_by_name(rebalancer, name, request.clone(), REPORT_TIMEOUT).await {
-            Ok(LayoutReply::Report(report)) => Some(report),
-            _ => None,
-        };
+        let request_report =
+            async |name: &NodeName| match request_by_name(rebalancer, name, request.clone(), REPORT_TIMEOUT).await {
+                Ok(LayoutReply::Report(report)) => Some(report),
+                _ => None,
+            };
 
         let others = members.iter().filter(|name| **name != own);
         let responses = join_all(others.map(async |name| (name.clone(), request_report(name).await))).await;
@@ -170,7 +172,8 @@ impl Leader {
             let outcome = if *name == own {
                 rebalancer.confirm(version).await.map(drop).map_err(|error| error.to_string())
             } else {
-                let response = request_by_name(rebalancer, name, LayoutRequest::Confirm(version), CONFIRM_TIMEOUT).await;
+                let response =
+                    request_by_name(rebalancer, name, LayoutRequest::Confirm(version), CONFIRM_TIMEOUT).await;
                 response.map(drop).map_err(|error| error.reason)
             };
 

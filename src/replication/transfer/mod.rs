@@ -154,7 +154,9 @@ impl Rebalancer {
         };
 
         if !view.layout().voters().any(|name| *name == self.own_name()) {
-            return Err(ServeError::Forbidden("cannot vote on the layout, because it owns no data or was declared dead".to_owned()));
+            return Err(ServeError::Forbidden(
+                "cannot vote on the layout, because it owns no data or was declared dead".to_owned(),
+            ));
         }
 
         let outcome = change(&mut vote, view.layout());

@@ -136,7 +136,10 @@ mod tests {
         tracker.begin(3, (4, Epoch(1)), 9000);
         tracker.set_remaining(1);
         let progress = tracker.progress().unwrap();
-        assert_eq!((progress.total, progress.done, progress.began_ms, progress.active), (2, 1, 1000, Duration::from_secs(2)));
+        assert_eq!(
+            (progress.total, progress.done, progress.began_ms, progress.active),
+            (2, 1, 1000, Duration::from_secs(2))
+        );
         assert!(tracker.is_done(4, tree(1)) && !tracker.is_done(6, tree(1)));
         tracker.begin(3, (6, Epoch(1)), 9000);
         tracker.set_remaining(9);

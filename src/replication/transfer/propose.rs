@@ -43,7 +43,11 @@ pub(crate) enum ProposeError {
 }
 
 /// Proposes this node's own join, without the safety checks.
-pub(super) async fn join(rebalancer: &Arc<Rebalancer>, requested: &Change, deadline: Instant) -> Result<Layout, ProposeError> {
+pub(super) async fn join(
+    rebalancer: &Arc<Rebalancer>,
+    requested: &Change,
+    deadline: Instant,
+) -> Result<Layout, ProposeError> {
     change(rebalancer, requested, |known| requested.apply(known), deadline).await
 }
 
@@ -201,7 +205,10 @@ impl Attempt<'_> {
         let known = self.known;
         let request_vote = async |name: &NodeName| {
             let response = if *name == rebalancer.own_name() {
-                rebalancer.serve(request.clone(), Instant::now() + VOTE_TIMEOUT).await.map_err(|error| error.to_string())
+                rebalancer
+                    .serve(request.clone(), Instant::now() + VOTE_TIMEOUT)
+                    .await
+                    .map_err(|error| error.to_string())
             } else {
                 request_by_name(rebalancer, name, request.clone(), VOTE_TIMEOUT).await.map_err(|error| error.reason)
             };

@@ -41,7 +41,11 @@ impl Rebalancer {
 }
 
 /// Executes a requested change. An unsafe change is rejected unless the request overrides the safety checks.
-async fn execute_change(rebalancer: &Arc<Rebalancer>, order: &ChangeRequest, deadline: Instant) -> Result<Layout, ProposeError> {
+async fn execute_change(
+    rebalancer: &Arc<Rebalancer>,
+    order: &ChangeRequest,
+    deadline: Instant,
+) -> Result<Layout, ProposeError> {
     let make = |known: &Layout| {
         rebalancer.view().check_change(&order.change)?;
         if order.despite == Despite::Nothing {

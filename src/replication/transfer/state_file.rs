@@ -49,7 +49,12 @@ impl Files {
 }
 
 /// Writes one of the files and returns the write lock.
-pub(super) async fn save<T: Serialize>(file: &StateFile, value: &T, guard: WriteGuard, env: &Env) -> Result<WriteGuard, ServeError> {
+pub(super) async fn save<T: Serialize>(
+    file: &StateFile,
+    value: &T,
+    guard: WriteGuard,
+    env: &Env,
+) -> Result<WriteGuard, ServeError> {
     let failed = |error| ServeError::Unavailable(format!("failed to write {}: {error}", file.path().display()));
     file.save_value(value, guard, env).await.map_err(failed)
 }
@@ -94,7 +99,10 @@ mod tests {
         let writing = Arc::new(tokio::sync::Mutex::default());
         let env = Env::real();
         let guard = writing.clone().lock_owned().await;
-        assert!(save(&files.vote, &Vote::default(), guard, &env).now_or_never().is_none(), "the write was started and then cancelled");
+        assert!(
+            save(&files.vote, &Vote::default(), guard, &env).now_or_never().is_none(),
+            "the write was started and then cancelled"
+        );
         let _guard = writing.lock_owned().await;
         let (_, _, saved) = Files::open(Some(dir.path())).unwrap();
         assert_eq!(saved, Some(Vote::default()), "the cancelled write finished before the lock was released");

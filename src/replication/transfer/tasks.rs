@@ -7,7 +7,7 @@ use crate::common::env::millis;
 use crate::placement::layout::{Change, Layout, Stage};
 use crate::replication::base::Base;
 use crate::replication::transfer::progress::Progress;
-use crate::replication::transfer::task_file::{cleanup_id, copy_id, change_id};
+use crate::replication::transfer::task_file::{change_id, cleanup_id, copy_id};
 use crate::replication::transfer::{Rebalancer, copy};
 use crate::wire::rpc::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
@@ -177,7 +177,8 @@ pub(super) async fn cleanup_ended(rebalancer: &Rebalancer) {
     let name = rebalancer.own_name();
     let what = format!("{name} deletes the data that it no longer owns");
     let blank = task(rebalancer, cleanup_id(progress.since, &name), TaskKind::Shed, progress.since);
-    let task = Task { what, state: TaskState::Done, ended_ms: rebalancer.env.wall_ms(), ..with_progress(blank, progress) };
+    let task =
+        Task { what, state: TaskState::Done, ended_ms: rebalancer.env.wall_ms(), ..with_progress(blank, progress) };
     rebalancer.ownership.tasks.end(rebalancer, vec![task]).await;
 }
 

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use crate::replication::base::Base;
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, quorum_size, policy};
+use crate::replication::coordinate::{Coordinator, policy, quorum_size};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;

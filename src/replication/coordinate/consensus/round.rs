@@ -13,12 +13,12 @@ use crate::model::types::{Copies, NamespacePolicy, NodeId};
 use crate::model::version::{Ballot, RequestId, Siblings};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus::owners::{can_vote, majority};
-use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::consensus::votes::{Responses, Tally};
+use crate::replication::coordinate::consensus_queue::{Key, Pending};
+use crate::replication::coordinate::fanout::{Fallbacks, Replication, ReplicationOptions};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
-use crate::replication::coordinate::fanout::{Replication, Fallbacks, ReplicationOptions};
 use crate::replication::coordinate::{Coordinator, has_quorums, policy, quorum_error, timed_out};
-use crate::replication::quorum::{ReplicaFailure, PutQuorum};
+use crate::replication::quorum::{PutQuorum, ReplicaFailure};
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::replication::replica::voting::LocalRecord;
@@ -191,7 +191,12 @@ impl Round {
         self.deadline().min(Instant::now() + self.coordinator.read_hedge.max_delay(trips.max().unwrap_or_default()))
     }
 
-    fn no_quorum<T>(&self, responded: Vec<NodeId>, mut misses: Vec<ReplicaFailure>, responses: &Responses<T>) -> Failure {
+    fn no_quorum<T>(
+        &self,
+        responded: Vec<NodeId>,
+        mut misses: Vec<ReplicaFailure>,
+        responses: &Responses<T>,
+    ) -> Failure {
         misses.extend(responses.nodes().map(|node| timed_out(node, false)));
         Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], responded, &misses, false))
     }
@@ -217,7 +222,9 @@ impl Round {
             match timeout_at(until, responses.next()).await {
                 Ok(Some((node, Ok(fetched)))) if fetched == expected => agreed.push(node),
                 Ok(Some((_, Ok(_)))) => differs = true,
-                Ok(Some((node, Err(error)))) => misses.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false }),
+                Ok(Some((node, Err(error)))) => {
+                    misses.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false })
+                }
                 Ok(None) | Err(_) if differs => return Err(Failure::Conflict),
                 Ok(None) | Err(_) => return Err(self.no_quorum(agreed, misses, &responses)),
             }

@@ -76,7 +76,9 @@ impl Tally {
                 base.replica.acceptor().observe(floor);
                 self.rejected.push(node);
             }
-            Err(PeerError { reason: why, maybe_executed: maybe }) => self.misses.push(ReplicaFailure { node, reason: why, maybe_applied: maybe }),
+            Err(PeerError { reason: why, maybe_executed: maybe }) => {
+                self.misses.push(ReplicaFailure { node, reason: why, maybe_applied: maybe })
+            }
         }
         true
     }

@@ -15,8 +15,8 @@ use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::repair::gc::{HeaderScan, Mortal, grace_period, owned_trees};
 use crate::replication::repair::{Repairer, recovery, sync};
-use crate::replication::replica::pace::Priority;
 use crate::replication::replica::locator::Owners;
+use crate::replication::replica::pace::Priority;
 use crate::replication::replica::{PURGED_KEYS_MAX, storage_error};
 use crate::storage::Health;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
@@ -83,7 +83,7 @@ fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(
     if view.digest() != digest || view.layout().next.is_some() {
         return Err("the membership or the ownership is changing");
     }
-    if !repairer.replica.is_whole() {
+    if !repairer.replica.is_caught_up() {
         return Err("the node has not caught up");
     }
     // The store need not guarantee that flushed data is durable, and Redis does not. A store that restarts with less

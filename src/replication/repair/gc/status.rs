@@ -53,7 +53,7 @@ fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
     };
     let own_storage = || {
         let description = format!("{} is catching up or has an unhealthy store", repairer.own_name());
-        (!is_healthy(repairer.replica.grade())).then_some((Blocker::StorageUnhealthy, description))
+        (!is_healthy(repairer.replica.health_status())).then_some((Blocker::StorageUnhealthy, description))
     };
     let change = || {
         let description = "an ownership change is in progress".to_owned();

@@ -21,7 +21,7 @@ use crate::replication::repair::gc::round::{self, Members};
 use crate::replication::replica::garbage::NEVER;
 use crate::replication::replica::op::{Forget, Op, RemoveHint};
 use crate::replication::replica::tests::gc::TREE;
-use crate::replication::replica::tests::{TestReplica, single_mint, key};
+use crate::replication::replica::tests::{TestReplica, key, single_mint};
 use crate::replication::replica::{hint_record, system};
 use crate::storage::StorageKey;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};

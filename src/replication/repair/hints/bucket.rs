@@ -45,8 +45,13 @@ pub(super) async fn deliver(
     }
 
     let hint_digest = bucket_hint.map_or(0, |bucket_hint| bucket_hint.digest);
-    let done =
-        RemoveHint { storage_key: hint_record::whole_bucket(bucket), target, hint_digest, delivered: None, drop_with: None };
+    let done = RemoveHint {
+        storage_key: hint_record::whole_bucket(bucket),
+        target,
+        hint_digest,
+        delivered: None,
+        drop_with: None,
+    };
     repairer.replica.remove_hint(done).await.map_err(|error| error.to_string())
 }
 

@@ -50,7 +50,8 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
             let due = match counted.get(&target) {
                 None => true,
                 Some(at) => {
-                    at.elapsed() >= RECOUNT_INTERVAL && (connected || repairer.replica.hint_budget().is_exhausted(target))
+                    at.elapsed() >= RECOUNT_INTERVAL
+                        && (connected || repairer.replica.hint_budget().is_exhausted(target))
                 }
             };
 
@@ -107,7 +108,8 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
             delivering = Some(repairer.replica.hint_budget().begin_delivery(target));
         }
 
-        let is_bucket_hint = |key: &Bytes| hint_record::record_key(key).is_some_and(|of| hint_record::is_whole_bucket(&of));
+        let is_bucket_hint =
+            |key: &Bytes| hint_record::record_key(key).is_some_and(|of| hint_record::is_whole_bucket(&of));
         let (bucket_hints, hints): (Vec<_>, Vec<_>) = page.into_iter().partition(|(key, _)| is_bucket_hint(key));
         for (key, value) in bucket_hints {
             succeeded &= deliver_bucket_hint(repairer, target, &key, &value, &mut remaining).await;

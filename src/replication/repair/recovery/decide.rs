@@ -133,7 +133,12 @@ async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
 
 /// Returns the reason why the store must catch up, or `None` if it can be trusted. `lacks` is set if the store is
 /// missing a write that another member has seen in it.
-fn catch_up_reason(stored: Option<&OwnCheckpoint>, epoch_kept: bool, known: &[Checkpoint], lacks: bool) -> Option<&'static str> {
+fn catch_up_reason(
+    stored: Option<&OwnCheckpoint>,
+    epoch_kept: bool,
+    known: &[Checkpoint],
+    lacks: bool,
+) -> Option<&'static str> {
     match stored {
         // If no member has seen this node, this is its first start. A lost store may have accepted writes before it
         // sent its first checkpoint, so those writes count as evidence too.
@@ -187,7 +192,12 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
         sequence: 0,
     };
 
-    store_startup_checkpoint(base, OwnCheckpoint { checkpoint: own, epoch, served: reason.is_none() }, reason.is_none()).await?;
+    store_startup_checkpoint(
+        base,
+        OwnCheckpoint { checkpoint: own, epoch, served: reason.is_none() },
+        reason.is_none(),
+    )
+    .await?;
     match reason {
         None => base.replica.gate().enter(RecoveryPhase::Serving, epoch, own),
         Some(reason) => {

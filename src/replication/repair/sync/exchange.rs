@@ -25,8 +25,8 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
 use crate::replication::repair::sync::records::{LeafRange, walk};
 use crate::replication::replica::Apply;
-use crate::replication::replica::pace::Priority;
 use crate::replication::replica::locator::key_ref;
+use crate::replication::replica::pace::Priority;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError};
@@ -288,7 +288,8 @@ impl Exchange<'_> {
 
         let own = own.into_iter().filter(|own| wanted.contains(&own.tree_key));
         let own = own.filter(|own| covered.as_ref().is_none_or(|covered| own.key <= *covered));
-        let own = own.filter_map(|own| Some((self.repairer.locator.storage_key_in(tree.partition, own.key)?, own.size)));
+        let own =
+            own.filter_map(|own| Some((self.repairer.locator.storage_key_in(tree.partition, own.key)?, own.size)));
 
         let mut sent = 0;
         // Batch by the sizes seen during the scan, so that only about one message of records is read at a time.

@@ -52,7 +52,10 @@ fn bucket_hint_covers_all_records_and_survives_renewal() {
     let hint_digest = replica.bucket_hint_digest(OWNERS[0]).unwrap();
     replica.mint(&key("a"), &OWNERS[..1]);
     replica.remove_bucket_hint(OWNERS[0], hint_digest);
-    assert!(replica.bucket_hint_digest(OWNERS[0]).is_some_and(|renewed| renewed != hint_digest), "a write was forgotten");
+    assert!(
+        replica.bucket_hint_digest(OWNERS[0]).is_some_and(|renewed| renewed != hint_digest),
+        "a write was forgotten"
+    );
     replica.remove_bucket_hint(OWNERS[0], replica.bucket_hint_digest(OWNERS[0]).unwrap());
     assert_eq!(replica.bucket_hint_digest(OWNERS[0]), None);
 }
@@ -207,7 +210,11 @@ impl World {
         let Some(mut walk) = self.walk.take() else {
             self.turn = 1 - self.turn;
             let hint_digest = self.fallback.bucket_hint_digest(OWNERS[self.turn]);
-            self.walk = hint_digest.map(|hint_digest| BucketDelivery { to: self.turn, hint_digest, remaining: self.fallback.keys() });
+            self.walk = hint_digest.map(|hint_digest| BucketDelivery {
+                to: self.turn,
+                hint_digest,
+                remaining: self.fallback.keys(),
+            });
             return;
         };
         let Some(storage_key) = walk.remaining.pop() else {

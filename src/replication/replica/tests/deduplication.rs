@@ -214,8 +214,9 @@ impl World {
         }
         let Ok(Some(minted)) = minted else { return };
         let write = attempt.request.sequence;
-        self.has_violation |=
-            attempt.is_retry && self.replaced.contains(&write) && visible_writes(&self.nodes[at].state(&storage_key())).contains(&write);
+        self.has_violation |= attempt.is_retry
+            && self.replaced.contains(&write)
+            && visible_writes(&self.nodes[at].state(&storage_key())).contains(&write);
 
         let missed = self.apply(first, &minted.record);
         let mut record = minted.record.clone();
@@ -232,7 +233,8 @@ impl World {
             self.apply(at, &record);
             self.apply(first, &record);
         }
-        let visible: Vec<_> = self.nodes.iter().map(|node| node.try_state(&storage_key()).as_ref().map(visible_writes)).collect();
+        let visible: Vec<_> =
+            self.nodes.iter().map(|node| node.try_state(&storage_key()).as_ref().map(visible_writes)).collect();
         self.log.push(format!(
             "n{at} coordinated {}{}{}, which {}: the replicas now hold {visible:?}",
             attempt.request.sequence,
@@ -336,7 +338,9 @@ impl World {
     fn is_correct(&mut self) -> bool {
         let saw_replaced = self.saw_replaced && self.restarts && self.few_retries;
         self.converge();
-        !saw_replaced && !self.has_violation && self.nodes.iter().all(|node| visible_writes(&node.state(&storage_key())) == self.live)
+        !saw_replaced
+            && !self.has_violation
+            && self.nodes.iter().all(|node| visible_writes(&node.state(&storage_key())) == self.live)
     }
 
     /// Releases deduplication entries, as the repair job does.
@@ -393,10 +397,22 @@ fn delayed_duplicates_have_no_effect() {
 
 #[test]
 fn injected_bugs_are_detected() {
-    use Bug::{NoSendTimes, ShortMemory, NoMergeOfMissed, NoRetryMarkers, NoFinalRetry, EarlyRelease, NoPeerCheck, NoPersistence};
-    let undetected = [NoRetryMarkers, ShortMemory, NoPeerCheck, NoSendTimes, NoMergeOfMissed, NoPersistence, NoFinalRetry, EarlyRelease]
-        .into_iter()
-        .filter(|bug| (0..BUG_SEEDS).all(|seed| run_history(seed, *bug).0));
+    use Bug::{
+        EarlyRelease, NoFinalRetry, NoMergeOfMissed, NoPeerCheck, NoPersistence, NoRetryMarkers, NoSendTimes,
+        ShortMemory,
+    };
+    let undetected = [
+        NoRetryMarkers,
+        ShortMemory,
+        NoPeerCheck,
+        NoSendTimes,
+        NoMergeOfMissed,
+        NoPersistence,
+        NoFinalRetry,
+        EarlyRelease,
+    ]
+    .into_iter()
+    .filter(|bug| (0..BUG_SEEDS).all(|seed| run_history(seed, *bug).0));
     assert_eq!(undetected.collect::<Vec<_>>(), [], "these injected bugs were not detected");
 }
 

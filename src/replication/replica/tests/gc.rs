@@ -98,7 +98,7 @@ fn strip_and_purge_need_only_headers() {
     replica.wall_ms = 50;
 
     assert!(replica.strip(&stripped, 50) && replica.purge(&purged));
-    assert_eq!(replica.read_whole, 0);
+    assert_eq!(replica.full_reads, 0);
     assert_eq!(Some(&replica.stored[&stripped]), record::strip(&replica.hash, &stripped.key, &original).as_ref());
 }
 

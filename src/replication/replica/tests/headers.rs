@@ -59,7 +59,8 @@ fn op(replica: &mut TestReplica, other: &TestReplica, storage_key: &StorageKey, 
 }
 
 fn batches() -> impl Strategy<Value = Vec<(bool, Vec<(bool, Action)>)>> {
-    let action = prop::sample::select(&[Action::Overwrite, Action::Sibling, Action::Delete, Action::Repeat, Action::Merge]);
+    let action =
+        prop::sample::select(&[Action::Overwrite, Action::Sibling, Action::Delete, Action::Repeat, Action::Merge]);
     prop::collection::vec((any::<bool>(), prop::collection::vec((any::<bool>(), action), 1..4)), 1..12)
 }
 

@@ -48,7 +48,10 @@ pub(crate) fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
     let saved = trees.with(|forest| SavedTrees {
         epoch: forest.epoch(),
         copies,
-        partitions: forest.known().map(|(partition, trees)| (partition, trees.iter().map(to_saved).collect())).collect(),
+        partitions: forest
+            .known()
+            .map(|(partition, trees)| (partition, trees.iter().map(to_saved).collect()))
+            .collect(),
     });
 
     let body = postcard::to_stdvec(&saved).map_err(io::Error::other)?;
