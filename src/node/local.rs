@@ -140,8 +140,8 @@ impl Local {
         }
     }
 
-    /// Runs a command as a read and a conditional write, which the owners of an older release can decide during a rolling
-    /// upgrade.
+    /// Runs a command as a read and a conditional write, which the owners of an older release can decide during a
+    /// rolling upgrade.
     async fn execute_on_old_owners(
         &self,
         principal: &Principal,

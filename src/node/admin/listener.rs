@@ -120,7 +120,7 @@ async fn serve(stream: TcpStream, state: AdminState) {
         let state = state.clone();
         async move {
             let accepts_html = routes::accepts_html(request.headers());
-            let response = answer::handle(request.method(), request.uri().path(), accepts_html, &state).await;
+            let response = routes::handle(request.method(), request.uri().path(), accepts_html, &state).await;
             Ok::<_, Infallible>(response.map(body))
         }
     });

@@ -94,7 +94,8 @@ impl Queues {
         self.waiting.lock()
     }
 
-    /// Queues an operation behind a running proposer. If none runs, returns the operation, and the caller must start one.
+    /// Queues an operation behind a running proposer. If none runs, returns the operation, and the caller must start
+    /// one.
     pub(super) fn push(&self, key: &Key, pending: Pending) -> Option<Pending> {
         match self.waiting().entry(key.location.storage_key.clone()) {
             Entry::Occupied(queue) => {

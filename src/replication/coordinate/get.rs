@@ -1,8 +1,8 @@
 //! Coordinates a get. It requests the record from the nearest replica and digests from R − 1 others. If they differ, it
 //! fetches and merges their records, and writes the result back to the stale replicas (read repair).
 //!
-//! A linearizable read also needs each replica to confirm its record. If the replicas differ or do not confirm, the read
-//! is submitted to [`consensus`] instead.
+//! A linearizable read also needs each replica to confirm its record. If the replicas differ or do not confirm, the
+//! read is submitted to [`consensus`] instead.
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -5,8 +5,8 @@
 //! another cluster are never mistaken for known ones, even if the node names are the same.
 //!
 //! A value that was deleted after the backup is superseded by its tombstone. If the tombstone has been collected, the
-//! owners report that (see `replica::query_collected`), which works only for records from this cluster. The request counts as
-//! in-flight work, so no tombstone is collected between that query and the end of the merge.
+//! owners report that (see `replica::query_collected`), which works only for records from this cluster. The request
+//! counts as in-flight work, so no tombstone is collected between that query and the end of the merge.
 //!
 //! Owners that are down receive the records through anti-entropy.
 

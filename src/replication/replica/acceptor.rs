@@ -216,8 +216,8 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Votes on a proposal that skipped phase 1. It passes if this owner could first accept the base and then promise the
-    /// ballot.
+    /// Votes on a proposal that skipped phase 1. It passes if this owner could first accept the base and then promise
+    /// the ballot.
     pub(super) fn accept_unprepared(
         &self,
         key: &StorageKey,

@@ -116,8 +116,8 @@ pub(crate) struct BatchPlan {
 }
 
 impl BatchPlan {
-    /// Returns the keys that the batch writes, without those that it drops. The flag is set if watchers must be notified
-    /// in any case: the record replaces another one, or is a new proposal.
+    /// Returns the keys that the batch writes, without those that it drops. The flag is set if watchers must be
+    /// notified in any case: the record replaces another one, or is a new proposal.
     pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
         let written = self.entries.iter().filter(|(_, entry)| entry.dirty && !entry.drop && !entry.is_only_stripped());
         written.map(|(storage_key, entry)| (storage_key, entry.before != PreviousRecord::Absent || entry.is_accepted))
@@ -598,7 +598,8 @@ impl Planner<'_, '_> {
             _ => (incoming, None),
         };
         let is_intact = entry.before != PreviousRecord::Unreadable;
-        // A delayed duplicate has a dot that is new here. A known dot returns only if the proposal that replaced it lost.
+        // A delayed duplicate has a dot that is new here. A known dot returns only if the proposal that replaced it
+        // lost.
         let is_new = |version: &Version| entry.state.as_ref().is_none_or(|local| !local.context().covers(version.dot));
         let deduplicated = state.forget_replaced(|version| {
             is_intact && is_new(version) && dedup.was_replaced(hash, &apply.storage_key, version.request)

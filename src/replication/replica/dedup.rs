@@ -123,7 +123,7 @@ impl DedupTable {
     /// Checks whether this request was replaced here by a version that has not been lost since.
     pub(crate) fn was_replaced(&self, hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> bool {
         self.contains(dedup_store::fingerprint(hash, storage_key, request))
-            && !self.persisted.contains(sent_twice::corruption_marker(hash, storage_key))
+            && !self.persisted.contains(dedup_store::corruption_marker(hash, storage_key))
     }
 
     /// Checks whether the table describes this epoch. After an epoch change the store may have lost data.

@@ -97,7 +97,8 @@ fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = 
 /// Returns the versions that were collected, given this owner's record. An unreadable record (`None`) proves nothing.
 fn dropped(versions: &[(Dot, Stamp)], held: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
     let Some(held) = held else { return Vec::new() };
-    // A value that is proposed again keeps its stamp. So any ballot here shows that the key's proposals were not dropped.
+    // A value that is proposed again keeps its stamp. So any ballot here shows that the key's proposals were not
+    // dropped.
     let is_known =
         |dot: Dot| held.context().covers(dot) || dot.actor == Actor::REGISTER && held.ballot() > Ballot::NONE;
     let is_collected = |(dot, stamp): &&(Dot, Stamp)| *stamp <= frontier && !is_known(*dot);

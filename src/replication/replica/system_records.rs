@@ -1,4 +1,4 @@
-//! Reads and writes a node's system records. [`read_system_record`](crate::replication::replica::system) defines their keys and
+//! Reads and writes a node's system records. [`system`](super::system) defines their keys and
 //! encoding.
 
 use std::collections::BTreeMap;

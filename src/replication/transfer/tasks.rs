@@ -1,7 +1,7 @@
 //! Presents ownership changes as tasks that administrators can list, pause and resume.
 //!
 //! `task_file` stores the paused and recently finished tasks. The progress of running tasks is derived from
-//! [`Work`](crate::replication::transfer::progress::ProgressTracker) and the layout.
+//! [`ProgressTracker`](super::progress::ProgressTracker) and the layout.
 
 use crate::common::env::millis;
 use crate::placement::layout::{Change, Layout, Stage};

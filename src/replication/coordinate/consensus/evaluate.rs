@@ -1,4 +1,5 @@
-//! Applies a batch of operations to the state of a key. This is a pure function, which a proposer may run several times.
+//! Applies a batch of operations to the state of a key. This is a pure function, which a proposer may run several
+//! times.
 
 use bytes::Bytes;
 

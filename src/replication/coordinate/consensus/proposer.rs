@@ -31,8 +31,8 @@ const FAST_RETRIES: u32 = 2;
 /// The range of the longest pause before another round. Within it, the pause follows the duration of a round.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The most steps by which a prepare raises the ballot. A random step overtakes a proposer that runs one fast round after
-/// another, and breaks ties.
+/// The most steps by which a prepare raises the ballot. A random step overtakes a proposer that runs one fast round
+/// after another, and breaks ties.
 const BALLOT_STEPS_MAX: u64 = 1024;
 
 /// Submits an operation, and calls its responder when it is decided.
@@ -447,7 +447,8 @@ impl Batch<'_> {
         }
     }
 
-    /// Returns the outcomes of an earlier attempt if that attempt is part of the base, and else evaluates the batch again.
+    /// Returns the outcomes of an earlier attempt if that attempt is part of the base, and else evaluates the batch
+    /// again.
     fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
         if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
             return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });
@@ -467,7 +468,8 @@ impl Batch<'_> {
         }))
     }
 
-    /// Lets an overwrite replace a corrupt record that has no other copy to be repaired from. Otherwise returns `error`.
+    /// Lets an overwrite replace a corrupt record that has no other copy to be repaired from. Otherwise returns
+    /// `error`.
     async fn overwrite_sole_copy(
         &mut self,
         round: &Round,

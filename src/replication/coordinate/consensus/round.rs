@@ -307,8 +307,8 @@ impl Round {
         let apply = Apply { storage_key: key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
         let local = Some(Proposal { apply, state, base, unprepared: None });
         let mut proposed = Proposed { ballot, record, origin, tally, local };
-        // Without phase 1 the base may be stale, and a proposal on a stale base must not be stored anywhere. So this node
-        // waits for another owner to accept it, unless this node is a majority by itself.
+        // Without phase 1 the base may be stale, and a proposal on a stale base must not be stored anywhere. So this
+        // node waits for another owner to accept it, unless this node is a majority by itself.
         if is_prepared || self.is_majority(|node| node == coordinator.id) {
             self.vote_locally(&mut proposed);
         }

@@ -142,16 +142,16 @@ async fn deliver_bucket_hint(
 ) -> bool {
     let Some(StorageKey { bucket, .. }) = hint_record::record_key(key) else { return true };
     let bucket_hint = HintRecord::decode(value);
-    let made_ms = bucket_hint.map_or(0, |bucket_hint| bucket_hint.created_ms);
+    let created_ms = bucket_hint.map_or(0, |bucket_hint| bucket_hint.created_ms);
     if !can_deliver(repairer, target) {
-        remaining.add_bucket_hint(bucket, made_ms);
+        remaining.add_bucket_hint(bucket, created_ms);
         return true;
     }
 
     let delivered = bucket::deliver(repairer, target, bucket, bucket_hint).await;
     if let Err(why) = &delivered {
         tracing::debug!(%target, %bucket, why, "failed to deliver a bucket hint completely; will retry");
-        remaining.add_bucket_hint(bucket, made_ms);
+        remaining.add_bucket_hint(bucket, created_ms);
     }
     delivered.is_ok()
 }
@@ -178,7 +178,7 @@ async fn deliver_hints(
 
     // A partly delivered page counts in full, because the outcomes of individual hints are not tracked.
     if done.delivered < count {
-        hints.into_iter().for_each(|(bytes, made_ms)| remaining.add(bytes, made_ms));
+        hints.into_iter().for_each(|(bytes, created_ms)| remaining.add(bytes, made_ms));
     }
     done.failed == 0 || done.delivered > 0
 }
