@@ -72,6 +72,7 @@ impl Pair {
             path: dir.join(index.to_string()),
             durability: Durability::EveryBatch,
             cache_bytes: 64 << 20,
+            memory_probe: None,
         };
         let hash = ClusterHash::new(&cluster.info.cluster);
         Self { cluster, hash, stores: [store(0), store(1)], records, different }

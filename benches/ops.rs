@@ -72,7 +72,12 @@ fn main() {
     let store = |index: usize| match cache_mib {
         Some(mib) => {
             let path = dir.path().join(index.to_string());
-            StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: mib << 20 }
+            StoreConfig::Embedded {
+                path,
+                durability: Durability::EveryBatch,
+                cache_bytes: mib << 20,
+                memory_probe: None,
+            }
         }
         None => StoreConfig::Memory,
     };

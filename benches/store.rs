@@ -34,7 +34,12 @@ async fn run(cache_mib: usize, records: u64) {
     ];
     for (name, durability) in durabilities {
         let dir = tempfile::tempdir().expect("a directory");
-        let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability, cache_bytes: cache_mib << 20 };
+        let config = StoreConfig::Embedded {
+            path: dir.path().to_owned(),
+            durability,
+            cache_bytes: cache_mib << 20,
+            memory_probe: None,
+        };
         measure(name, &config, records, None).await;
     }
     let dir = tempfile::tempdir().expect("a directory");
@@ -90,14 +95,15 @@ async fn measure(name: &str, config: &StoreConfig, records: u64, server: Option<
             server_cpu.map_or("-".to_owned(), |us| format!("{:.2}", per_record(us)))
         );
     }
-    if let StoreConfig::Embedded { path, durability, cache_bytes } = config {
+    if let StoreConfig::Embedded { path, durability, cache_bytes, .. } = config {
         // A copy of the files of an open store is equivalent to what a process crash leaves.
         let copy = tempfile::tempdir().expect("a directory");
         let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(path).arg(copy.path()).status();
         assert!(copied.expect("failed to run cp").success());
         let path = copy.path().join(path.file_name().expect("a directory"));
         let bytes = disk_usage(&path);
-        let config = StoreConfig::Embedded { path, durability: *durability, cache_bytes: *cache_bytes };
+        let config =
+            StoreConfig::Embedded { path, durability: *durability, cache_bytes: *cache_bytes, memory_probe: None };
         let wall = Instant::now();
         let (copied, _) = Engine::open(&config, &identity, &Env::real()).await.expect("the copy opens");
         let elapsed = wall.elapsed();

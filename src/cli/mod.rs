@@ -4,6 +4,7 @@
 //! anyhow::Result<()>`. To add a subcommand, write such a module and add it to `Command` and to the `match` in
 //! [`Cli::run`]. Subcommands print results through [`Output`] and return errors instead of exiting the process.
 
+mod accept_loss;
 mod backup;
 mod batch;
 mod bench;
@@ -120,6 +121,8 @@ enum Command {
     Tasks(tasks::Args),
     /// Run anti-entropy now: compare replicas and repair differences.
     Repair(repair::Args),
+    /// Let a node serve reads again after it has lost records that no other replica has.
+    AcceptLoss(accept_loss::Args),
     /// Show pending hints, or wait until they are delivered.
     Hints(hints::Args),
     /// Show the owners of a key, or how evenly partitions are distributed.
@@ -225,6 +228,7 @@ impl Cli {
             Command::LogLevel(args) => args.run(&context),
             Command::Tasks(args) => args.run(&context),
             Command::Repair(args) => args.run(&context),
+            Command::AcceptLoss(args) => args.run(&context),
             Command::Hints(args) => args.run(&context),
             Command::Ring(args) => args.run(&context),
             Command::Key(args) => args.run(&context),

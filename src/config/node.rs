@@ -88,6 +88,13 @@ pub struct Advertise {
     pub gossip: Option<HostPort>,
 }
 
+impl NodeConfig {
+    /// Returns the directory of the embedded store.
+    pub fn store_dir(&self) -> PathBuf {
+        self.data_dir.join("store")
+    }
+}
+
 /// The storage configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
@@ -97,6 +104,8 @@ pub struct StorageConfig {
     pub durability: Durability,
     /// The size of the embedded engine's cache, in bytes.
     pub cache_bytes: usize,
+    /// The configured memory limit of the process, in bytes.
+    pub memory_limit: Option<u64>,
 }
 
 /// The choice of storage engine.
@@ -476,7 +485,8 @@ fn storage(merged: &mut MergedSettings) -> Option<StorageConfig> {
         _ => Durability::EveryBatch,
     };
     let cache_bytes = usize::try_from(merged.number("storage.cache_mib")).ok()?.checked_mul(1 << 20);
-    Some(StorageConfig { engine, durability, cache_bytes: cache_bytes? })
+    let memory_limit = Some(merged.number("storage.memory_limit_mib") << 20).filter(|bytes| *bytes > 0);
+    Some(StorageConfig { engine, durability, cache_bytes: cache_bytes?, memory_limit })
 }
 
 fn namespaces(merged: &mut MergedSettings) -> BTreeMap<Namespace, NamespacePolicy> {

@@ -123,14 +123,21 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
         Durability::Interval(interval) => storage::Durability::Interval(interval),
         Durability::EveryBatch => storage::Durability::EveryBatch,
     };
+    let memory_probe = storage::MemoryProbe::system(storage.memory_limit);
     Ok(match &storage.engine {
         EngineConfig::Memory => StoreConfig::Memory,
-        EngineConfig::Embedded => {
-            StoreConfig::Embedded { path: config.data_dir.join("store"), durability, cache_bytes: storage.cache_bytes }
-        }
+        EngineConfig::Embedded => StoreConfig::Embedded {
+            path: config.store_dir(),
+            durability,
+            cache_bytes: storage.cache_bytes,
+            memory_probe: Some(memory_probe),
+        },
         EngineConfig::Redis(redis) => {
             let (password, tls) = redis_secrets(redis)?;
             let redis_config = redis.clone();
+            // The data is in the Redis server, so only the cache has to fit within the memory limit.
+            let cache_max =
+                memory_probe.measure().and_then(|usage| usize::try_from(usage.limit / 4).ok()).unwrap_or(usize::MAX);
             StoreConfig::Redis(storage::RedisConfig {
                 username: redis.username.clone(),
                 password,
@@ -139,7 +146,7 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
                 secrets: Some(RedisSecrets(Arc::new(move || redis_secrets(&redis_config)))),
                 connect_timeout: redis.connect_timeout,
                 response_timeout: redis.response_timeout,
-                cache_bytes: storage.cache_bytes,
+                cache_bytes: storage.cache_bytes.min(cache_max),
                 key_prefix: redis.prefix.clone(),
                 ..storage::RedisConfig::new(redis.endpoint.to_string(), config.data_dir.join("redis.state"))
             })

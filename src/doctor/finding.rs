@@ -37,6 +37,10 @@ pub enum Kind {
     StorageUnhealthy,
     /// A disk is almost full.
     DiskAlmostFull,
+    /// A store has lost records that are neither repaired nor accepted.
+    RecordsLost,
+    /// A node is close to its memory limit.
+    MemoryLow,
     /// A Redis server may lose data.
     RedisLosesData,
     /// A certificate has expired or will expire soon.
@@ -58,7 +62,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 18] = [
         Self::MemberDown,
         Self::MemberFlaps,
         Self::AddressUnreachable,
@@ -66,6 +70,8 @@ impl Kind {
         Self::NotReady,
         Self::StorageUnhealthy,
         Self::DiskAlmostFull,
+        Self::RecordsLost,
+        Self::MemoryLow,
         Self::RedisLosesData,
         Self::CertificateExpiry,
         Self::ClockSkew,
@@ -87,6 +93,8 @@ impl Kind {
             Self::NotReady => "not_ready",
             Self::StorageUnhealthy => "storage_fails",
             Self::DiskAlmostFull => "disk_fills",
+            Self::RecordsLost => "records_lost",
+            Self::MemoryLow => "memory_low",
             Self::RedisLosesData => "redis_loses_data",
             Self::CertificateExpiry => "certificate_ends",
             Self::ClockSkew => "clock_wrong",

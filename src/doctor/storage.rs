@@ -1,9 +1,9 @@
-//! Detects failing storage, risks of data loss, low disk space and low open file limits.
+//! Detects failing storage, risks of data loss, low memory, low disk space and low open file limits.
 
 use crate::common::limits;
 use crate::common::meter::quantity::bytes;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
-use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageState};
+use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.
 const FREE_LOW: u64 = 10;
@@ -43,8 +43,20 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
         findings.push(finding(Kind::StorageUnhealthy, Severity::Critical, summary, evidence, remedy.to_owned()));
     }
     for (risk, remedy) in risks {
-        let summary = format!("the Redis server of {node} may lose data");
-        findings.push(finding(Kind::RedisLosesData, Severity::Warning, summary, risk.clone(), remedy.clone()));
+        let (alert, evidence) = StorageAlert::decode(risk).unzip();
+        let (kind, severity, summary) = match alert {
+            Some(StorageAlert::MemoryLow) => {
+                (Kind::MemoryLow, Severity::Warning, format!("{node} is close to its memory limit"))
+            }
+            Some(StorageAlert::OutOfMemory) => {
+                (Kind::MemoryLow, Severity::Critical, format!("{node} is out of memory and rejects new keys"))
+            }
+            Some(StorageAlert::RecordsLost) => {
+                (Kind::RecordsLost, Severity::Critical, format!("{node} has lost records and serves no reads"))
+            }
+            None => (Kind::RedisLosesData, Severity::Warning, format!("the Redis server of {node} may lose data")),
+        };
+        findings.push(finding(kind, severity, summary, evidence.unwrap_or(risk).to_owned(), remedy.clone()));
     }
     if let Some((severity, space)) = checkup.disk.and_then(low_space) {
         let evidence =

@@ -408,3 +408,17 @@ fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
     assert_eq!(finding.summary, "tombstones cannot be removed: n3 is down");
     assert!(finding.evidence.ends_with("70 on n1 and 80 on n2"), "{}", finding.evidence);
 }
+
+#[test]
+fn storage_alerts_have_their_own_findings() {
+    use crate::wire::examine::StorageAlert;
+
+    for (alert, expected) in [
+        (StorageAlert::MemoryLow, (Kind::MemoryLow, Severity::Warning)),
+        (StorageAlert::OutOfMemory, (Kind::MemoryLow, Severity::Critical)),
+        (StorageAlert::RecordsLost, (Kind::RecordsLost, Severity::Critical)),
+    ] {
+        let finding = single_finding(|checkup| checkup.storage.risks.push((alert.encode("details"), "fix".to_owned())));
+        assert_eq!(((finding.kind, finding.severity), finding.evidence.as_str()), (expected, "details"));
+    }
+}

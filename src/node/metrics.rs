@@ -21,6 +21,7 @@ use crate::placement::layout::Stage as LayoutStage;
 use crate::replication::base::Base;
 use crate::replication::repair::gc::{self, Blocker};
 use crate::replication::stats::{Meters, RequestOutcome, Stage, StorageCall};
+use crate::storage::MemoryReport;
 use crate::wire::gossip::MemberState;
 use crate::wire::properties::RequestKind;
 use crate::wire::status::ProcessUsage;
@@ -135,6 +136,10 @@ async fn storage(base: &Base) -> Vec<Family> {
     let rebuilds = Family::counter("dynamomini_storage_rebuilds_total", help, 0);
     let mut families = vec![durations, errors, health, rebuilds];
 
+    let help = "1 while the store has lost records that are neither repaired nor accepted.";
+    families.push(Family::gauge("dynamomini_storage_records_lost", help, u64::from(base.replica.has_lost_records())));
+    families.extend(base.replica.memory_report().into_iter().flat_map(memory));
+
     if let Some(size) = base.replica.size(&base.env).await {
         let help = "Records in the store, including tombstones and hints. An estimate for large stores.";
         families.push(Family::gauge("dynamomini_storage_keys", help, size.keys));
@@ -143,6 +148,23 @@ async fn storage(base: &Base) -> Vec<Family> {
             "Size of the store, as reported by the storage engine.",
             size.bytes,
         ));
+    }
+    families
+}
+
+/// Returns the memory metrics of the embedded engine.
+fn memory(report: MemoryReport) -> Vec<Family> {
+    let help = "0 if memory suffices, 1 if usage is close to the limit, 2 if new keys are rejected.";
+    let mut families = vec![
+        Family::gauge("dynamomini_memory_pressure", help, report.pressure as u64),
+        Family::gauge("dynamomini_storage_index_bytes", "Estimated memory of the key index.", report.index_bytes),
+        Family::gauge("dynamomini_storage_cache_bytes", "Memory of the value cache.", report.cache_bytes),
+    ];
+    if let Some(usage) = report.usage {
+        let help = "Anonymous resident memory of the process, at the last measurement.";
+        families.push(Family::gauge("dynamomini_memory_used_bytes", help, usage.used));
+        let help = "The smallest of storage.memory_limit_mib, the cgroup limit and the physical memory.";
+        families.push(Family::gauge("dynamomini_memory_limit_bytes", help, usage.limit));
     }
     families
 }

@@ -24,6 +24,11 @@ const OVERHEAD: usize = 112;
 const ALLOCATION_STEP: usize = 64;
 /// The number of hash tables. Sharding keeps each resize short.
 const TABLES: usize = 64;
+/// The most entries that get a second chance in one eviction pass. Without a limit, a pass over a cache in which every
+/// entry has been read would visit all of them.
+const SECOND_CHANCES_MAX: usize = 64;
+/// The bytes that [`Cache::shrink_step`] evicts at a time.
+const SHRINK_STEP: usize = 256 * 1024;
 
 #[derive(Debug)]
 pub(super) struct Cache {
@@ -57,20 +62,36 @@ impl Cache {
         Self { hasher: RandomState::new(), tables, queue: VecDeque::new(), bytes: 0, bytes_max }
     }
 
+    /// Returns the bytes in use.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the capacity. Any excess is evicted gradually, by later inserts and by [`Self::shrink_step`].
+    pub(super) fn set_capacity(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+    }
+
+    /// Evicts a bounded part of the excess over the capacity. Returns whether some excess remains.
+    pub(super) fn shrink_step(&mut self) -> bool {
+        self.evict(SHRINK_STEP, None);
+        self.bytes > self.bytes_max
+    }
+
     pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
         let hash = self.hasher.hash_one((bucket.0, key));
-        let record = self.tables[table(hash)].get(&hash)?;
-        if !record.is_valid || record.bucket != bucket || record.bytes[..record.key_end as usize] != *key {
+        let entry = self.tables[table(hash)].get(&hash)?;
+        if !entry.is_valid || entry.bucket != bucket || entry.bytes[..entry.key_end as usize] != *key {
             return None;
         }
 
-        if !record.was_read.load(Ordering::Relaxed) {
-            record.was_read.store(true, Ordering::Relaxed);
+        if !entry.was_read.load(Ordering::Relaxed) {
+            entry.was_read.store(true, Ordering::Relaxed);
         }
-        let mut value = Bytes::from_owner(record.bytes.clone());
-        value.truncate(record.value_end as usize);
+        let mut value = Bytes::from_owner(entry.bytes.clone());
+        value.truncate(entry.value_end as usize);
         value.advance(key.len());
-        Some(Held { value: Some(value), is_checked: record.is_checked, is_header: false })
+        Some(Held { value: Some(value), is_checked: entry.is_checked, is_header: false })
     }
 
     /// Inserts or replaces a value. A value that is too large to cache invalidates the previous one.
@@ -79,7 +100,10 @@ impl Cache {
         let capacity = length.next_multiple_of(ALLOCATION_STEP);
         let fits = value.len() <= limits::STORE_CACHED_VALUE_MAX && capacity + OVERHEAD <= self.bytes_max;
         let ends = u32::try_from(key.len()).ok().zip(u32::try_from(length).ok());
-        let Some((key_end, value_end)) = ends.filter(|_| fits) else { return self.invalidate(bucket, key) };
+        let Some((key_end, value_end)) = ends.filter(|_| fits) else {
+            self.invalidate(bucket, key);
+            return self.evict(capacity + OVERHEAD, None);
+        };
 
         let hash = self.hasher.hash_one((bucket.0, key));
         let table = &mut self.tables[table(hash)];
@@ -99,13 +123,14 @@ impl Cache {
 
         self.bytes += bytes.len() + OVERHEAD;
         table.insert(hash, Entry { bytes, bucket, key_end, value_end, is_valid: true, is_checked, was_read });
-        self.evict(hash);
+        // Evicting twice the inserted size makes an oversized cache shrink faster than the index grows.
+        self.evict(2 * (capacity + OVERHEAD), Some(hash));
     }
 
     pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8]) {
         let hash = self.hasher.hash_one((bucket.0, key));
-        if let Some(record) = self.tables[table(hash)].get_mut(&hash) {
-            record.is_valid = false;
+        if let Some(entry) = self.tables[table(hash)].get_mut(&hash) {
+            entry.is_valid = false;
         }
     }
 
@@ -113,17 +138,26 @@ impl Cache {
         *self = Self::new(self.bytes_max);
     }
 
-    /// Evicts entries until the cache is within its capacity. The entry `latest` is kept; it is known to fit.
-    fn evict(&mut self, latest: u64) {
-        while self.bytes > self.bytes_max
+    /// Evicts entries until the cache is within its capacity or has shrunk by `max_bytes`. The entry `latest` is
+    /// kept, even if its reused allocation alone exceeds the capacity.
+    fn evict(&mut self, max_bytes: usize, latest: Option<u64>) {
+        let target = self.bytes_max.max(self.bytes.saturating_sub(max_bytes));
+        let mut second_chances = 0;
+        while self.bytes > target
+            && self.queue.len() > usize::from(latest.is_some())
             && let Some(hash) = self.queue.pop_front()
         {
             let table = &mut self.tables[table(hash)];
-            let is_hot = |record: &mut Entry| record.is_valid && std::mem::take(record.was_read.get_mut());
-            if hash == latest || table.get_mut(&hash).is_some_and(is_hot) {
+            let is_hot = |entry: &mut Entry| entry.is_valid && std::mem::take(entry.was_read.get_mut());
+            if Some(hash) == latest || (second_chances < SECOND_CHANCES_MAX && table.get_mut(&hash).is_some_and(is_hot))
+            {
+                second_chances += 1;
                 self.queue.push_back(hash);
             } else if let Some(evicted) = table.remove(&hash) {
                 self.bytes -= evicted.bytes.len() + OVERHEAD;
+                if table.len() < table.capacity() / 8 {
+                    table.shrink_to(2 * table.len());
+                }
             }
         }
     }
@@ -166,9 +200,9 @@ mod tests {
                 }
                 prop_assert_eq!(cache.get(Bucket(bucket), &[key]), latest.get(&(bucket, key)).cloned());
 
-                let records = cache.tables.iter().flat_map(HashMap::values);
-                let bytes: usize = records.clone().map(|record| record.bytes.len() + OVERHEAD).sum();
-                prop_assert!(cache.bytes == bytes && bytes <= 1_500 && cache.queue.len() == records.count());
+                let entrys = cache.tables.iter().flat_map(HashMap::values);
+                let bytes: usize = entrys.clone().map(|entry| entry.bytes.len() + OVERHEAD).sum();
+                prop_assert!(cache.bytes == bytes && bytes <= 1_500 && cache.queue.len() == entrys.count());
             }
             prop_assert!(returned.iter().all(|(now, then)| now == then));
         }
@@ -183,6 +217,36 @@ mod tests {
             assert!(cache.get(Bucket(1), b"first").is_some(), "evicted after {n} inserts despite being read");
         }
         assert!((90_000..=100_000).contains(&cache.bytes));
+    }
+
+    #[test]
+    fn eviction_does_bounded_work() {
+        let mut cache = Cache::new(2_000_000);
+        for n in 0..20_000_u32 {
+            cache.put(Bucket(1), &n.to_be_bytes(), b"value", false);
+        }
+        let hot = |cache: &Cache| {
+            let entries = cache.tables.iter().flat_map(HashMap::values);
+            entries.filter(|entry| entry.was_read.load(Ordering::Relaxed)).count()
+        };
+        let cached = (0..20_000_u32).filter_map(|n| cache.get(Bucket(1), &n.to_be_bytes())).count();
+        cache.put(Bucket(1), b"one more", b"value", false);
+        assert!(hot(&cache) >= cached - 2 * SECOND_CHANCES_MAX, "one insert visited the whole cache");
+
+        cache.set_capacity(500_000);
+        cache.put(Bucket(1), b"another", b"value", false);
+        assert!(cache.shrink_step() && cache.bytes > 1_700_000, "{}", cache.bytes);
+        while cache.shrink_step() {}
+        assert!((499_000..=500_000).contains(&cache.bytes), "{}", cache.bytes);
+    }
+
+    #[test]
+    fn overwrite_terminates_when_reused_allocation_exceeds_capacity() {
+        let mut cache = Cache::new(1_000);
+        cache.put(Bucket(1), b"key", &[0; 100], false);
+        cache.set_capacity(ALLOCATION_STEP + OVERHEAD);
+        cache.put(Bucket(1), b"key", b"short", false);
+        assert_eq!(cache.get(Bucket(1), b"key").unwrap().value.unwrap(), "short");
     }
 
     #[test]

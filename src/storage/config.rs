@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+use crate::storage::MemoryProbe;
 use std::{fmt, io};
 
 /// The policy that decides when writes are synced to disk.
@@ -30,6 +32,8 @@ pub enum StoreConfig {
         durability: Durability,
         /// The capacity of the value cache, in bytes.
         cache_bytes: usize,
+        /// The source of memory measurements. Without one, no memory limit is enforced.
+        memory_probe: Option<MemoryProbe>,
     },
     /// A Redis or Valkey server that is dedicated to this node.
     Redis(RedisConfig),

@@ -95,6 +95,20 @@ pub enum OpenError {
         /// The recommended action.
         remedy: String,
     },
+    /// The index of the embedded engine does not fit within the memory limit.
+    #[error(
+        "not enough memory for the index: it needs about {index_mib} MiB, and the limit for the whole process is \
+         {limit_mib} MiB; raise the memory limit (the cgroup limit and storage.memory_limit_mib) to at least \
+         {recommended_mib} MiB"
+    )]
+    OutOfMemory {
+        /// The estimated size of the index.
+        index_mib: u64,
+        /// The current memory limit.
+        limit_mib: u64,
+        /// The limit under which the store would work without memory pressure.
+        recommended_mib: u64,
+    },
     /// The storage configuration is invalid.
     #[error("invalid storage configuration: {0}")]
     Config(String),

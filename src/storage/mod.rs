@@ -27,6 +27,7 @@ mod health;
 #[cfg(feature = "cli")]
 pub(crate) mod lock;
 mod memory;
+mod memory_limit;
 mod position_file;
 mod records;
 #[cfg(feature = "redis")]
@@ -40,12 +41,15 @@ pub(crate) mod contract;
 
 use bytes::Bytes;
 pub use config::{Durability, RedisConfig, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
+pub use embedded::loss::{accept_loss, has_lost_records};
 pub use embedded::{Embedded, EmbeddedOptions};
 pub use error::{OpenError, StoreError, Warning};
 pub use files::create_directory;
 pub(crate) use files::{read_file, remove_file, replace_file};
 pub use health::Health;
 pub use memory::{Memory, MemoryCopy};
+pub(crate) use memory_limit::{MemoryPressure, MemoryReport};
+pub use memory_limit::{MemoryProbe, MemoryUsage};
 #[cfg(feature = "redis")]
 pub use redis::Redis;
 #[cfg(any(test, feature = "simulation"))]
@@ -239,8 +243,12 @@ impl Engine {
     ) -> Result<(Self, Vec<Warning>), OpenError> {
         match config {
             StoreConfig::Memory => Ok((Self::Memory(Memory::new(identity, env)), Vec::new())),
-            StoreConfig::Embedded { path, durability, cache_bytes } => {
-                let options = EmbeddedOptions { durability: *durability, cache_bytes: *cache_bytes };
+            StoreConfig::Embedded { path, durability, cache_bytes, memory_probe } => {
+                let options = EmbeddedOptions {
+                    durability: *durability,
+                    cache_bytes: *cache_bytes,
+                    memory_probe: memory_probe.clone(),
+                };
                 let (engine, warnings) = Embedded::open(path, options, identity, env).await?;
                 Ok((Self::Embedded(engine), warnings))
             }
@@ -270,6 +278,28 @@ impl Engine {
     /// history.
     pub(crate) fn gaps(&self) -> Option<u64> {
         if let Self::Embedded(engine) = self { engine.gaps() } else { None }
+    }
+
+    /// Returns whether the caller should reject new keys, because the index is close to the memory limit. The engine
+    /// does not reject them itself, so that they do not fail the overwrites and deletes in the same batch.
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        matches!(self, Self::Embedded(engine) if engine.memory_pressure() == MemoryPressure::Critical)
+    }
+
+    /// Returns the memory state. Only the embedded engine has one.
+    pub(crate) fn memory_report(&self) -> Option<MemoryReport> {
+        if let Self::Embedded(engine) = self { Some(engine.memory_report()) } else { None }
+    }
+
+    /// Returns whether corruption has destroyed records with unknown keys, so that any value may be stale. This stays
+    /// true across restarts, until [`Engine::mark_repaired`] or [`accept_loss`].
+    pub(crate) fn has_lost_records(&self) -> bool {
+        matches!(self, Self::Embedded(engine) if engine.has_lost_records())
+    }
+
+    /// Makes all writes durable, and then records that the lost records have been repaired.
+    pub(crate) async fn mark_repaired(&self) -> Result<(), StoreError> {
+        if let Self::Embedded(engine) = self { engine.mark_repaired().await } else { Ok(()) }
     }
 
     /// Returns whether the previous session ended uncleanly: the node crashed, or the store was copied while open.

@@ -116,8 +116,42 @@ pub struct StorageState {
     pub bytes: u64,
     /// Records that failed their checksum in the last hour.
     pub damaged: u64,
-    /// Ways in which the engine's external server may lose data, each with a remedy.
+    /// Problems of the engine, each with a remedy. A description starts with the prefix of a [`StorageAlert`], or else
+    /// describes how the Redis server may lose data.
     pub risks: Vec<(String, String)>,
+}
+
+/// A problem of the embedded engine. The encoding of [`StorageState`] is fixed, so an alert is sent as a prefix of a
+/// description in [`StorageState::risks`], which older releases display as text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StorageAlert {
+    /// Memory usage is close to the limit.
+    MemoryLow,
+    /// The node rejects new keys.
+    OutOfMemory,
+    /// The store has lost records that are neither repaired nor accepted.
+    RecordsLost,
+}
+
+impl StorageAlert {
+    /// Returns the description to send for this alert.
+    pub fn encode(self, evidence: &str) -> String {
+        format!("{}{evidence}", self.prefix())
+    }
+
+    /// Splits a description into its alert and evidence. Returns `None` if it is not an alert.
+    pub fn decode(description: &str) -> Option<(Self, &str)> {
+        let alerts = [Self::MemoryLow, Self::OutOfMemory, Self::RecordsLost];
+        alerts.into_iter().find_map(|alert| Some((alert, description.strip_prefix(alert.prefix())?)))
+    }
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::MemoryLow => "low memory: ",
+            Self::OutOfMemory => "out of memory: ",
+            Self::RecordsLost => "lost records: ",
+        }
+    }
 }
 
 /// The space on a disk, in bytes.

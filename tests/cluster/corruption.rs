@@ -2,12 +2,14 @@
 //! node cannot recover automatically, it prints the command that the operator must run.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{Client, PutOptions};
+use dynamomini::client::{Client, GetOptions, PutOptions};
 
 use crate::anti_entropy::{assert_has_all_keys, converged, fill, sizes, statuses, value};
-use crate::processes::{Cluster, counter, eventually};
+use crate::doctor::doctor;
+use crate::processes::{Cluster, counter, eventually, run, stderr};
 
 /// The index of the node whose files are corrupted.
 const VICTIM: usize = 1;
@@ -99,4 +101,47 @@ async fn unopenable_storage_prints_recovery_command() {
     let dir = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log.damaged");
     assert!(dir.is_dir(), "the corrupt files were not kept");
     assert_has_all_keys(&mut cluster, VICTIM).await;
+}
+
+#[tokio::test]
+async fn only_copy_serves_no_reads_until_loss_is_accepted() {
+    let mut cluster = Cluster::start(&["--nodes", "1"]).await;
+    let client = cluster.client().await;
+    client.set("deleted", "stale").await.unwrap();
+    client.remove("deleted").await.unwrap();
+    client.set("later", "intact").await.unwrap();
+    cluster.kill(0).await;
+
+    // Destroy the frame that holds the tombstone.
+    let log = PathBuf::from(cluster.field(0, "dir")).join("data/store/log");
+    for path in std::fs::read_dir(log).unwrap().map(|entry| entry.unwrap().path()) {
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Some(offset) = bytes.windows(7).rposition(|window| window == b"deleted") {
+            bytes[offset] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+        }
+    }
+
+    // Recovery detects the loss only at the first start.
+    for is_last_start in [false, true] {
+        cluster.launch(0);
+        eventually("the node is catching up", async || {
+            client.status(&cluster.name(0)).await.is_ok_and(|status| status.health.contains("accept-loss"))
+        })
+        .await;
+        assert!(doctor(&cluster).await.iter().any(|finding| finding["finding"] == "records_lost"));
+        let options = GetOptions { timeout: Some(Duration::from_secs(2)), ..GetOptions::default() };
+        let read = client.get_with("deleted", options).await;
+        assert!(read.is_err(), "{read:?}");
+        if !is_last_start {
+            cluster.kill(0).await;
+        }
+    }
+
+    let command = ["accept-loss", "--config", cluster.field(0, "config"), "--yes"];
+    assert!(!run(&command[..3]).await.status.success(), "the loss was accepted without confirmation");
+    let accepted = run(&command).await;
+    assert!(accepted.status.success(), "{}", stderr(&accepted));
+    eventually("the node serves reads", async || client.get("later").await.is_ok()).await;
+    assert!(doctor(&cluster).await.iter().all(|finding| finding["finding"] != "records_lost"));
 }

@@ -17,7 +17,7 @@ fn findings(report: &Value) -> Vec<Value> {
 }
 
 /// Runs `doctor` and returns its findings.
-async fn doctor(cluster: &Cluster) -> Vec<Value> {
+pub(crate) async fn doctor(cluster: &Cluster) -> Vec<Value> {
     let result = run(&["doctor", "--json", "--config", &cluster.client_config()]).await;
     let report: Value = serde_json::from_slice(&result.stdout).unwrap_or_else(|_| panic!("{}", stderr(&result)));
     assert_eq!(report["healthy"], result.status.success(), "{report}");

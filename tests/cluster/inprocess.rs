@@ -258,9 +258,12 @@ impl Cluster {
         let path = self.data_dir(index);
         match self.storage {
             Storage::Memory => StoreConfig::Memory,
-            Storage::Embedded => {
-                StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: 4 << 20 }
-            }
+            Storage::Embedded => StoreConfig::Embedded {
+                path,
+                durability: Durability::EveryBatch,
+                cache_bytes: 4 << 20,
+                memory_probe: None,
+            },
             Storage::Redis => {
                 let server = self.servers.entry(index).or_insert_with(|| Server::start(path.join("redis")));
                 StoreConfig::Redis(RedisConfig::new(format!("unix://{}", server.socket().display()), path.join("memo")))

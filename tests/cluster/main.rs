@@ -39,6 +39,8 @@ mod key_commands;
 mod linearizable;
 mod manual;
 mod membership;
+#[cfg(target_os = "linux")]
+mod memory;
 mod ownership;
 mod package;
 mod recovery;

@@ -84,7 +84,8 @@ async fn join_and_kill(cluster: &mut Cluster, client: &Client, victim: usize) ->
 /// Reads all records from the storage of a stopped node.
 async fn stored(cluster: &Cluster, node: usize) -> BTreeMap<Bytes, Bytes> {
     let path = PathBuf::from(cluster.field(node, "dir")).join("data/store");
-    let config = StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: 1 << 20 };
+    let config =
+        StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: 1 << 20, memory_probe: None };
     let buckets = Partitions::new(PARTITIONS).unwrap();
     let identity = StoreIdentity { cluster: "dev".parse().unwrap(), node: cluster.name(node), buckets };
     let env = Env::real();

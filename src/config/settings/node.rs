@@ -34,6 +34,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("storage.durability", Kind::Choice(&["off", "interval", "every-batch"]), Value("every-batch"), "When the embedded engine syncs to disk: left to the operating system, every interval_ms, or before each write is acknowledged."),
     Setting::new("storage.interval_ms", Kind::Millis(1, 60_000), Value("100"), "Time between syncs when durability is interval. A power failure can lose the writes of this period."),
     Setting::new("storage.cache_mib", Kind::Integer(1, 1 << 20), Value("256"), "Size of the value cache in MiB. The embedded engine also keeps every key in memory, plus about 170 bytes per record."),
+    Setting::new("storage.memory_limit_mib", Kind::Integer(0, 1 << 30), Value("0"), "Memory limit of the process in MiB, or 0 to use only the cgroup limit and the physical memory. Near the limit the node shrinks its cache, then warns, then rejects new keys."),
     Setting::new("storage.reap_after_ms", Kind::Millis(0, 31_536_000_000), Value("600000"), "Age at which tombstones and expired records are garbage collected, once all members agree. At least 600000, or 0 to keep them forever."),
     Setting::new("storage.hints_max", Kind::Integer(0, limits::HINTS_PER_TARGET_MAX), Value("1000000"), "Maximum number of hints stored for each node that is down. Beyond that, whole partitions are marked for repair instead."),
     Setting::new("storage.redis.url", Kind::Secret, Value("redis://127.0.0.1:6379"), "URL of the Redis server dedicated to this node: redis://, rediss:// (TLS) or unix://."),

@@ -14,7 +14,8 @@ use crate::node::status;
 use crate::replication::base::Base;
 use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
-use crate::wire::examine::{CertificateExpiry, NodeReport, OpenFiles, PeerReport, StorageState};
+use crate::storage::{MemoryPressure, MemoryReport};
+use crate::wire::examine::{CertificateExpiry, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState};
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
@@ -68,8 +69,30 @@ async fn storage(core: &Core) -> StorageState {
         keys: size.keys.saturating_sub(core.replica.hint_budget().total()),
         bytes: size.bytes,
         damaged: core.activity.corrupt_records(&core.meters),
-        risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).collect(),
+        risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).chain(storage_alerts(core)).collect(),
     }
+}
+
+/// Returns the description and remedy of each [`StorageAlert`] that applies.
+fn storage_alerts(base: &Base) -> Vec<(String, String)> {
+    let mut alerts = Vec::new();
+    if let Some(MemoryReport { usage: Some(usage), pressure, index_bytes, .. }) = base.replica.memory_report()
+        && pressure != MemoryPressure::Normal
+    {
+        let alert = if pressure == MemoryPressure::High { StorageAlert::MemoryLow } else { StorageAlert::OutOfMemory };
+        let [used, limit, index] = [usage.used, usage.limit, index_bytes].map(quantity::bytes);
+        let evidence = format!("the process uses {used} of its limit of {limit}, about {index} of it for the index");
+        let remedy =
+            "raise the memory limit (the cgroup limit and storage.memory_limit_mib), add nodes, or delete keys";
+        alerts.push((alert.encode(&evidence), remedy.to_owned()));
+    }
+    if base.replica.has_lost_records() {
+        let evidence = "part of its log is corrupt or missing, so any of its values may be stale";
+        let remedy = "the node repairs itself from other replicas; if some data has no other replica, restore a backup \
+                      or run `dynamomini accept-loss` on the node's host; also check the disk";
+        alerts.push((StorageAlert::RecordsLost.encode(evidence), remedy.to_owned()));
+    }
+    alerts
 }
 
 /// Returns the certificates that are overdue for renewal.

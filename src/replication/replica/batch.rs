@@ -40,6 +40,8 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) epoch: Epoch,
     /// Whether the store is caught up, which means that it has lost none of the writes that it acknowledged.
     pub(crate) is_caught_up: bool,
+    /// Whether the node is too close to its memory limit to store new keys.
+    pub(crate) is_out_of_memory: bool,
     /// The hybrid clock that stamps new versions.
     pub(crate) clock: &'a mut Clock,
     /// The current wall-clock time, in milliseconds since the Unix epoch.
@@ -369,6 +371,10 @@ impl Planner<'_, '_> {
             return Err(ServeError::Unavailable(text.to_owned()));
         }
 
+        if mint.value.is_some() {
+            self.admit_key(&mint.storage_key)?;
+        }
+
         let actor = self.actor();
         let floor = self.context.floor.get().max(self.context.start_floor);
         let stamp = self.context.clock.tick(self.context.wall_ms);
@@ -570,7 +576,25 @@ impl Planner<'_, '_> {
         }
     }
 
+    /// Rejects a value for a key that is not stored yet, if the node is out of memory. Tombstones are exempt, because a
+    /// delete must succeed even on a replica that has missed the key.
+    fn admit_key(&mut self, storage_key: &StorageKey) -> Result<(), ServeError> {
+        if self.context.is_out_of_memory {
+            let entry = self.entry(storage_key)?;
+            if entry.before == PreviousRecord::Absent && entry.state.is_none() {
+                let text =
+                    "out of memory: this node rejects new keys until keys are deleted or its memory limit is raised";
+                return Err(ServeError::Unavailable(text.to_owned()));
+            }
+        }
+        Ok(())
+    }
+
     fn merge_decoded(&mut self, apply: &Apply, incoming: Siblings) -> Result<Merged, ServeError> {
+        if incoming.versions().iter().any(|version| version.value.is_some()) {
+            self.admit_key(&apply.storage_key)?;
+        }
+
         let hash = self.context.hash;
         let dedup = self.context.dedup;
         if let Some(stamp) = incoming.latest_stamp() {

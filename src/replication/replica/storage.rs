@@ -9,7 +9,7 @@ use crate::model::version::Context;
 use crate::replication::replica::trees::Trees;
 use crate::replication::replica::walk::Walk;
 use crate::replication::replica::{Replica, system};
-use crate::storage::{Health, StorageKey, StoreError, StoreSize, Warning};
+use crate::storage::{Health, MemoryReport, StorageKey, StoreError, StoreSize, Warning};
 use crate::wire::sync::TreeId;
 
 impl Replica {
@@ -36,6 +36,20 @@ impl Replica {
     /// Returns warnings about conditions that could cause data loss.
     pub(crate) async fn risks(&self) -> Vec<Warning> {
         self.engine.risks().await
+    }
+
+    pub(crate) fn memory_report(&self) -> Option<MemoryReport> {
+        self.engine.memory_report()
+    }
+
+    /// Returns whether the store has lost records that are neither repaired nor accepted by an operator.
+    pub(crate) fn has_lost_records(&self) -> bool {
+        self.engine.has_lost_records()
+    }
+
+    /// Records that every partition has been repaired from another replica.
+    pub(crate) async fn mark_repaired(&self) -> Result<(), StoreError> {
+        self.engine.mark_repaired().await
     }
 
     /// Waits until all completed writes are on disk.

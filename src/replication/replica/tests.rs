@@ -54,6 +54,7 @@ pub(crate) struct TestReplica {
     pub(crate) start_floor: u64,
     /// Whether the store is caught up.
     pub(crate) is_caught_up: bool,
+    pub(crate) is_out_of_memory: bool,
     /// Whether the hint budget is exhausted.
     pub(crate) bucket_hints: bool,
     pub(crate) wall_ms: u64,
@@ -93,6 +94,7 @@ impl TestReplica {
             merge_results: Vec::new(),
             start_floor: 0,
             is_caught_up: true,
+            is_out_of_memory: false,
             bucket_hints: false,
             wall_ms: 1,
         }
@@ -125,6 +127,7 @@ impl TestReplica {
             node: self.node,
             epoch: self.epoch,
             is_caught_up: self.is_caught_up,
+            is_out_of_memory: self.is_out_of_memory,
             clock: &mut self.clock,
             wall_ms: self.wall_ms,
             start_floor: self.start_floor,
@@ -616,4 +619,25 @@ fn corrupt_hint_is_recreated_or_removed() {
     let removal = RemoveHint { storage_key, target, hint_digest: 0, delivered: None, drop_with: None };
     replica.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
     assert!(replica.stored.is_empty());
+}
+
+#[test]
+fn out_of_memory_rejects_only_new_keys() {
+    let (mut replica, mut peer) = (TestReplica::new(1), TestReplica::new(2));
+    replica.mint(&key("old"), &[]);
+    replica.is_out_of_memory = true;
+
+    // All of these share one batch.
+    let tombstone = Mint { value: None, ..replica.version(&key("missed"), None, &[]) };
+    let ops =
+        [replica.mint_op(&key("new"), None, &[]), replica.mint_op(&key("old"), None, &[]), single_mint(tombstone)];
+    let results = replica.run(&ops);
+    assert!(matches!(&results[0], Err(ServeError::Unavailable(text)) if text.contains("out of memory")));
+    assert!(results[1].is_ok() && results[2].is_ok());
+
+    for (name, is_accepted) in [("new", false), ("old", true)] {
+        let record = peer.mint(&key(name), &[]).record;
+        assert_eq!(replica.apply(&key(name), &record, &[]).is_ok(), is_accepted, "{name}");
+    }
+    assert!(replica.try_state(&key("new")).is_none());
 }

@@ -253,6 +253,7 @@ impl Writer {
                 node: self.node,
                 epoch,
                 is_caught_up: self.gate.serves_reads(epoch),
+                is_out_of_memory: self.engine.is_out_of_memory(),
                 clock: &mut self.clock,
                 wall_ms: batch.wall_ms,
                 start_floor,

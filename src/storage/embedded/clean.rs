@@ -18,6 +18,8 @@ use crate::storage::embedded::table::Key;
 
 /// The size of the first read of a frame. It covers the head and usually all entries.
 const READ_AHEAD: u64 = 4096;
+/// The index rows that one step visits in search of records that the frames did not reveal.
+const SEARCH_ROWS: usize = 16_384;
 
 /// A live record to be copied forward. Its value is `None` if it is unreadable.
 pub(super) struct Relocated {
@@ -44,7 +46,7 @@ struct CleanBatch {
 }
 
 impl CleanBatch {
-    /// Claims room for a record. The first record always fits, because it can start a new file.
+    /// Claims space for a record. The first record always fits, because it can start a new file.
     fn claim(&mut self, bytes: u64) -> bool {
         self.is_full = bytes > self.space && !self.relocated.is_empty();
         self.space = self.space.saturating_sub(bytes);
@@ -53,7 +55,7 @@ impl CleanBatch {
 }
 
 impl Log {
-    /// Scans the next `bytes` of the oldest file and returns its live records, as many as fit in `room`. The caller
+    /// Scans the next `bytes` of the oldest file and returns its live records, as many as fit in `space`. The caller
     /// writes them with the next frame. If that fails, they are found again at the end of the file.
     pub(super) fn clean(&mut self, shared: &SharedIndex, bytes: u64, space: u64) -> Vec<Relocated> {
         let mut batch = CleanBatch { relocated: Vec::new(), space, is_full: false };
@@ -105,13 +107,13 @@ impl Cleaner {
     /// Collects up to `bytes` of the live records that the pass over the frames missed, because a frame is corrupt or a
     /// batch failed.
     fn collect_remaining(&mut self, shared: &SharedIndex, bytes: u64, batch: &mut CleanBatch) {
-        if self.left.is_empty() {
-            self.left = shared.read().keys_in(self.file);
+        if self.missed.is_empty() {
+            self.missed = shared.read().keys_in(self.file, &mut self.search, SEARCH_ROWS);
         }
 
         let mut scanned = 0;
         while scanned < bytes
-            && let Some((bucket, key)) = self.left.pop()
+            && let Some((bucket, key)) = self.missed.pop()
         {
             scanned += (format::ENTRY + key.len()) as u64;
             let index = shared.read();
@@ -122,7 +124,7 @@ impl Cleaner {
             drop(index);
 
             if !batch.claim(location.size(&key)) {
-                self.left.push((bucket, key));
+                self.missed.push((bucket, key));
                 return;
             }
             scanned += location.bytes() as u64;

@@ -17,6 +17,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Epoch, Partitions};
+use crate::storage::embedded::budget::Budget;
 use crate::storage::embedded::clean::Relocated;
 use crate::storage::embedded::disk::Disk;
 use crate::storage::embedded::format::{Content, Entry, HeaderLength};
@@ -26,6 +27,7 @@ use crate::storage::embedded::space::{BatchEffect, ReclaimStep};
 use crate::storage::embedded::{format, key_file};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
 use crate::storage::health::{Fault, HealthMonitor};
+use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::{
     Durability, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, UNREADABLE, WriteOptions,
     epoch, position_file,
@@ -43,6 +45,12 @@ pub(crate) struct EngineCore {
     pub(super) gaps: Option<u64>,
     /// Whether the previous session ended uncleanly.
     pub(super) was_left_open: bool,
+    /// Whether the store has lost records that are neither repaired nor accepted. See [`super::loss`].
+    pub(super) has_lost_records: AtomicBool,
+    /// The configured capacity of the cache. Memory pressure can lower the actual one.
+    pub(super) cache_bytes: usize,
+    pub(super) memory_probe: Option<MemoryProbe>,
+    pub(super) budget: Mutex<Budget>,
     /// The machine's boot ID. See [`epoch::next_position_on_disk`].
     pub(super) run_id: String,
     pub(super) epoch: AtomicU64,
@@ -176,7 +184,10 @@ impl EngineCore {
         if self.epoch() != epoch {
             return Err(StoreError::EpochChanged);
         }
-        self.commit(&mut log, batch, WriteOptions { synced: options.synced && self.synced(), ..options })
+        self.commit(&mut log, batch, WriteOptions { synced: options.synced && self.synced(), ..options })?;
+        drop(log);
+        self.check_memory_if_due();
+        Ok(())
     }
 
     /// Deletes up to [`limits::STORE_DELETE_STEP`] records of a bucket, and returns their number.
@@ -302,6 +313,8 @@ impl EngineCore {
                 self.backoff.store(0, Ordering::Release);
             }
         }
+        // The caller takes the next step at once, so hand the lock to a waiting writer first.
+        MutexGuard::unlock_fair(log);
         Ok(true)
     }
 
@@ -356,7 +369,7 @@ impl EngineCore {
 
     /// Writes the current position to the position file.
     pub(super) fn save_position(&self, clean: bool) -> io::Result<()> {
-        let _noting = self.position_lock.lock();
+        let _guard = self.position_lock.lock();
         let saved =
             SavedPosition { position: self.position(), clean, synced: self.synced(), run_id: self.run_id.clone() };
         self.disk.write_position_file(&position_file::encode(&saved, &self.hash)?)

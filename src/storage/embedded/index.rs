@@ -79,9 +79,21 @@ pub(crate) struct Index {
     pub(crate) files: BTreeMap<u32, LogFile>,
     /// The unsynced frames, in order. They all belong to the newest file.
     pub(super) unsynced: Vec<Unsynced>,
-    cache: Cache,
+    pub(super) cache: Cache,
     keys: u64,
     live: u64,
+    /// The estimated memory of all tables.
+    memory_bytes: u64,
+    /// Only every `stride`th bucket is indexed. This is 1 unless recovery has run out of memory.
+    stride: usize,
+}
+
+/// A position in a pass over all keys of the index.
+#[derive(Default)]
+pub(super) struct IndexCursor {
+    table: usize,
+    /// The next key to visit.
+    key: Key,
 }
 
 impl LogFile {
@@ -114,6 +126,8 @@ impl Index {
             cache: Cache::new(cache_bytes),
             keys: 0,
             live: 0,
+            memory_bytes: 0,
+            stride: 1,
         }
     }
 
@@ -149,7 +163,10 @@ impl Index {
         let location = Location { file, offset, length, checksum: entry.checksum };
         let Some(bucket) = table_index(&self.buckets, entry.bucket) else { return };
         let row = Row { key: entry.key, location: &location.encode(), header };
-        let old = self.buckets[bucket].insert(row).map(|old| Location::decode(&old));
+        if self.stride > 1 && (!bucket.is_multiple_of(self.stride) || entry.bucket == Bucket::SYSTEM) {
+            return;
+        }
+        let old = self.update_table(bucket, |table| table.insert(row)).map(|old| Location::decode(&old));
         let same = old.is_some_and(|old| (old.length, old.checksum) == (length, location.checksum));
 
         // A relocated or rewritten value is unchanged, so it does not refresh its cache entry.
@@ -173,10 +190,42 @@ impl Index {
         }
     }
 
+    fn update_table<T>(&mut self, at: usize, update: impl FnOnce(&mut Table) -> T) -> T {
+        let table = &mut self.buckets[at];
+        self.memory_bytes -= table.memory_bytes();
+        let result = update(table);
+        self.memory_bytes += table.memory_bytes();
+        result
+    }
+
+    /// Returns the estimated memory of the keys, locations and headers.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    /// Drops half of the indexed buckets, unless only one is left. Afterwards the index is only good for
+    /// [`Self::extrapolated_memory_bytes`].
+    pub(super) fn halve_sample(&mut self) {
+        if self.stride >= self.buckets.len() - 1 {
+            return;
+        }
+        self.stride *= 2;
+        // The system bucket is dropped too, because it is not representative of the others.
+        let (stride, system) = (self.stride, self.buckets.len() - 1);
+        for at in (0..=system).filter(|at| !at.is_multiple_of(stride) || *at == system) {
+            self.update_table(at, std::mem::take);
+        }
+    }
+
+    /// Estimates the memory that the index would take with all buckets.
+    pub(super) fn extrapolated_memory_bytes(&self) -> u64 {
+        self.memory_bytes.saturating_mul(self.stride as u64)
+    }
+
     fn remove(&mut self, bucket: Bucket, key: &[u8]) {
         self.cache.invalidate(bucket, key);
         let Some(bucket) = table_index(&self.buckets, bucket) else { return };
-        let Some(old) = self.buckets[bucket].remove(key) else { return };
+        let Some(old) = self.update_table(bucket, |table| table.remove(key)) else { return };
         self.keys -= 1;
         subtract_live(&mut self.files, &mut self.live, &Location::decode(&old), key);
     }
@@ -253,7 +302,7 @@ impl Index {
     pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8], read: &Location) -> bool {
         let is_unchanged = self.location(bucket, key) == Some(*read);
         let Some(table) = table_index(&self.buckets, bucket).filter(|_| is_unchanged) else { return false };
-        self.buckets[table].insert(Row { key, location: &read.encode(), header: &[] });
+        self.update_table(table, |table| table.insert(Row { key, location: &read.encode(), header: &[] }));
         self.cache.invalidate(bucket, key);
         true
     }
@@ -265,6 +314,7 @@ impl Index {
         self.unsynced = Vec::new();
         self.cache.clear();
         self.keys = 0;
+        self.memory_bytes = 0;
         self.live = 0;
     }
 
@@ -295,16 +345,28 @@ impl Index {
         (found, false)
     }
 
-    /// Returns the keys of the live records in a file.
-    pub(super) fn keys_in(&self, file: u32) -> Vec<(Bucket, Key)> {
+    /// Visits at most `max_rows` rows from `cursor` on, and returns the keys of those that lie in `file`. After the last
+    /// row, the cursor returns to the start.
+    pub(super) fn keys_in(&self, file: u32, cursor: &mut IndexCursor, max_rows: usize) -> Vec<(Bucket, Key)> {
+        let IndexCursor { table: first_table, key: first_key } = std::mem::take(cursor);
         let system = self.buckets.len() - 1;
-        let bucket =
-            |at: usize| if at == system { Bucket::SYSTEM } else { Bucket(u32::try_from(at).unwrap_or(u32::MAX)) };
-        let of = |(at, table): (usize, &Table)| {
-            let here = table.rows_from(Bound::Unbounded).filter(|row| Location::decode(row.location).file == file);
-            here.map(|row| (bucket(at), Key::from_slice(row.key))).collect::<Vec<_>>()
-        };
-        self.buckets.iter().enumerate().flat_map(of).collect()
+        let rows = self.buckets.iter().enumerate().skip(first_table).flat_map(|(at, table)| {
+            let start = if at == first_table { Bound::Included(&first_key[..]) } else { Bound::Unbounded };
+            table.rows_from(start).map(move |row| (at, row))
+        });
+
+        let mut keys = Vec::new();
+        for (visited, (table, row)) in rows.enumerate() {
+            if visited == max_rows {
+                *cursor = IndexCursor { table, key: Key::from_slice(row.key) };
+                break;
+            }
+            if Location::decode(row.location).file == file {
+                let bucket = u32::try_from(table).ok().filter(|_| table != system).map_or(Bucket::SYSTEM, Bucket);
+                keys.push((bucket, Key::from_slice(row.key)));
+            }
+        }
+        keys
     }
 
     /// Returns the number of records and the used bytes of the log.
@@ -391,4 +453,31 @@ fn subtract_live(files: &mut BTreeMap<u32, LogFile>, live: &mut u64, old: &Locat
 fn table_index<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
     let system = buckets.len() - 1;
     if bucket == Bucket::SYSTEM { Some(system) } else { Some(bucket.0 as usize).filter(|at| *at < system) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::embedded::format::HeaderLength;
+
+    #[test]
+    fn keys_in_resumes_and_wraps_around() {
+        let mut index = Index::new(Partitions::new(16).unwrap(), 0);
+        let mut expected = Vec::new();
+        for bucket in [Bucket(0), Bucket(7), Bucket::SYSTEM] {
+            for n in 0..100_u8 {
+                let (key, header, file) = (&[n][..], HeaderLength::NONE, u32::from(n % 2));
+                let entry = DecodedEntry { bucket, key, kind: Kind::Value, offset: 0, length: 1, checksum: 0, header };
+                index.put((file, 0), &entry, None, &[]);
+                expected.extend((file == 1).then(|| (bucket, Key::from_slice(key))));
+            }
+        }
+
+        let mut cursor = IndexCursor::default();
+        for _ in 0..2 {
+            let steps: Vec<_> = (0..10).map(|_| index.keys_in(1, &mut cursor, 30)).collect();
+            assert!(steps.iter().all(|keys| keys.len() == 15));
+            assert_eq!(steps.concat(), expected);
+        }
+    }
 }

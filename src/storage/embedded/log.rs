@@ -17,11 +17,11 @@ use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::WriteOptions;
 use crate::storage::embedded::disk::{Disk, DiskFile};
-use crate::storage::embedded::format;
 use crate::storage::embedded::format::{DATA, Entries, Entry, FileHead, FrameHead, Framing, Gap, Salt};
-use crate::storage::embedded::index::{Index, LogFile, Payload, Unsynced};
+use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, Unsynced};
 use crate::storage::embedded::table::Key;
 use crate::storage::embedded::watermark::Watermark;
+use crate::storage::embedded::{format, loss};
 use crate::storage::epoch::BatchTrailer;
 
 /// The index behind a read-write lock.
@@ -72,6 +72,8 @@ pub(crate) struct Log {
     pub(super) name: u32,
     pub(super) cleaner: Cleaner,
     pub(super) watermark: Watermark,
+    /// Whether the [loss marker](super::loss) has yet to be created.
+    pub(super) must_mark_loss: bool,
     /// The salt of the next file. It changes only after a file has been started successfully: the head of a failed
     /// attempt may be on disk, and the frames that a retry writes to the same file must stay valid under that head.
     pub(super) next_salt: Salt,
@@ -90,7 +92,9 @@ pub(super) struct Cleaner {
     /// The number of consecutive failed reads.
     pub(super) failures: u32,
     /// Live records that the pass over the frames missed, and that have yet to be relocated.
-    pub(super) left: Vec<(Bucket, Key)>,
+    pub(super) missed: Vec<(Bucket, Key)>,
+    /// The position of the search through the index for such records.
+    pub(super) search: IndexCursor,
 }
 
 /// The newest file.
@@ -211,6 +215,12 @@ impl Log {
 
     /// Starts a new file with a copy of the unsynced frames and space for another `bytes`.
     pub(super) fn start_file(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<()> {
+        // The new head records the gaps as known, so the next recovery would not report them again.
+        if self.must_mark_loss {
+            self.disk.create(loss::FILE_NAME)?;
+            self.must_mark_loss = false;
+        }
+
         // Only the newest file may contain unsynced frames.
         self.sync_newest(shared);
         let unsynced = shared.read().unsynced.clone();

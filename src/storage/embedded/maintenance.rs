@@ -4,6 +4,8 @@
 use std::io;
 use std::sync::Arc;
 
+use parking_lot::MutexGuard;
+
 use crate::common::limits;
 use crate::storage::embedded::core::{EngineCore, is_full};
 use crate::storage::embedded::disk::{Disk, DiskFile};
@@ -96,6 +98,7 @@ impl EngineCore {
                 }
                 length = length.saturating_sub(limits::STORE_TRIM_PIECE).max(end);
                 file.truncate(length)?;
+                MutexGuard::unlock_fair(log);
             }
         }
         Ok(())

@@ -12,8 +12,11 @@
 //! | `index`, `table` | the location and header of each record |
 //! | `log`, `clean`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
 //! | `open`, `recovery`, `walk`, `key_file`, `watermark` | recovery at startup |
+//! | `budget` | enforcement of the memory limit |
+//! | `loss` | the marker for lost records |
 //! | `migration` | conversion of fjall stores, with the `fjall-migration` feature |
 
+mod budget;
 mod clean;
 pub(crate) mod core;
 pub(crate) mod disk;
@@ -21,6 +24,7 @@ pub(crate) mod format;
 pub(crate) mod index;
 mod key_file;
 mod log;
+pub(crate) mod loss;
 mod maintenance;
 #[cfg(feature = "fjall-migration")]
 mod migration;
@@ -50,6 +54,7 @@ use crate::storage::embedded::core::{Batch, EngineCore};
 use crate::storage::embedded::disk::Directory;
 use crate::storage::embedded::open::OpenParams;
 use crate::storage::files::create_directory;
+use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport};
 use crate::storage::position_file::PositionFile;
 use crate::storage::{
     Durability, Health, Held, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
@@ -58,15 +63,19 @@ use crate::storage::{
 
 /// The time that closing waits for background tasks to finish.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The subdirectory of a store that holds the log.
+const LOG_DIRECTORY: &str = "log";
 
 /// The options of the embedded engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct EmbeddedOptions {
     /// The sync policy.
     pub durability: Durability,
     /// The capacity of the value cache, in bytes. This excludes the index, and up to
     /// [`limits::STORE_UNSYNCED_BYTES_MAX`] of unsynced frames.
     pub cache_bytes: usize,
+    /// The source of memory measurements. Without one, no memory limit is enforced.
+    pub memory_probe: Option<MemoryProbe>,
 }
 
 /// An open embedded store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
@@ -125,6 +134,22 @@ impl Embedded {
 
     pub(super) fn gaps(&self) -> Option<u64> {
         self.core.gaps
+    }
+
+    pub(super) fn memory_pressure(&self) -> MemoryPressure {
+        self.core.memory_pressure()
+    }
+
+    pub(super) fn memory_report(&self) -> MemoryReport {
+        self.core.memory_report()
+    }
+
+    pub(super) fn has_lost_records(&self) -> bool {
+        self.core.has_lost_records()
+    }
+
+    pub(super) async fn mark_repaired(&self) -> Result<(), StoreError> {
+        self.run(EngineCore::mark_repaired).await
     }
 
     pub(super) fn was_left_open(&self) -> bool {
@@ -243,15 +268,16 @@ fn open_directory(
     #[cfg(not(feature = "fjall-migration"))]
     let migration_warning = reject_fjall_store(directory).map(|()| None)?;
 
-    let log_dir = directory.join("log");
+    let log_dir = directory.join(LOG_DIRECTORY);
     let position_file = PositionFile::at(directory.join("store.memo"));
     let disk = Arc::new(Directory::open(log_dir.clone(), position_file).map_err(failed)?);
 
     let file_min = limits::STORE_FILE_MIN;
     let run_id = open::boot_id();
-    let EmbeddedOptions { durability, cache_bytes } = options;
+    let EmbeddedOptions { durability, cache_bytes, memory_probe } = options;
     let (core, mut warnings) =
-        OpenParams { disk, log_dir, lock, durability, cache_bytes, identity, file_min, run_id, env }.open()?;
+        OpenParams { disk, log_dir, lock, durability, cache_bytes, memory_probe, identity, file_min, run_id, env }
+            .open()?;
     warnings.extend(migration_warning);
     Ok((core, warnings))
 }
@@ -304,21 +330,22 @@ async fn maintain(core: Weak<EngineCore>, env: Env) {
 
     loop {
         let job: fn(&EngineCore) = tokio::select! {
-            biased;
-            () = env.stopped() => return,
-            () = env.tick(limits::STORE_MAINTENANCE_INTERVAL) => {
-                let Some(core) = core.upgrade() else { return };
-                let commits = core.commits.load(Ordering::Acquire);
-                // Do not wake a blocking thread if the store is idle and healthy.
-                let is_idle = last_commits.replace(commits) == Some(commits) && !core.is_reclaiming.load(Ordering::Acquire);
-                if is_idle && core.monitor.fault().is_none() {
-                    continue;
-                }
-                run_maintenance
-            }
-            _ = position_timer.tick() => save_position,
-            () = files_changed.notified() => prepare,
-        };
+                    biased;
+                    () = env.stopped() => return,
+                    () = env.tick(limits::STORE_MAINTENANCE_INTERVAL) => {
+                        let Some(core) = core.upgrade() else { return };
+                        let commits = core.commits.load(Ordering::Acquire);
+                        // Do not wake a blocking thread if the store is idle and healthy.
+                        let is_idle = last_commits.replace(commits) == Some(commits) && !core.is_reclaiming.load(Ordering::Acquire);
+                        let is_healthy = core.monitor.fault().is_none() && core.memory_pressure() == MemoryPressure::Normal && !core.has_lost_records();
+        if is_idle && is_healthy {
+                            continue;
+                        }
+                        run_maintenance
+                    }
+                    _ = position_timer.tick() => save_position,
+                    () = files_changed.notified() => prepare,
+                };
 
         let Some(core) = core.upgrade() else { return };
         run_job(core, job).await;
@@ -348,6 +375,10 @@ fn sync_now(core: &EngineCore) {
 }
 
 fn run_maintenance(core: &EngineCore) {
+    core.check_memory();
+    core.shrink_cache();
+    core.poll_loss_marker();
+
     core.is_reclaiming.store(false, Ordering::Release);
     for _ in 0..limits::STORE_CLEAN_PIECES {
         match core.reclaim() {

@@ -14,9 +14,11 @@ use crate::storage::embedded::core::{EngineCore, is_full};
 use crate::storage::embedded::disk::{Disk, is_media_error};
 use crate::storage::embedded::format::{Gap, VERSION, checksum};
 use crate::storage::embedded::log::Purpose;
+use crate::storage::embedded::loss;
 use crate::storage::embedded::recovery::{Recovered, RecoveryError, RecoveryOptions, recover};
 use crate::storage::epoch::{BatchTrailer, EpochDecision, StoragePosition};
 use crate::storage::health::HealthMonitor;
+use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::position_file::PositionFileState;
 use crate::storage::{Durability, OpenError, StoreIdentity, Warning, WriteOptions, epoch, position_file};
 
@@ -34,6 +36,7 @@ pub(crate) struct OpenParams {
     pub(crate) lock: Option<File>,
     pub(crate) durability: Durability,
     pub(crate) cache_bytes: usize,
+    pub(crate) memory_probe: Option<MemoryProbe>,
     pub(crate) identity: StoreIdentity,
     /// The minimum length of a log file.
     pub(crate) file_min: u64,
@@ -79,14 +82,20 @@ impl OpenParams {
             file_min: self.file_min,
             saved: if let PositionFileState::Valid(saved) = &saved { Some(saved.clone()) } else { None },
             rng: self.env.rng(SALT_STREAM),
+            memory_probe: self.memory_probe.clone(),
         };
 
         let recovered = recover(self.disk.clone(), options).map_err(|error| self.open_error(error))?;
+        let is_marked = loss::is_marked(&*self.disk).map_err(|error| self.file_error(error))?;
         let (trailer, warnings) = self.decide_epoch(&recovered, &saved);
 
-        let Recovered { log, shared, trailer: last, .. } = recovered;
+        let Recovered { log, shared, trailer: last, has_lost_frames, .. } = recovered;
         let core = EngineCore {
             was_left_open: last.is_some_and(|last| !last.clean),
+            has_lost_records: AtomicBool::new(has_lost_frames || is_marked),
+            cache_bytes: self.cache_bytes,
+            memory_probe: self.memory_probe,
+            budget: Mutex::default(),
             disk: self.disk,
             durability: self.durability,
             hash,
@@ -110,6 +119,7 @@ impl OpenParams {
         };
 
         start_session(&core, &trailer).map_err(|error| OpenError::File { path: self.log_dir, error })?;
+        core.check_memory();
         Ok((core, warnings))
     }
 
@@ -135,6 +145,11 @@ impl OpenParams {
         match error {
             RecoveryError::Io(name, error) => OpenError::File { path: self.log_dir.join(name), error },
             RecoveryError::Corrupt(reason) => OpenError::Damaged { directory: self.log_dir.clone(), reason },
+            RecoveryError::OutOfMemory(overflow) => OpenError::OutOfMemory {
+                index_mib: overflow.index_bytes.div_ceil(1 << 20),
+                limit_mib: overflow.usage.limit >> 20,
+                recommended_mib: overflow.recommended_limit().div_ceil(1 << 20),
+            },
             RecoveryError::Foreign(found) => {
                 OpenError::Foreign { what: name(&self.log_dir), found, expected: self.identity.to_string() }
             }

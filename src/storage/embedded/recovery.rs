@@ -4,7 +4,8 @@
 //! them. An unreadable block (EIO) counts as corrupt bytes throughout.
 //!
 //! A file is *sealed* if a later file names its last frame. A frame is *known synced* if its file is sealed, if a later
-//! frame says so, or if it is at or below the [sync watermark](super::watermark). A *loss* renews the storage epoch.
+//! frame says so, or if it is at or below the [sync watermark](super::watermark). A *loss* renews the storage epoch
+//! and creates the [loss marker](super::loss).
 //!
 //! | found | condition | decision |
 //! |---|---|---|
@@ -41,6 +42,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::model::types::Partitions;
+use crate::storage::embedded::budget::{Overflow, RecoveryBudget};
 use crate::storage::embedded::disk::{Disk, DiskFile, EIO, read_salvaging};
 use crate::storage::embedded::format::{DATA, Entries, FileHead, FileStart, FrameHead, Gap, Kind};
 use crate::storage::embedded::index::{Index, LogFile, Payload, Unsynced};
@@ -49,6 +51,7 @@ use crate::storage::embedded::walk::{Chain, Evidence, Reader, walk};
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, key_file, watermark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};
+use crate::storage::memory_limit::MemoryProbe;
 
 /// File numbers to skip when a file head cannot be read. That file may be the newest one, and if it becomes readable
 /// again, its number must not have been given to another file.
@@ -76,6 +79,8 @@ pub(crate) enum RecoveryError {
     NewerFormat(u8),
     /// No file has a valid head.
     Corrupt(String),
+    /// The index does not fit in memory.
+    OutOfMemory(Overflow),
 }
 
 /// The expected owner of the log, and the settings for the recovered store.
@@ -88,6 +93,7 @@ pub(crate) struct RecoveryOptions {
     pub(crate) saved: Option<SavedPosition>,
     /// The source of salts for new files.
     pub(crate) rng: StdRng,
+    pub(crate) memory_probe: Option<MemoryProbe>,
 }
 
 /// A log file with a valid head.
@@ -104,7 +110,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         move |error| RecoveryError::Io(name, error)
     };
 
-    let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng } = options;
+    let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng, memory_probe } = options;
     let Inventory { live, spares, name, gaps, skipped } = read_file_heads(&*disk, &owner)?;
     let newest = live.values().next_back().map(|live| live.head.clone());
     let evidence = Evidence {
@@ -115,7 +121,8 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     };
 
     let mut index = Index::new(buckets, cache_bytes);
-    let mut replay = Replay { index: &mut index, trailer: None, gaps, has_unverified_tail: false };
+    let budget = RecoveryBudget::new(memory_probe);
+    let mut replay = Replay { index: &mut index, budget, trailer: None, gaps, has_unverified_tail: false };
     let mut follows = live.values().map(|live| live.head.follows).skip(1);
     for (number, OpenedFile { name, file, head }) in &live {
         let chain = Chain { framing: head.framing, follows: head.follows, last: follows.next(), evidence };
@@ -123,7 +130,8 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         replay.apply_file(&*disk, *number, name, &**file, chain).map_err(failed(name))?;
     }
 
-    let Replay { trailer, gaps, has_unverified_tail, .. } = replay;
+    let Replay { trailer, gaps, has_unverified_tail, budget, .. } = replay;
+    budget.finish().map_err(RecoveryError::OutOfMemory)?;
     let last = trailer.map_or(0, |trailer| trailer.position.commits);
     let has_lost_tail = has_unverified_tail || last < evidence.synced;
     if has_lost_tail {
@@ -146,6 +154,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         name,
         cleaner: Cleaner::default(),
         watermark: Watermark::default(),
+        must_mark_loss: has_lost_frames,
         next_salt: rng.random(),
         rng,
     };
@@ -232,6 +241,7 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
 
 struct Replay<'a> {
     index: &'a mut Index,
+    budget: RecoveryBudget,
     trailer: Option<BatchTrailer>,
     gaps: Vec<Gap>,
     has_unverified_tail: bool,
@@ -251,6 +261,7 @@ impl Replay<'_> {
             && key_file::read(disk, name, chain, |at, head, metadata, headers| {
                 self.index.apply_frame(number, at, head, metadata, Payload::Headers(headers));
                 self.trailer = Some(head.trailer);
+                self.budget.check(self.index);
             })
             .unwrap_or(false);
 
@@ -287,6 +298,7 @@ impl Replay<'_> {
                 self.index.apply_frame(number, at, head, &metadata, Payload::Headers(&headers));
             }
             self.trailer = Some(head.trailer);
+            self.budget.check(self.index);
             Ok(true)
         })?;
 

@@ -15,6 +15,8 @@ use smallvec::SmallVec;
 /// A page that grows beyond this many bytes is split, unless it has only one row.
 const PAGE_MAX: usize = 2048;
 const LENGTHS: usize = 4;
+/// The bytes that a page takes in the B-tree, including the unused slots of tree nodes.
+const PAGE_OVERHEAD: usize = 80;
 
 /// A namespaced key. Short keys are stored inline.
 pub(super) type Key = SmallVec<[u8; 24]>;
@@ -33,11 +35,18 @@ pub(super) struct Table {
     /// Pages by the lower bound of their keys. The first page, if there is any, has the empty key as its bound.
     pages: BTreeMap<Key, Box<[u8]>>,
     len: usize,
+    /// The total length of the pages.
+    bytes: usize,
 }
 
 impl Table {
     pub(super) fn len(&self) -> usize {
         self.len
+    }
+
+    /// Estimates the memory in use. The allocator rounds each page up to a size class, by about an eighth.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        (self.bytes + self.bytes / 8 + self.pages.len() * PAGE_OVERHEAD) as u64
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Row<'_>> {
@@ -59,6 +68,7 @@ impl Table {
         let Some((_, page)) = self.pages.range_mut::<[u8], _>(up_to(row.key)).next_back() else {
             self.pages.insert(Key::new(), splice(&[], 0..0, row));
             self.len += 1;
+            self.bytes += row.bytes();
             return None;
         };
 
@@ -71,6 +81,7 @@ impl Table {
             return old;
         }
 
+        self.bytes = self.bytes + row.bytes() - span.len();
         *page = splice(page, span, row);
         if let Some((bound, upper_half)) = split(page) {
             self.pages.insert(bound, upper_half);
@@ -87,6 +98,7 @@ impl Table {
         let old = *old?.location;
         *page = [&page[..span.start], &page[span.end..]].concat().into();
         self.len -= 1;
+        self.bytes -= span.len();
 
         // Merged pages are at most half full, so that a few inserts do not split them again.
         if let Some((_, previous)) = pages.next_back()
@@ -187,6 +199,7 @@ mod tests {
                 range.map(|(key, (location, header))| Row { key, location, header })
             };
             assert_eq!(table.len(), model.len());
+            assert_eq!(table.bytes, table.pages.values().map(|page| page.len()).sum::<usize>());
             assert_eq!(table.get(&key), expected(Bound::Included(&key[..])).next().filter(|row| row.key == key));
             let count = if step % 1_000 == 0 { usize::MAX } else { 3 };
             for start in [Bound::Included(&key[..]), Bound::Excluded(&key[..]), Bound::Unbounded] {

@@ -15,7 +15,7 @@ use crate::storage::{Durability, Engine, Held, OpenError, StoreConfig, StoreErro
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(20));
 
 pub(super) async fn try_open(path: &Path, durability: Durability) -> Result<(Engine, Vec<Warning>), OpenError> {
-    let config = StoreConfig::Embedded { path: path.to_owned(), durability, cache_bytes: 1 << 20 };
+    let config = StoreConfig::Embedded { path: path.to_owned(), durability, cache_bytes: 1 << 20, memory_probe: None };
     Engine::open(&config, &identity("n1"), &Env::real()).await
 }
 
@@ -44,7 +44,12 @@ async fn passes_contract_with_every_durability() {
 async fn passes_contract_with_and_without_cache() {
     for cache_bytes in [64 << 20, 0] {
         let dir = tempfile::tempdir().unwrap();
-        let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability: INTERVAL, cache_bytes };
+        let config = StoreConfig::Embedded {
+            path: dir.path().to_owned(),
+            durability: INTERVAL,
+            cache_bytes,
+            memory_probe: None,
+        };
         let engine = Engine::open(&config, &identity("n1"), &Env::real()).await.unwrap().0;
         contract::check(&engine).await;
         // Scans bypass the cache.
@@ -165,7 +170,12 @@ async fn locked_or_foreign_store_is_rejected() {
     let error = try_open(dir.path(), INTERVAL).await.unwrap_err();
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     engine.close().await.unwrap();
-    let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability: INTERVAL, cache_bytes: 1 << 20 };
+    let config = StoreConfig::Embedded {
+        path: dir.path().to_owned(),
+        durability: INTERVAL,
+        cache_bytes: 1 << 20,
+        memory_probe: None,
+    };
     let mut others = [identity("n2"), identity("n1"), identity("n1")];
     others[1].cluster = crate::model::types::ClusterName::new("other").unwrap();
     others[2].buckets = crate::model::types::Partitions::new(128).unwrap();

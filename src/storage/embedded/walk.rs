@@ -1,6 +1,6 @@
 //! Iteration over the frames of a log file, including the search for frames that follow corruption.
 //!
-//! The decision table in [`super::load`] lists the cases.
+//! The decision table in [`super::recovery`] lists the cases.
 
 use std::io;
 

@@ -55,6 +55,10 @@ impl Files {
         lost
     }
 
+    pub(super) fn remove(&mut self, name: &str) {
+        self.0.remove(name);
+    }
+
     pub(super) fn sync_all(&mut self) {
         self.0.values_mut().for_each(Content::sync);
     }
@@ -219,7 +223,7 @@ impl DiskFile for FileHandle {
             if at + bytes.len() > content.cached.len() || state.thin {
                 state.check_space()?;
             }
-            // The file being written is not among `platter.files` during this call.
+            // The file being written is not among `state.files` during this call.
             let end = at + bytes.len();
             if end > content.cached.len() && state.files.total_bytes() + end > state.capacity {
                 return Err(ErrorKind::StorageFull.into());
@@ -286,10 +290,6 @@ impl DiskState {
 impl Files {
     pub(super) fn names(&self) -> Vec<String> {
         self.0.keys().cloned().collect()
-    }
-
-    pub(super) fn remove(&mut self, name: &str) {
-        self.0.remove(name);
     }
 
     pub(super) fn bytes(&self, name: &str) -> &[u8] {

@@ -6,6 +6,8 @@
 
 mod files;
 #[cfg(test)]
+mod memory_tests;
+#[cfg(test)]
 mod recovery_tests;
 #[cfg(test)]
 mod space_tests;
@@ -25,7 +27,8 @@ use crate::model::types::Bucket;
 use crate::storage::embedded::index::Location;
 use crate::storage::embedded::open::OpenParams;
 use crate::storage::embedded::recovery::{RecoveryOptions, recover};
-use crate::storage::embedded::watermark;
+use crate::storage::embedded::{loss, watermark};
+use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::simulated::files::{DiskHandle, Files};
 use crate::storage::{Durability, Embedded, OpenError, ScanRange, StorageKey, StoreIdentity, Warning};
 
@@ -93,6 +96,7 @@ struct DiskState {
     capacity: usize,
     /// The cache capacity of engines that are opened on this disk.
     cache_bytes: usize,
+    memory_probe: Option<MemoryProbe>,
     faults: DiskFaults,
     rng: StdRng,
 }
@@ -111,6 +115,7 @@ impl Disk {
             thin: rng.random_bool(0.5),
             capacity: usize::MAX,
             cache_bytes: 0,
+            memory_probe: None,
             faults: DiskFaults::default(),
             rng,
         };
@@ -134,7 +139,9 @@ impl Disk {
             (format!("run {}", state.boots), DiskHandle::new(self, state.process))
         };
 
+        let memory_probe = self.lock().memory_probe.clone();
         let params = OpenParams {
+            memory_probe,
             disk: Arc::new(disk),
             log_dir: "simulated".into(),
             lock: None,
@@ -154,6 +161,16 @@ impl Disk {
     /// Sets the cache capacity for engines that are opened later. By default there is no cache.
     pub fn set_cache(&self, bytes: usize) {
         self.lock().cache_bytes = bytes;
+    }
+
+    /// Sets the source of memory measurements for engines that are opened later.
+    pub fn set_memory_probe(&self, probe: MemoryProbe) {
+        self.lock().memory_probe = Some(probe);
+    }
+
+    /// Removes the loss marker, like [`crate::storage::accept_loss`] on a real disk.
+    pub fn accept_loss(&self) {
+        self.lock().files.remove(loss::FILE_NAME);
     }
 
     /// Replaces the injected faults.
@@ -234,8 +251,7 @@ impl Disk {
     }
 
     /// Corrupts the entries of the frame that holds a record, so that recovery loses the whole frame.
-    #[cfg(test)]
-    pub(crate) fn damage_key(&self, storage_key: &StorageKey) {
+    pub fn damage_key(&self, storage_key: &StorageKey) {
         for located in self.located().into_iter().filter(|located| located.storage_key == *storage_key) {
             // A frame's entries end where its first value starts, so this works for the first record of a frame.
             self.lock().files.change(&located.file, located.offset - 1, 1, |last| last[0] ^= 1);
@@ -254,7 +270,15 @@ impl Disk {
         let buckets = identity.buckets;
         // Nothing is written, so no salt is used.
         let rng = StdRng::from_seed([0; 32]);
-        let options = RecoveryOptions { owner, buckets, cache_bytes: 0, file_min: FILE_MIN, saved: None, rng };
+        let options = RecoveryOptions {
+            owner,
+            buckets,
+            cache_bytes: 0,
+            file_min: FILE_MIN,
+            saved: None,
+            memory_probe: None,
+            rng,
+        };
         let Ok(recovered) = recover(Arc::new(DiskHandle::unfailing(self)), options) else { return Vec::new() };
 
         let index = recovered.shared.read();

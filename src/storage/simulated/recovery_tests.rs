@@ -315,3 +315,40 @@ async fn file_that_becomes_readable_again_does_not_hide_later_writes() {
     assert!(numbers.is_sorted_by(|one, next| one < next), "{numbers:?}");
     assert_eq!(get(&open(&disk, SYNCED), 3, "key").await.unwrap(), "new value");
 }
+
+#[tokio::test(start_paused = true)]
+async fn loss_is_remembered_until_repaired_or_accepted() {
+    for is_repaired in [true, false] {
+        let (disk, _) = killed_after_three_batches().await;
+        flip(&disk, b"second key");
+        // On a full disk the marker cannot be created, so the log must not change either.
+        disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+        assert!(open(&disk, SYNCED).has_lost_records());
+        disk.set_faults(DiskFaults::default());
+        open(&disk, SYNCED).close().await.unwrap();
+
+        let engine = open(&disk, SYNCED);
+        assert!(engine.has_lost_records(), "a restart hid the loss");
+        if is_repaired {
+            engine.mark_repaired().await.unwrap();
+        } else {
+            disk.accept_loss();
+        }
+        eventually("the loss is cleared", async || !engine.has_lost_records()).await;
+        disk.kill();
+        assert!(!open(&disk, SYNCED).has_lost_records());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn power_cut_is_not_a_loss_of_records() {
+    for seed in 0..30 {
+        let disk = Disk::new([seed; 32]);
+        let engine = open(&disk, Durability::Off);
+        for key in 0..40u8 {
+            engine.write(engine.epoch(), vec![put(1, [key], vec![key; 2_000])]).await.unwrap();
+        }
+        disk.power_cut();
+        assert!(!open(&disk, Durability::Off).has_lost_records(), "seed {seed}");
+    }
+}

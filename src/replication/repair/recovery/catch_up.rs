@@ -24,7 +24,9 @@ use crate::model::version::Stamp;
 use crate::replication::base::Base;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::recovery::pairs::{EXCHANGE_CONCURRENCY, Pair, co_owners, equal, pairs};
+use crate::replication::repair::recovery::pairs::{
+    EXCHANGE_CONCURRENCY, Pair, co_owners, covers_owned_trees, equal, pairs,
+};
 use crate::replication::repair::recovery::{RETRY_INTERVAL, decide, lost_hints, settle};
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
 use crate::replication::repair::sync::{DescentResult, descend, fill};
@@ -68,6 +70,9 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
         }
     }
 
+    if repairer.replica.has_lost_records() {
+        repairer.replica.mark_repaired().await.map_err(|error| error.to_string())?;
+    }
     lost_hints::recreate(repairer).await.map_err(|error| error.to_string())?;
     if decide::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
         tracing::info!(took = ?began.elapsed(), "caught up; serving reads again");
@@ -155,6 +160,7 @@ async fn check_tree(
 /// but at least one exchange must succeed if there are other owners.
 async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     let mut filled: BTreeSet<Pair> = BTreeSet::new();
+    let mut has_warned = false;
     let mut is_first = true;
     loop {
         check_same_start(&repairer.replica, start_id)?;
@@ -168,6 +174,16 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         let waits_for = |peer: NodeId| repairer.peer(peer).is_connected() || began.elapsed() < GRACE_PERIOD;
         let pending = pairs.iter().copied().filter(|pair| !filled.contains(pair) && waits_for(pair.1));
         let mut pending: Vec<Pair> = pending.collect();
+        if pending.is_empty() && repairer.replica.has_lost_records() && !covers_owned_trees(repairer, &filled) {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::error!(
+                    "records were lost and no other replica is available to repair them; this node serves no reads \
+                     until one is, or until an operator runs `dynamomini accept-loss`"
+                );
+            }
+            pause(RETRY_INTERVAL).await;
+            continue;
+        }
         if pending.is_empty() && (pairs.is_empty() || !filled.is_empty()) {
             return Ok(());
         }

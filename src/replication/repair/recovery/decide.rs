@@ -38,6 +38,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason for catching up when the store holds less than other members have seen in it.
 const ROLLED_BACK: &str = "its store was rolled back to an older copy";
+/// The reason for catching up after the storage engine has detected missing records.
+const LOST_RECORDS: &str = "its store has lost records; if no other replica has them, run `dynamomini accept-loss`";
 /// The checkpoint sequence stored for a node that was not a member during a purge. Any store with which that node
 /// returns counts as rolled back.
 const MISSED_PURGE: u64 = u64::MAX;
@@ -168,6 +170,9 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     let lacks = last_seen_writes::lacks(base, &seen.held).await?;
     let reason =
         catch_up_reason(stored.as_ref(), stored.is_some_and(|stored| stored.epoch == epoch), &seen.checkpoints, lacks);
+    // The lost records may include the store's own checkpoint, in which case the store looks new.
+    let has_lost_records = base.replica.has_lost_records();
+    let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
 
     // If this store is an older copy, the lost part may have assigned dots in this epoch. A new dot in the same epoch
     // would cover those versions and remove them from every replica. So the epoch changes unless a rollback is ruled
@@ -203,6 +208,8 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
         Some(reason) => {
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
             base.meters.catch_ups.increment();
+            // This keeps the failing disk visible to `doctor` after the records have been repaired.
+            base.meters.records_damaged.count(usize::from(has_lost_records));
             base.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
         }
     }

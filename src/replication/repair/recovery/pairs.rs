@@ -1,6 +1,6 @@
 //! The hash trees that this node owns, each paired with each of its other owners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -31,9 +31,7 @@ pub(super) async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair>
 /// Returns every owned tree with each of its other owners. The first owners of all trees come first, which spreads the
 /// work.
 pub(super) fn pairs(base: &Base) -> Vec<Pair> {
-    let view = base.view();
-    let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
-    let trees = rings.flat_map(|(copies, ring)| ring.owned(base.id).map(move |partition| TreeId { partition, copies }));
+    let trees = owned_trees(base).into_iter();
 
     let pairs = trees.flat_map(|tree| co_owners(base, tree).into_iter().enumerate().map(move |pair| (pair, tree)));
     let mut pairs: Vec<((usize, NodeId), TreeId)> = pairs.collect();
@@ -45,4 +43,16 @@ pub(super) fn pairs(base: &Base) -> Vec<Pair> {
 pub(super) fn co_owners(base: &Base, tree: TreeId) -> Vec<NodeId> {
     let view = base.view();
     Owners::of(&view, tree).read.iter().copied().filter(|node| *node != base.id).collect()
+}
+
+/// Checks whether every tree that this node owns occurs in `pairs`.
+pub(super) fn covers_owned_trees(base: &Base, pairs: &BTreeSet<Pair>) -> bool {
+    let covered: BTreeSet<TreeId> = pairs.iter().map(|(tree, _)| *tree).collect();
+    owned_trees(base).iter().all(|tree| covered.contains(tree))
+}
+
+fn owned_trees(base: &Base) -> Vec<TreeId> {
+    let view = base.view();
+    let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
+    rings.flat_map(|(copies, ring)| ring.owned(base.id).map(move |partition| TreeId { partition, copies })).collect()
 }

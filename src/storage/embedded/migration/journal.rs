@@ -27,7 +27,7 @@ const ZEROS: [u8; 8 * 1024] = [0; 8 * 1024];
 /// The data after the last complete batch of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tail {
-    /// Nothing.
+    /// Nothing, or only zeros.
     Clean,
     /// At most one batch, which may be a torn write.
     OneBatch,

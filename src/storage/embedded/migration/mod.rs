@@ -213,6 +213,7 @@ impl Migration<'_> {
             cache_bytes: 0,
             file_min: limits::STORE_FILE_MIN,
             saved: None,
+            memory_probe: None,
             rng: self.env.rng(SALT_STREAM),
         };
 

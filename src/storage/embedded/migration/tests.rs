@@ -133,7 +133,8 @@ async fn foreign_fjall_store_is_rejected_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     create_fjall_store(dir.path(), true);
     let path = dir.path().to_owned();
-    let config = crate::storage::StoreConfig::Embedded { path, durability: Durability::Off, cache_bytes: 0 };
+    let config =
+        crate::storage::StoreConfig::Embedded { path, durability: Durability::Off, cache_bytes: 0, memory_probe: None };
     let error = Engine::open(&config, &identity("n2"), &Env::real()).await.unwrap_err();
     assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
     assert_all_records(&open(dir.path(), Durability::Off).await).await;

@@ -1,0 +1,56 @@
+//! `dynamomini accept-loss`: lets a node serve reads again after losing records that no other replica has.
+
+use anyhow::Context as _;
+use serde_json::json;
+
+use crate::cli::{Context, confirm};
+use crate::config::{HostChecks, NodeFlags, load_node};
+use crate::storage;
+
+/// Arguments of `accept-loss`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "A node that finds part of its log corrupt or missing serves no reads until other replicas have \
+repaired it. If some of its data has no other replica, it waits for this command. Afterwards, overwritten values and \
+deleted keys may reappear, and recent keys may be missing. Run the command on the node's host, with the node's \
+configuration. The node may be running or stopped.
+
+Example:
+  dynamomini accept-loss --config node.toml"
+)]
+pub(crate) struct Args {
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    flags: NodeFlags,
+}
+
+impl Args {
+    /// Removes the store's loss marker, after confirmation.
+    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
+        let config = load_node(&self.flags.inputs(), HostChecks::None, context.env.wall_ms()).into_result()?;
+        let (node, store) = (&config.name, config.store_dir());
+        let has_lost_records = storage::has_lost_records(&store)
+            .with_context(|| format!("failed to read the embedded store in {}", store.display()))?;
+
+        if has_lost_records {
+            let effect = format!("node {node} may serve stale values and deleted keys afterwards");
+            confirm::check(context, self.yes, &effect)?;
+            if !self.yes {
+                context.output.line(&effect)?;
+            }
+            confirm::prompt(self.yes)?;
+            storage::accept_loss(&store)
+                .with_context(|| format!("failed to update the store in {}", store.display()))?;
+        }
+
+        context.output.print(&json!({"node": node.as_str(), "accepted": has_lost_records}), |_| {
+            if has_lost_records {
+                format!("accepted the loss of records on node {node}\n")
+            } else {
+                format!("node {node} has no lost records; nothing was changed\n")
+            }
+        })
+    }
+}

@@ -1,0 +1,144 @@
+//! Applies the [memory policy](crate::storage::memory_limit) to the index and the cache.
+//!
+//! Memory is measured by periodic maintenance, and also whenever the index has grown by a small fraction of the limit.
+//! A burst of writes therefore cannot outrun the measurements.
+
+use crate::storage::embedded::core::EngineCore;
+use crate::storage::embedded::index::Index;
+use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryUsage};
+
+/// The memory state of an open store.
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    /// The last measurement.
+    usage: Option<MemoryUsage>,
+    pressure: MemoryPressure,
+    peak_index_bytes: u64,
+    /// The index size at which the next measurement is due.
+    next_sample: u64,
+}
+
+impl EngineCore {
+    pub(super) fn memory_pressure(&self) -> MemoryPressure {
+        self.budget.lock().pressure
+    }
+
+    pub(super) fn memory_report(&self) -> MemoryReport {
+        let Budget { usage, pressure, .. } = *self.budget.lock();
+        let index = self.shared.read();
+        MemoryReport { usage, pressure, index_bytes: index.memory_bytes(), cache_bytes: index.cache.bytes() as u64 }
+    }
+
+    /// Measures memory if the index has grown enough since the last measurement.
+    pub(super) fn check_memory_if_due(&self) {
+        let index_bytes = self.shared.read().memory_bytes();
+        if index_bytes >= self.budget.lock().next_sample {
+            self.check_memory();
+        }
+    }
+
+    /// Measures memory, and updates the pressure and the capacity of the cache. It evicts nothing, so it is fast.
+    pub(super) fn check_memory(&self) {
+        let Some(usage) = self.memory_probe.as_ref().and_then(MemoryProbe::measure) else { return };
+
+        let mut index = self.shared.write();
+        let (index_bytes, cache_bytes) = (index.memory_bytes(), index.cache.bytes() as u64);
+        let capacity = usize::try_from(usage.cache_budget(cache_bytes)).unwrap_or(usize::MAX);
+        index.cache.set_capacity(capacity.min(self.cache_bytes));
+        drop(index);
+
+        let mut budget = self.budget.lock();
+        let previous = budget.pressure;
+        let peak_index_bytes = budget.peak_index_bytes.max(index_bytes);
+        let pressure = usage.pressure(previous, cache_bytes, peak_index_bytes - index_bytes);
+        let next_sample = index_bytes + usage.sample_interval();
+        *budget = Budget { usage: Some(usage), pressure, peak_index_bytes, next_sample };
+        drop(budget);
+
+        if pressure != previous {
+            log_pressure(pressure, usage, index_bytes);
+        }
+    }
+
+    /// Evicts entries until the cache is within its capacity. The index is locked for one small step at a time.
+    pub(super) fn shrink_cache(&self) {
+        while self.shared.write().cache.shrink_step() {}
+    }
+}
+
+fn log_pressure(pressure: MemoryPressure, usage: MemoryUsage, index_bytes: u64) {
+    let (used_mib, limit_mib, index_mib) = (usage.used >> 20, usage.limit >> 20, index_bytes >> 20);
+    match pressure {
+        MemoryPressure::Normal => tracing::info!(used_mib, limit_mib, index_mib, "memory usage is back to normal"),
+        MemoryPressure::High => tracing::warn!(
+            used_mib,
+            limit_mib,
+            index_mib,
+            "memory usage is close to the limit; raise the limit, add nodes or delete keys"
+        ),
+        MemoryPressure::Critical => tracing::error!(
+            used_mib,
+            limit_mib,
+            index_mib,
+            "out of memory: rejecting writes of new keys; reads, overwrites and deletes continue"
+        ),
+    }
+}
+
+/// Keeps recovery within the memory limit.
+///
+/// If the index does not fit, recovery continues with a sample of the buckets. Keys are spread evenly over the buckets,
+/// so the sample gives a good estimate of the memory that the whole index needs.
+pub(super) struct RecoveryBudget {
+    probe: Option<MemoryProbe>,
+    next_sample: u64,
+    overflow: Option<Overflow>,
+}
+
+/// An index that did not fit in memory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Overflow {
+    /// The measurement that exceeded the limit.
+    pub(super) usage: MemoryUsage,
+    /// The size of the index at that time.
+    fitting_bytes: u64,
+    /// The estimated peak size of the whole index.
+    pub(super) index_bytes: u64,
+}
+
+impl Overflow {
+    /// Returns the memory limit under which the store would open and work normally.
+    pub(super) fn recommended_limit(&self) -> u64 {
+        MemoryUsage::recommended_limit(self.usage.used + (self.index_bytes - self.fitting_bytes))
+    }
+}
+
+impl RecoveryBudget {
+    pub(super) fn new(probe: Option<MemoryProbe>) -> Self {
+        Self { probe, next_sample: 0, overflow: None }
+    }
+
+    /// Checks the index after a frame has been applied.
+    pub(super) fn check(&mut self, index: &mut Index) {
+        let bytes = index.memory_bytes();
+        if self.overflow.is_none() && bytes > self.next_sample {
+            let usage = self.probe.as_ref().and_then(MemoryProbe::measure);
+            self.next_sample = usage.map_or(u64::MAX, |usage| bytes + usage.sample_interval());
+            let exhausted = usage.filter(|usage| usage.is_exhausted());
+            self.overflow = exhausted.map(|usage| Overflow { usage, fitting_bytes: bytes, index_bytes: bytes });
+        }
+
+        if let Some(overflow) = &mut self.overflow {
+            overflow.index_bytes = overflow.index_bytes.max(index.extrapolated_memory_bytes());
+            // Stay well below the size that fitted, because the allocator cannot reuse all freed memory.
+            if bytes > overflow.fitting_bytes / 4 * 3 {
+                index.halve_sample();
+            }
+        }
+    }
+
+    /// Fails if the index did not fit.
+    pub(super) fn finish(self) -> Result<(), Overflow> {
+        self.overflow.map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,224 @@
+//! The process's memory limit, and the policy that keeps a node below it.
+//!
+//! | usage | response |
+//! |---|---|
+//! | above 70% | the value cache shrinks |
+//! | 80%, not counting the cache | [`MemoryPressure::High`]: the node warns |
+//! | 90%, not counting the cache | [`MemoryPressure::Critical`]: the node rejects new keys |
+//! | 95% during recovery | the store does not open |
+//!
+//! Usage is the process's anonymous resident memory, so it includes allocator overhead and everything outside the
+//! store. The page cache is excluded, because the kernel reclaims it before it kills a process.
+
+use std::fmt;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+const CACHE_PERCENT: u64 = 70;
+const HIGH_PERCENT: u64 = 80;
+const CRITICAL_PERCENT: u64 = 90;
+const RECOVERY_PERCENT: u64 = 95;
+/// Usage must fall this far below a threshold before the pressure drops, so that it does not flap.
+const HYSTERESIS_PERCENT: u64 = 2;
+/// The most memory that counts as available because the index has freed it. The allocator may keep freed memory
+/// resident for reuse, in which case deleting keys does not lower the measured usage.
+const REUSABLE_PERCENT: u64 = 5;
+/// The index may grow by this fraction of the limit between two measurements.
+const SAMPLES_PER_LIMIT: u64 = 200;
+
+/// One measurement of the process's memory, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryUsage {
+    /// The anonymous resident memory.
+    pub used: u64,
+    /// The effective limit.
+    pub limit: u64,
+}
+
+/// How close the process is to its memory limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MemoryPressure {
+    #[default]
+    Normal = 0,
+    /// The node warns.
+    High = 1,
+    /// The node rejects writes of new keys.
+    Critical = 2,
+}
+
+/// The memory state of the embedded engine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemoryReport {
+    /// The last measurement, or `None` if no limit is known.
+    pub(crate) usage: Option<MemoryUsage>,
+    pub(crate) pressure: MemoryPressure,
+    /// The estimated size of the index.
+    pub(crate) index_bytes: u64,
+    pub(crate) cache_bytes: u64,
+}
+
+impl MemoryUsage {
+    fn percent_of_limit(self, percent: u64) -> u64 {
+        self.limit / 100 * percent
+    }
+
+    /// Returns the largest size that the cache may have, given that it now holds `cache_bytes`.
+    pub(super) fn cache_budget(self, cache_bytes: u64) -> u64 {
+        self.percent_of_limit(CACHE_PERCENT).saturating_sub(self.used.saturating_sub(cache_bytes))
+    }
+
+    /// Returns the new pressure. `freed_bytes` is the amount by which the index is below its peak size.
+    pub(super) fn pressure(self, previous: MemoryPressure, cache_bytes: u64, freed_bytes: u64) -> MemoryPressure {
+        let reusable = freed_bytes.min(self.percent_of_limit(REUSABLE_PERCENT));
+        let required = self.used.saturating_sub(cache_bytes).saturating_sub(reusable);
+        let levels = [(MemoryPressure::Critical, CRITICAL_PERCENT), (MemoryPressure::High, HIGH_PERCENT)];
+        let is_reached = |(level, percent): &(MemoryPressure, u64)| {
+            let hysteresis = if previous >= *level { HYSTERESIS_PERCENT } else { 0 };
+            required >= self.percent_of_limit(percent - hysteresis)
+        };
+        levels.into_iter().find(is_reached).map_or(MemoryPressure::Normal, |(level, _)| level)
+    }
+
+    /// Returns the growth of the index after which memory must be measured again.
+    pub(super) fn sample_interval(self) -> u64 {
+        self.limit / SAMPLES_PER_LIMIT
+    }
+
+    /// Checks whether recovery must stop growing the index.
+    pub(super) fn is_exhausted(self) -> bool {
+        self.used >= self.percent_of_limit(RECOVERY_PERCENT)
+    }
+
+    /// Returns the limit under which a process that uses `bytes` is not under pressure.
+    pub(super) fn recommended_limit(bytes: u64) -> u64 {
+        bytes.div_ceil(CACHE_PERCENT).saturating_mul(100)
+    }
+}
+
+/// A source of memory measurements.
+#[derive(Clone)]
+pub struct MemoryProbe(Arc<dyn Fn() -> Option<MemoryUsage> + Send + Sync>);
+
+impl MemoryProbe {
+    /// Creates a probe from a function, which returns `None` if it cannot measure.
+    pub fn new(measure: impl Fn() -> Option<MemoryUsage> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(measure))
+    }
+
+    /// Creates a probe for this process. The limit is the smallest of `configured_limit`, the cgroup limit and the
+    /// physical memory. It is read for every measurement, so a changed cgroup limit takes effect without a restart.
+    /// Only Linux is supported.
+    pub fn system(configured_limit: Option<u64>) -> Self {
+        Self::new(move || measure(configured_limit, |path| fs::read_to_string(path).ok()))
+    }
+
+    /// Takes a measurement. Returns `None` if the operating system does not provide one.
+    pub fn measure(&self) -> Option<MemoryUsage> {
+        self.0()
+    }
+}
+
+impl fmt::Debug for MemoryProbe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryProbe").finish_non_exhaustive()
+    }
+}
+
+fn measure(configured_limit: Option<u64>, read: impl Fn(&Path) -> Option<String>) -> Option<MemoryUsage> {
+    let field = |file: &str, name: &str| {
+        let text = read(Path::new(file))?;
+        let kib = text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?;
+        kib.parse::<u64>().ok()?.checked_mul(1024)
+    };
+    let used = field("/proc/self/status", "RssAnon:")?;
+    let limits = [configured_limit, cgroup_limit(&read), field("/proc/meminfo", "MemTotal:")];
+    Some(MemoryUsage { used, limit: limits.into_iter().flatten().min()? })
+}
+
+/// Returns the smallest memory limit of the process's cgroup and its ancestors, for cgroup v1 or v2.
+fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let limit_of = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        let (mount, files): (_, &[_]) = match controllers {
+            // A process above `memory.high` is not killed, but it is throttled too much to serve requests.
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+            }
+            _ => return None,
+        };
+        // A container may have its own cgroup mounted as the root, so missing directories are skipped. So is "max".
+        let groups = Path::new(path.trim_start_matches('/')).ancestors();
+        let paths = groups.flat_map(|group| files.iter().map(move |file| Path::new(mount).join(group).join(file)));
+        paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok()).min()
+    };
+    read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MemoryPressure::{Critical, High, Normal};
+    use super::*;
+
+    fn limit(configured: Option<u64>, files: &[(&str, &str)]) -> u64 {
+        let base =
+            [("/proc/self/status", "VmRSS:\t 9 kB\nRssAnon:\t 2 kB\n"), ("/proc/meminfo", "MemTotal: 1000 kB\n")];
+        let read = |path: &Path| {
+            let file = base.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+            file.map(|(_, text)| (*text).to_owned())
+        };
+        let usage = measure(configured, read).unwrap();
+        assert_eq!(usage.used, 2_048);
+        usage.limit
+    }
+
+    #[test]
+    fn limit_is_smallest_of_setting_cgroups_and_physical_memory() {
+        let v2 = [
+            ("/proc/self/cgroup", "0::/system.slice/node.service\n"),
+            ("/sys/fs/cgroup/system.slice/node.service/memory.max", "max\n"),
+            ("/sys/fs/cgroup/system.slice/memory.max", "5000\n"),
+        ];
+        assert_eq!(limit(None, &v2), 5_000);
+        assert_eq!(limit(Some(4_000), &v2), 4_000);
+        assert_eq!(limit(Some(6_000), &v2), 5_000);
+        assert_eq!(limit(None, &[("/proc/self/cgroup", "0::/\n"), ("/sys/fs/cgroup/memory.high", "3000\n")]), 3_000);
+
+        // A v1 container sees the host's path, but its own cgroup is mounted as the root.
+        let v1 = |limit| {
+            let cgroups = ("/proc/self/cgroup", "5:cpu,cpuacct:/other\n4:memory:/docker/abc\n0::/\n");
+            [cgroups, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", limit)]
+        };
+        assert_eq!(limit(None, &v1("7000\n")), 7_000);
+        assert_eq!(limit(None, &v1("9223372036854771712\n")), 1_024_000);
+        assert_eq!(limit(None, &[]), 1_024_000);
+    }
+
+    #[test]
+    fn pressure_ignores_cache_and_has_hysteresis() {
+        // The fields are: previous pressure, used bytes, cache bytes, freed index bytes, new pressure.
+        let cases = [
+            (Normal, 799, 0, 0, Normal),
+            (Normal, 800, 0, 0, High),
+            (Normal, 900, 0, 0, Critical),
+            (Normal, 950, 200, 0, Normal),
+            (High, 785, 0, 0, High),
+            (High, 885, 0, 0, High),
+            (Critical, 885, 0, 0, Critical),
+            (Critical, 879, 0, 0, High),
+            (Critical, 900, 0, 30, High),
+            (Critical, 950, 0, 500, Critical),
+        ];
+        for case @ (previous, used, cache, freed, expected) in cases {
+            assert_eq!(MemoryUsage { used, limit: 1_000 }.pressure(previous, cache, freed), expected, "{case:?}");
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn system_probe_measures_this_process() {
+        let usage = MemoryProbe::system(None).measure().unwrap();
+        assert!(usage.used > 100_000 && usage.limit > usage.used, "{usage:?}");
+    }
+}
