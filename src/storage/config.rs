@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use crate::storage::MemoryProbe;
-use std::{fmt, io};
 
 /// The policy that decides when writes are synced to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,10 +10,9 @@
 //! Usage is the process's anonymous resident memory, so it includes allocator overhead and everything outside the
 //! store. The page cache is excluded, because the kernel reclaims it before it kills a process.
 
-use std::fmt;
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fmt, fs};
 
 const CACHE_PERCENT: u64 = 70;
 const HIGH_PERCENT: u64 = 80;

@@ -289,7 +289,7 @@ fn reject_fjall_store(directory: &Path) -> Result<(), OpenError> {
         let path = directory.join(name);
         path.try_exists().map_err(|error| OpenError::File { path, error })
     };
-    if exists("log")? || !(exists("db")? || exists("db.taken")?) {
+    if exists(LOG_DIRECTORY)? || !(exists("db")? || exists("db.taken")?) {
         return Ok(());
     }
     Err(OpenError::Unsuitable {
