@@ -86,7 +86,7 @@ pub(crate) enum OpOutcome {
 
 /// A change to one record, as the hash trees need it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RecordChange {
+pub(crate) struct PlannedChange {
     pub(crate) storage_key: StorageKey,
     pub(crate) before: PreviousRecord,
     /// The digest of the new record, or `None` if the record is deleted.
@@ -107,7 +107,7 @@ pub(crate) struct BatchPlan {
     /// One outcome for each operation, in order.
     pub(crate) outcomes: Vec<OpOutcome>,
     /// The records that the mutations change.
-    pub(crate) changed: Vec<RecordChange>,
+    pub(crate) changed: Vec<PlannedChange>,
     /// The update to apply to the deduplication table once the batch is stored.
     pub(crate) dedup_update: DedupUpdate,
     /// A key that now has many siblings, with its sibling count.
@@ -271,7 +271,7 @@ pub(crate) fn plan(
         if storage_key.bucket != Bucket::SYSTEM {
             let lifetime = after.and_then(|record| record::lifetime(record));
             let after = after.and_then(|record| record::digest(record));
-            changed.push(RecordChange { storage_key: storage_key.clone(), before: entry.before, after, lifetime });
+            changed.push(PlannedChange { storage_key: storage_key.clone(), before: entry.before, after, lifetime });
         }
     }
 

@@ -12,7 +12,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
-use crate::replication::replica::batch::{BatchPlan, OpOutcome, PlanContext, PlannedMint, RecordChange, plan};
+use crate::replication::replica::batch::{BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint, plan};
 use crate::replication::replica::dedup::DedupTable;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::garbage::{Garbage, NEVER};
@@ -272,8 +272,8 @@ impl TestReplica {
 }
 
 /// Applies a batch's changes to the digests, like the hash trees do.
-fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<RecordChange>) -> BTreeMap<StorageKey, u64> {
-    for RecordChange { storage_key, before, after, .. } in changed {
+fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<PlannedChange>) -> BTreeMap<StorageKey, u64> {
+    for PlannedChange { storage_key, before, after, .. } in changed {
         let old = match before {
             PreviousRecord::Absent => None,
             PreviousRecord::Digest(digest) => Some(digest),

@@ -20,7 +20,7 @@ use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
 use crate::placement::view::ClusterView;
 use crate::replication::merkle::{Forest, PendingBatch, RecordChange, ScannedRecord, Shape};
-use crate::replication::replica::batch::RecordChange;
+use crate::replication::replica::batch::PlannedChange;
 use crate::replication::replica::errors::is_uncertain;
 use crate::replication::replica::garbage::{Garbage, NEVER};
 use crate::replication::replica::stored::PreviousRecord;
@@ -100,7 +100,7 @@ impl Trees {
     }
 
     /// Announces a batch to the trees before it is stored.
-    pub(crate) fn begin(&self, epoch: Epoch, changed: Vec<RecordChange>, wall_ms: u64) -> TreeUpdate<'_> {
+    pub(crate) fn begin(&self, epoch: Epoch, changed: Vec<PlannedChange>, wall_ms: u64) -> TreeUpdate<'_> {
         let mut state = self.state.lock();
         let mut changes = Vec::with_capacity(changed.len());
         let mut mortal = Vec::new();
@@ -208,8 +208,8 @@ impl TreesState {
         self.unknown_outcome = Some(Instant::now());
     }
 
-    fn change(&self, hash: &ClusterHash, changed: &RecordChange) -> Option<RecordChange> {
-        let RecordChange { ref storage_key, before, after, .. } = *changed;
+    fn change(&self, hash: &ClusterHash, changed: &PlannedChange) -> Option<RecordChange> {
+        let PlannedChange { ref storage_key, before, after, .. } = *changed;
         let name = record::namespace_of(&storage_key.key)?;
         let copies = copies_of_namespace(&self.copies, name)?;
         let position = hash.position_in(name, &storage_key.key[name.len() + 1..]);

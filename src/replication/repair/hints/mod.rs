@@ -178,7 +178,7 @@ async fn deliver_hints(
 
     // A partly delivered page counts in full, because the outcomes of individual hints are not tracked.
     if done.delivered < count {
-        hints.into_iter().for_each(|(bytes, created_ms)| remaining.add(bytes, made_ms));
+        hints.into_iter().for_each(|(bytes, created_ms)| remaining.add(bytes, created_ms));
     }
     done.failed == 0 || done.delivered > 0
 }
