@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use dynamomini::model::hash::ClusterHash;
-use dynamomini::replication::merkle::{Forest, RecordChange, ScannedRecord};
+use dynamomini::replication::merkle::{Forest, ScannedRecord, TreeChange};
 use dynamomini::types::{ClusterName, Copies, Epoch, Partitions};
 
 const RECORDS: u32 = 1_000_000;
@@ -19,10 +19,10 @@ fn report(label: &str, began: Instant, count: u32) {
     println!("{label}: {:.0} ns", began.elapsed().as_secs_f64() * 1e9 / f64::from(count));
 }
 
-fn change(number: u32, old: Option<u64>) -> RecordChange {
+fn change(number: u32, old: Option<u64>) -> TreeChange {
     let key = Bytes::from(format!("default\0user/{number:06}"));
     let new = Some(u64::from(number) * 3);
-    RecordChange {
+    TreeChange {
         position: u64::from(number % PARTITIONS) << 54,
         key,
         copies: Copies::settled(3),
@@ -58,8 +58,8 @@ fn main() {
     }
     report("scan, per record", began, RECORDS);
 
-    let changes: Vec<RecordChange> = (0..RECORDS).map(|number| change(number, Some(u64::from(number)))).collect();
-    let batches: Vec<Vec<RecordChange>> = changes.chunks(batch).map(<[RecordChange]>::to_vec).collect();
+    let changes: Vec<TreeChange> = (0..RECORDS).map(|number| change(number, Some(u64::from(number)))).collect();
+    let batches: Vec<Vec<TreeChange>> = changes.chunks(batch).map(<[TreeChange]>::to_vec).collect();
     drop(changes);
     let began = Instant::now();
     for batch in batches {

@@ -17,7 +17,7 @@ pub(crate) type PartitionTrees = BTreeMap<Copies, Tree>;
 
 /// The effect of a batch on one record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordChange {
+pub struct TreeChange {
     /// The key's position in the hash space.
     pub position: u64,
     /// The namespaced key.
@@ -52,7 +52,7 @@ pub(crate) struct Rescan {
 
 impl Rescan {
     /// Notes an in-flight write. Until the write is stored, the record counts with its old digest.
-    pub(super) fn announce(&mut self, change: &RecordChange) {
+    pub(super) fn announce(&mut self, change: &TreeChange) {
         if self.is_ahead(change)
             && let Some(written) = &mut self.written
         {
@@ -62,7 +62,7 @@ impl Rescan {
 
     /// Notes a stored write. Returns the new trees if the scan has already passed the key, so that the caller can
     /// update them.
-    pub(super) fn stored(&mut self, change: &RecordChange) -> Option<&mut PartitionTrees> {
+    pub(super) fn stored(&mut self, change: &TreeChange) -> Option<&mut PartitionTrees> {
         if self.is_ahead(change) {
             if let Some(written) = &mut self.written {
                 written.insert(change.key.clone(), (change.copies, change.new));
@@ -72,7 +72,7 @@ impl Rescan {
         self.partition.holds(change.position).then_some(&mut self.trees)
     }
 
-    fn is_ahead(&self, change: &RecordChange) -> bool {
+    fn is_ahead(&self, change: &TreeChange) -> bool {
         self.partition.holds(change.position) && self.covered.as_ref().is_none_or(|covered| change.key > *covered)
     }
 }
@@ -86,7 +86,7 @@ pub struct Forest {
     epoch: Epoch,
     /// The trees of each partition, or `None` while the partition's contents are unknown.
     pub(super) live: Vec<Option<PartitionTrees>>,
-    pub(super) pending: BTreeMap<u64, Vec<RecordChange>>,
+    pub(super) pending: BTreeMap<u64, Vec<TreeChange>>,
     pub(super) serial: u64,
     pub(super) check: Option<Rescan>,
     empty: Tree,
@@ -163,7 +163,7 @@ impl Forest {
     }
 
     /// Announces a batch before it is stored. `epoch` is the store epoch in which the batch was prepared.
-    pub fn begin(&mut self, epoch: Epoch, changes: Vec<RecordChange>) -> PendingBatch {
+    pub fn begin(&mut self, epoch: Epoch, changes: Vec<TreeChange>) -> PendingBatch {
         self.reset(epoch);
         if let Some(check) = &mut self.check {
             changes.iter().for_each(|change| check.announce(change));
@@ -236,7 +236,7 @@ impl Forest {
         self.live.get_mut(self.partitions.place(partition)?)
     }
 
-    fn apply(&mut self, change: &RecordChange) {
+    fn apply(&mut self, change: &TreeChange) {
         let shape = self.shape;
         let hash = self.hash;
         let tree_key = hash.tree_key(&change.key);

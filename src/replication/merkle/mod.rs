@@ -17,5 +17,5 @@ mod tests;
 
 pub use check::{PageCursor, ScanProgress, ScannedRecord};
 pub use compare::{Descent, DescentStep, Leaves, PeerDigests};
-pub use forest::{Forest, PendingBatch, RecordChange};
+pub use forest::{Forest, PendingBatch, TreeChange};
 pub use tree::{Shape, Tree};

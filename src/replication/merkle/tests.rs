@@ -40,7 +40,7 @@ fn tree_of(records: &BTreeMap<Bytes, u64>) -> Tree {
 struct Model {
     forest: Forest,
     stored: BTreeMap<Bytes, u64>,
-    in_flight: Vec<(PendingBatch, Vec<RecordChange>, bool)>,
+    in_flight: Vec<(PendingBatch, Vec<TreeChange>, bool)>,
     /// The page to read next. `page` holds its contents once it has been read.
     cursor: Option<PageCursor>,
     page: Option<(Vec<ScannedRecord>, bool)>,
@@ -100,7 +100,7 @@ impl Model {
 
     /// Announces a batch. Like the real writer, it allows only one in-flight batch per key.
     fn begin(&mut self, batch: Vec<(u8, Option<u64>)>, early: bool) {
-        let mut changes: Vec<RecordChange> = Vec::new();
+        let mut changes: Vec<TreeChange> = Vec::new();
         for (number, new) in batch {
             let key = key(number);
             let busy = self.in_flight.iter().flat_map(|(_, changes, _)| changes).chain(&changes);
@@ -108,14 +108,7 @@ impl Model {
                 continue;
             }
             let old = self.stored.get(&key).copied();
-            changes.push(RecordChange {
-                position: POSITION,
-                key,
-                copies: Copies::settled(3),
-                old,
-                new,
-                readable: true,
-            });
+            changes.push(TreeChange { position: POSITION, key, copies: Copies::settled(3), old, new, readable: true });
         }
         let handle = self.forest.begin(Epoch(1), changes.clone());
         if early {
@@ -124,7 +117,7 @@ impl Model {
         self.in_flight.push((handle, changes, early));
     }
 
-    fn store(&mut self, changes: &[RecordChange]) {
+    fn store(&mut self, changes: &[TreeChange]) {
         for change in changes {
             match change.new {
                 Some(digest) => drop(self.stored.insert(change.key.clone(), digest)),
@@ -279,7 +272,7 @@ fn corrupt_record_is_omitted_until_overwritten() {
     assert_eq!(read(&mut forest, Some(5)), ScanProgress::Verified);
     assert_eq!(read(&mut forest, None), ScanProgress::Corrected);
     assert_eq!(forest.tree(PARTITION, Copies::settled(3)).unwrap().root(), 0);
-    let change = RecordChange {
+    let change = TreeChange {
         position: POSITION,
         key: key(1),
         copies: Copies::settled(3),
@@ -313,7 +306,7 @@ fn only_a_newer_epoch_discards_the_trees() {
 #[test]
 fn batch_in_flight_during_clear_invalidates_its_partition() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));
-    let change = RecordChange {
+    let change = TreeChange {
         position: POSITION,
         key: key(1),
         copies: Copies::settled(3),
@@ -341,7 +334,7 @@ fn batch_in_flight_during_split_invalidates_its_partition() {
         forest.take_page(&cursor, keys.iter().map(item).collect(), false)
     };
     assert_eq!(read(&mut forest, parent, &[]), ScanProgress::Built);
-    let change = RecordChange {
+    let change = TreeChange {
         position: POSITION,
         key: key(1),
         copies: Copies::settled(3),
@@ -360,7 +353,7 @@ fn batch_in_flight_during_split_invalidates_its_partition() {
     forest.stored(&handle);
     assert!(!forest.is_known(PARTITION) && forest.is_known(rest), "a page that predates the batch was trusted");
     assert_eq!(read(&mut forest, PARTITION, &[1]), ScanProgress::Built);
-    let handle = forest.begin(Epoch(1), vec![RecordChange { key: key(2), ..change }]);
+    let handle = forest.begin(Epoch(1), vec![TreeChange { key: key(2), ..change }]);
     forest.stored(&handle);
     assert_eq!(read(&mut forest, PARTITION, &[1, 2]), ScanProgress::Verified);
     assert_eq!(forest.tree(rest, Copies::settled(3)).unwrap().records(), 0);

@@ -19,7 +19,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
 use crate::placement::view::ClusterView;
-use crate::replication::merkle::{Forest, PendingBatch, RecordChange, ScannedRecord, Shape};
+use crate::replication::merkle::{Forest, PendingBatch, ScannedRecord, Shape, TreeChange};
 use crate::replication::replica::batch::PlannedChange;
 use crate::replication::replica::errors::is_uncertain;
 use crate::replication::replica::garbage::{Garbage, NEVER};
@@ -208,7 +208,7 @@ impl TreesState {
         self.unknown_outcome = Some(Instant::now());
     }
 
-    fn change(&self, hash: &ClusterHash, changed: &PlannedChange) -> Option<RecordChange> {
+    fn change(&self, hash: &ClusterHash, changed: &PlannedChange) -> Option<TreeChange> {
         let PlannedChange { ref storage_key, before, after, .. } = *changed;
         let name = record::namespace_of(&storage_key.key)?;
         let copies = copies_of_namespace(&self.copies, name)?;
@@ -219,7 +219,7 @@ impl TreesState {
             PreviousRecord::Absent | PreviousRecord::Unreadable => None,
         };
         let readable = before != PreviousRecord::Unreadable;
-        Some(RecordChange { position, key: storage_key.key.clone(), copies, old, new: after, readable })
+        Some(TreeChange { position, key: storage_key.key.clone(), copies, old, new: after, readable })
     }
 }
 
