@@ -324,8 +324,7 @@ pub const PROPOSALS_PER_MESSAGE_MAX: usize = 64;
 pub const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The age that is assumed for a retry whose client does not report it.
 pub const RETRY_AGE_ASSUMED: Duration = Duration::from_secs(10);
-/// Shortest age at which a record without a live version may be dropped: whatever was asked for before has ended by
-/// then.
+/// Lowest valid `storage.reap_after_ms`. Every request that predates a tombstone has ended by then.
 pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
 /// How long a round of garbage collection waits for messages that their senders have abandoned.
 pub const GC_GRACE: Duration = DEADLINE_MAX;
@@ -341,15 +340,15 @@ pub const EXPIRY_HORIZON: Duration = Duration::from_secs(300);
 pub const EXPIRY_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Minimum size of the values in an expired record for which stripping saves more than the rewrite costs.
 pub const STRIPPED_VALUE_MIN: usize = 64;
-/// Largest count of a node's own dots in a record that is dropped: it becomes the least for all keys, and clients name
-/// counts, too.
+/// Highest counter of a node's own dots in a record that may be removed. The counter becomes the floor for all keys,
+/// and clients can put any counter into a context.
 pub const REAP_COUNT_MAX: u64 = 1 << 60;
-/// Counts, as a power of two, that a start of a node keeps apart from those of other starts: as many versions as it may
-/// name of one key before it is started again.
+/// Base-2 logarithm of the range of dot counters that each start of a node uses. It bounds the number of versions that
+/// the node can create for one key between two starts.
 pub const COUNTS_PER_START_BITS: u32 = 32;
-/// Starts on one storage whose counts are kept apart.
+/// Maximum number of starts on one store that get separate ranges of dot counters.
 pub const STARTS_MAX: u64 = (1 << 26) - 1;
-/// Keys that another owner is asked about in one message, whether they were dropped there.
+/// Maximum number of keys in one query for the versions that another owner has removed.
 pub const DROPPED_KEYS_MAX: usize = 256;
 /// Time for which a node remembers that a request was replaced, unless [`REPLACED_MIN`] is exceeded.
 pub const REPLACED_RETENTION: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
@@ -614,10 +613,10 @@ const _: () = assert!(
     "a reply ends after the record that fills it"
 );
 const _: () = assert!(SYNC_ROOTS_MAX * 32 <= LANE_FRAME_MAX && SYNC_SUMS_MAX * 32 <= LANE_FRAME_MAX);
-const _: () = assert!(REAP_AFTER_MIN.as_secs() > DEADLINE_MAX.as_secs(), "no request is older than what is dropped");
+const _: () = assert!(REAP_AFTER_MIN.as_secs() > DEADLINE_MAX.as_secs(), "a tombstone must outlive older requests");
 const _: () = assert!(SYNC_INTERVAL.as_secs() < SYNC_INTERVAL_UNCHANGED.as_secs());
 const _: () =
-    assert!(STARTS_MAX << COUNTS_PER_START_BITS < REAP_COUNT_MAX, "what was counted after a start may be dropped");
+    assert!(STARTS_MAX << COUNTS_PER_START_BITS < REAP_COUNT_MAX, "the records of every start must be removable");
 const _: () = assert!(REAP_AFTER_MIN.as_secs() >= 2 * GC_GRACE.as_secs(), "every round gets the full grace period");
 const _: () = assert!(GC_TREES_MAX * 16 <= FRAME_MAX, "the trees of a round must fit in a frame");
 const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a value is queued before it expires");

@@ -80,3 +80,28 @@ pub struct GcReport {
     /// The reason why tombstones that are old enough have not been collected, if there are any.
     pub blocked: Option<String>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::types::{Copies, PartitionId};
+    use crate::wire::golden::hex;
+
+    #[test]
+    fn encoding_is_pinned() {
+        let tree = TreeId { partition: PartitionId(7), copies: Copies::settled(3) };
+        let checkpoint = Checkpoint { starts: 1, start_id: 2, sequence: 3 };
+        assert_eq!(hex(&GcRequest::Begin { view: 9 }), "0009");
+        assert_eq!(hex(&GcRequest::Step { token: 9, step: GcStep::Drain }), "010901");
+        assert_eq!(hex(&GcStep::Sync(vec![tree])), "0001070303");
+        assert_eq!(hex(&GcStep::Confirm(vec![tree])), "0201070303");
+        assert_eq!(hex(&GcStep::Commit(vec![(NodeId(5), checkpoint)])), "030105010203");
+        assert_eq!(hex(&GcStep::Purge { tree, watermark: 8 }), "0407030308");
+
+        assert_eq!(hex(&GcReply::Begun { token: 9, due: vec![tree] }), "000901070303");
+        assert_eq!(hex(&GcReply::Synced(vec![tree])), "0101070303");
+        assert_eq!(hex(&GcReply::Confirmed { watermarks: vec![8], checkpoint }), "020108010203");
+        assert_eq!(hex(&[GcReply::Done, GcReply::Rejected("x".to_owned())]), "03040178");
+        assert_eq!(hex(&GcReport { tombstones: 4, blocked: Some("x".to_owned()) }), "04010178");
+    }
+}

@@ -6,7 +6,6 @@ use std::time::Duration;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini::wire::status::NodeStatus;
-use dynamomini::wire::sync::RepairRequest;
 
 use crate::inprocess::{Cluster, Setup, Storage};
 use crate::processes::{counter, eventually};
@@ -72,9 +71,6 @@ async fn restored_data_directory_resurrects_nothing() {
     eventually("all owners have collected the tombstones", async || {
         let mut reaped = Vec::new();
         for index in 0..3 {
-            // Without a repair request, unchanged partitions are only compared every few minutes.
-            let compare = RepairRequest { partition: None, since_ms: None };
-            client.repair(&cluster.name(index), compare).await.unwrap();
             reaped.push(status(&cluster, &client, index).await.map_or(0, |status| counter(&status, "reaped")));
         }
         tokio::time::sleep(GRACE_PERIOD / 10).await;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
-use dynamomini::wire::sync::RepairRequest;
+use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use dynamomini::wire::gc::GcReport;
 
 use crate::inprocess::{Cluster, Setup, Storage};
 use crate::processes::{counter, eventually, has_redis};
@@ -58,10 +59,6 @@ async fn wait_until_collected(cluster: &Cluster, client: &Client) {
     eventually("all nodes have removed the tombstones", async || {
         let mut all = true;
         for index in 0..3 {
-            // Tombstones are only collected after all owners have been verified as equal. Without a repair request,
-            // each pair of owners is compared only twice a minute.
-            let compare = RepairRequest { partition: None, since_ms: None };
-            all &= client.repair(&cluster.name(index), compare).await.is_ok();
             all &= read_counter(cluster, client, index, "reaped").await >= deleted();
         }
         tokio::time::sleep(GRACE_PERIOD / 10).await;
@@ -108,8 +105,13 @@ async fn tombstones_are_kept_until_down_node_returns() {
     let (mut cluster, client) = start_filled().await;
     cluster.stop(VICTIM).await;
     delete(&client).await;
-    tokio::time::sleep(2 * GRACE_PERIOD).await;
+    let blocked = GcReport { tombstones: deleted(), blocked: Some(format!("{} is down", cluster.name(VICTIM))) };
     for index in (0..3).filter(|index| *index != VICTIM) {
+        eventually("the tombstones are old enough and wait for the node", async || {
+            let reply = client.examine(&cluster.name(index), ExamineRequest::Tombstones).await;
+            matches!(reply, Ok(ExamineReply::Tombstones(report)) if report == blocked)
+        })
+        .await;
         assert_eq!(
             read_counter(&cluster, &client, index, "reaped").await,
             0,

@@ -87,9 +87,9 @@ fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(
         return Err("the node has not caught up");
     }
     // The store need not guarantee that flushed data is durable, and Redis does not. A store that restarts with less
-    // data is detected and catches up.
+    // data is detected and catches up. A store that rejects new data takes part, because a purge is what frees space.
     match repairer.replica.health() {
-        Health::Ok | Health::Slow { .. } => Ok(()),
+        Health::Ok | Health::Slow { .. } | Health::ReadOnly { .. } => Ok(()),
         _ => Err("the store is unhealthy"),
     }
 }

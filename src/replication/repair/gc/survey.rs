@@ -29,7 +29,8 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let trees = repairer.replica.trees();
     let mut epoch = repairer.replica.epoch();
-    pause(START_DELAY).await;
+    let interval = repairer.reap_after.map_or(limits::SURVEY_INTERVAL, |age| limits::SURVEY_INTERVAL.min(age / 2));
+    pause(START_DELAY.min(interval)).await;
     loop {
         // In a new epoch the store may hold anything.
         let current = repairer.replica.epoch();
@@ -48,7 +49,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
 
         note_overdue(&repairer);
-        pause(limits::SURVEY_INTERVAL).await;
+        pause(interval).await;
     }
 }
 
