@@ -591,7 +591,9 @@ impl Planner<'_, '_> {
     }
 
     fn merge_decoded(&mut self, apply: &Apply, incoming: Siblings) -> Result<Merged, ServeError> {
-        if incoming.versions().iter().any(|version| version.value.is_some()) {
+        // An expired record is admitted like a tombstone. Otherwise the replicas would keep differing, which blocks the
+        // garbage collection that frees memory.
+        if incoming.live(self.context.wall_ms).next().is_some() {
             self.admit_key(&apply.storage_key)?;
         }
 

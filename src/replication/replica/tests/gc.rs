@@ -103,6 +103,16 @@ fn strip_and_purge_need_only_headers() {
 }
 
 #[test]
+fn expired_record_is_admitted_at_the_memory_limit() {
+    let (mut replica, mut peer) = (TestReplica::new(1), TestReplica::new(2));
+    let record = peer.put_expiring(&key("a"), 50);
+    replica.is_out_of_memory = true;
+    replica.apply(&key("a"), &record, &[]).unwrap_err();
+    replica.wall_ms = 50;
+    replica.apply(&key("a"), &record, &[]).unwrap();
+}
+
+#[test]
 fn strip_keeps_live_values() {
     let mut replica = TestReplica::new(1);
     let storage_key = key("a");
