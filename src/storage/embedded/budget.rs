@@ -3,13 +3,22 @@
 //! Memory is measured by periodic maintenance, and also whenever the index has grown by a small fraction of the limit.
 //! A burst of writes therefore cannot outrun the measurements.
 
-use crate::storage::embedded::core::EngineCore;
+use parking_lot::Mutex;
+
 use crate::storage::embedded::index::Index;
+use crate::storage::embedded::log::SharedIndex;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryUsage};
 
-/// The memory state of an open store.
-#[derive(Debug, Default)]
+/// Keeps an open store within the memory limit.
 pub(super) struct Budget {
+    probe: Option<MemoryProbe>,
+    /// The configured capacity of the cache. Memory pressure can lower the actual one.
+    cache_bytes: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
     /// The last measurement.
     usage: Option<MemoryUsage>,
     pressure: MemoryPressure,
@@ -18,51 +27,50 @@ pub(super) struct Budget {
     next_sample: u64,
 }
 
-impl EngineCore {
-    pub(super) fn memory_pressure(&self) -> MemoryPressure {
-        self.budget.lock().pressure
+impl Budget {
+    pub(super) fn new(probe: Option<MemoryProbe>, cache_bytes: usize) -> Self {
+        Self { probe, cache_bytes, state: Mutex::default() }
     }
 
-    pub(super) fn memory_report(&self) -> MemoryReport {
-        let Budget { usage, pressure, .. } = *self.budget.lock();
-        let index = self.shared.read();
+    pub(super) fn pressure(&self) -> MemoryPressure {
+        self.state.lock().pressure
+    }
+
+    pub(super) fn report(&self, shared: &SharedIndex) -> MemoryReport {
+        let State { usage, pressure, .. } = *self.state.lock();
+        let index = shared.read();
         MemoryReport { usage, pressure, index_bytes: index.memory_bytes(), cache_bytes: index.cache.bytes() as u64 }
     }
 
     /// Measures memory if the index has grown enough since the last measurement.
-    pub(super) fn check_memory_if_due(&self) {
-        let index_bytes = self.shared.read().memory_bytes();
-        if index_bytes >= self.budget.lock().next_sample {
-            self.check_memory();
+    pub(super) fn check_if_due(&self, shared: &SharedIndex) {
+        let index_bytes = shared.read().memory_bytes();
+        if index_bytes >= self.state.lock().next_sample {
+            self.check(shared);
         }
     }
 
     /// Measures memory, and updates the pressure and the capacity of the cache. It evicts nothing, so it is fast.
-    pub(super) fn check_memory(&self) {
-        let Some(usage) = self.memory_probe.as_ref().and_then(MemoryProbe::measure) else { return };
+    pub(super) fn check(&self, shared: &SharedIndex) {
+        let Some(usage) = self.probe.as_ref().and_then(MemoryProbe::measure) else { return };
 
-        let mut index = self.shared.write();
+        let mut index = shared.write();
         let (index_bytes, cache_bytes) = (index.memory_bytes(), index.cache.bytes() as u64);
         let capacity = usize::try_from(usage.cache_budget(cache_bytes)).unwrap_or(usize::MAX);
         index.cache.set_capacity(capacity.min(self.cache_bytes));
         drop(index);
 
-        let mut budget = self.budget.lock();
-        let previous = budget.pressure;
-        let peak_index_bytes = budget.peak_index_bytes.max(index_bytes);
+        let mut state = self.state.lock();
+        let previous = state.pressure;
+        let peak_index_bytes = state.peak_index_bytes.max(index_bytes);
         let pressure = usage.pressure(previous, cache_bytes, peak_index_bytes - index_bytes);
         let next_sample = index_bytes + usage.sample_interval();
-        *budget = Budget { usage: Some(usage), pressure, peak_index_bytes, next_sample };
-        drop(budget);
+        *state = State { usage: Some(usage), pressure, peak_index_bytes, next_sample };
+        drop(state);
 
         if pressure != previous {
             log_pressure(pressure, usage, index_bytes);
         }
-    }
-
-    /// Evicts entries until the cache is within its capacity. The index is locked for one small step at a time.
-    pub(super) fn shrink_cache(&self) {
-        while self.shared.write().cache.shrink_step() {}
     }
 }
 

@@ -24,10 +24,9 @@ use crate::storage::embedded::format::{Content, Entry, HeaderLength};
 use crate::storage::embedded::index::{Index, Lookup};
 use crate::storage::embedded::log::{Log, Purpose, SharedIndex};
 use crate::storage::embedded::space::{BatchEffect, ReclaimStep};
-use crate::storage::embedded::{format, key_file};
+use crate::storage::embedded::{format, key_file, loss};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
 use crate::storage::health::{Fault, HealthMonitor};
-use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::{
     Durability, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, UNREADABLE, WriteOptions,
     epoch, position_file,
@@ -47,10 +46,7 @@ pub(crate) struct EngineCore {
     pub(super) was_left_open: bool,
     /// Whether the store has lost records that are neither repaired nor accepted. See [`super::loss`].
     pub(super) has_lost_records: AtomicBool,
-    /// The configured capacity of the cache. Memory pressure can lower the actual one.
-    pub(super) cache_bytes: usize,
-    pub(super) memory_probe: Option<MemoryProbe>,
-    pub(super) budget: Mutex<Budget>,
+    pub(super) budget: Budget,
     /// The machine's boot ID. See [`epoch::next_position_on_disk`].
     pub(super) run_id: String,
     pub(super) epoch: AtomicU64,
@@ -186,7 +182,7 @@ impl EngineCore {
         }
         self.commit(&mut log, batch, WriteOptions { synced: options.synced && self.synced(), ..options })?;
         drop(log);
-        self.check_memory_if_due();
+        self.budget.check_if_due(&self.shared);
         Ok(())
     }
 
@@ -364,6 +360,37 @@ impl EngineCore {
                 self.files_changed.notify_one();
             }
             Err(error) => tracing::debug!(%error, "the disk is still failing; will retry"),
+        }
+    }
+
+    pub(super) fn has_lost_records(&self) -> bool {
+        self.has_lost_records.load(Ordering::Acquire)
+    }
+
+    /// Removes the loss marker after the lost records have been repaired.
+    pub(super) fn mark_repaired(&self) -> Result<(), StoreError> {
+        // The repairs must be durable before the marker is gone.
+        self.flush()?;
+        let mut log = self.writer();
+        self.disk.remove(loss::FILE_NAME).map_err(|error| unavailable(&error))?;
+        log.must_mark_loss = false;
+        self.has_lost_records.store(false, Ordering::Release);
+        Ok(())
+    }
+
+    /// Notices when an operator has removed the loss marker.
+    pub(super) fn poll_loss_marker(&self) {
+        if !self.has_lost_records() || self.writer().must_mark_loss {
+            return;
+        }
+        match loss::is_marked(&*self.disk) {
+            Ok(true) => {}
+            Ok(false) => {
+                if self.has_lost_records.swap(false, Ordering::AcqRel) {
+                    tracing::warn!("an operator accepted the loss of records; stale values may be served");
+                }
+            }
+            Err(error) => tracing::warn!(%error, "failed to check the loss marker; will retry"),
         }
     }
 

@@ -137,11 +137,11 @@ impl Embedded {
     }
 
     pub(super) fn memory_pressure(&self) -> MemoryPressure {
-        self.core.memory_pressure()
+        self.core.budget.pressure()
     }
 
     pub(super) fn memory_report(&self) -> MemoryReport {
-        self.core.memory_report()
+        self.core.budget.report(&self.core.shared)
     }
 
     pub(super) fn has_lost_records(&self) -> bool {
@@ -337,7 +337,7 @@ async fn maintain(core: Weak<EngineCore>, env: Env) {
                         let commits = core.commits.load(Ordering::Acquire);
                         // Do not wake a blocking thread if the store is idle and healthy.
                         let is_idle = last_commits.replace(commits) == Some(commits) && !core.is_reclaiming.load(Ordering::Acquire);
-                        let is_healthy = core.monitor.fault().is_none() && core.memory_pressure() == MemoryPressure::Normal && !core.has_lost_records();
+                        let is_healthy = core.monitor.fault().is_none() && core.budget.pressure() == MemoryPressure::Normal && !core.has_lost_records();
         if is_idle && is_healthy {
                             continue;
                         }
@@ -375,8 +375,10 @@ fn sync_now(core: &EngineCore) {
 }
 
 fn run_maintenance(core: &EngineCore) {
-    core.check_memory();
-    core.shrink_cache();
+    core.budget.check(&core.shared);
+    // The index is locked for one small step at a time.
+    while core.shared.write().cache.shrink_step() {}
+
     core.poll_loss_marker();
 
     core.is_reclaiming.store(false, Ordering::Release);

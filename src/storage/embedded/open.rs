@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use crate::common::env::Env;
 use crate::model::hash::ClusterHash;
+use crate::storage::embedded::budget::Budget;
 use crate::storage::embedded::core::{EngineCore, is_full};
 use crate::storage::embedded::disk::{Disk, is_media_error};
 use crate::storage::embedded::format::{Gap, VERSION, checksum};
@@ -93,9 +94,7 @@ impl OpenParams {
         let core = EngineCore {
             was_left_open: last.is_some_and(|last| !last.clean),
             has_lost_records: AtomicBool::new(has_lost_frames || is_marked),
-            cache_bytes: self.cache_bytes,
-            memory_probe: self.memory_probe,
-            budget: Mutex::default(),
+            budget: Budget::new(self.memory_probe, self.cache_bytes),
             disk: self.disk,
             durability: self.durability,
             hash,
@@ -119,7 +118,7 @@ impl OpenParams {
         };
 
         start_session(&core, &trailer).map_err(|error| OpenError::File { path: self.log_dir, error })?;
-        core.check_memory();
+        core.budget.check(&core.shared);
         Ok((core, warnings))
     }
 
