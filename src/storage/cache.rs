@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes};
 use crate::common::limits;
 use crate::model::hash::AlreadyHashed;
 use crate::model::types::Bucket;
-use crate::storage::Held;
+use crate::storage::StoredValue;
 
 /// The bytes that an entry takes outside its allocation: its table slot, its queue slot and allocator overhead.
 const OVERHEAD: usize = 112;
@@ -50,7 +50,7 @@ struct Entry {
     value_end: u32,
     /// False after invalidation. The entry keeps its allocation until eviction, because a write usually follows.
     is_valid: bool,
-    /// See [`Held`].
+    /// See [`StoredValue`].
     is_checked: bool,
     was_read: AtomicBool,
 }
@@ -78,7 +78,7 @@ impl Cache {
         self.bytes > self.bytes_max
     }
 
-    pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
+    pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<StoredValue> {
         let hash = self.hasher.hash_one((bucket.0, key));
         let entry = self.tables[table(hash)].get(&hash)?;
         if !entry.is_valid || entry.bucket != bucket || entry.bytes[..entry.key_end as usize] != *key {
@@ -91,7 +91,7 @@ impl Cache {
         let mut value = Bytes::from_owner(entry.bytes.clone());
         value.truncate(entry.value_end as usize);
         value.advance(key.len());
-        Some(Held { value: Some(value), is_checked: entry.is_checked, is_header: false })
+        Some(StoredValue { value: Some(value), is_checked: entry.is_checked, is_header: false })
     }
 
     /// Inserts or replaces a value. A value that is too large to cache invalidates the previous one.
@@ -193,7 +193,7 @@ mod tests {
                 if let Some((byte, length)) = value {
                     let value = Bytes::from(vec![byte; length]);
                     cache.put(Bucket(bucket), &[key], &value, byte < 128);
-                    latest.insert((bucket, key), Held { value: Some(value), is_checked: byte < 128, is_header: false });
+                    latest.insert((bucket, key), StoredValue { value: Some(value), is_checked: byte < 128, is_header: false });
                 } else {
                     cache.invalidate(Bucket(bucket), &[key]);
                     latest.remove(&(bucket, key));

@@ -166,7 +166,7 @@ async fn last_mutation_of_a_key_wins(engine: &Engine) {
 async fn unchecked_values_are_not_marked_checked(engine: &Engine) {
     let storage_keys = [storage_key(42, "a"), storage_key(42, "b")];
     let checked = async || {
-        let (held, _) = engine.get_to_write(&storage_keys, |_| false).await.unwrap();
+        let (held, _) = engine.get_for_update(&storage_keys, |_| false).await.unwrap();
         held.iter().map(|held| held.is_checked).collect::<Vec<_>>()
     };
     engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true).await.unwrap();

@@ -27,7 +27,7 @@ pub enum StoreError {
     Timeout(String),
     /// The store is inconsistent. The requested data must be repaired from other replicas.
     #[error("the store is corrupt: {0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The call violates the interface, which indicates a bug in the caller. Nothing was written.
     #[error("invalid storage operation: {0}")]
     Misuse(String),
@@ -69,7 +69,7 @@ pub enum OpenError {
              node or a namespace with n = 1, this directory may be the only copy",
         directory = directory.display()
     )]
-    Damaged {
+    Corrupt {
         /// The directory of the store.
         directory: PathBuf,
         /// A description of the corruption.

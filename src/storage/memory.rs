@@ -10,7 +10,8 @@ use crate::common::env::Env;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::records::Records;
 use crate::storage::{
-    Health, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, WriteOptions, epoch,
+    Health, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, StoredValue, WriteOptions,
+    epoch,
 };
 
 /// An in-memory store.
@@ -23,7 +24,7 @@ pub struct Memory {
 
 /// A snapshot of an in-memory store.
 #[derive(Debug, Clone)]
-pub struct MemoryCopy {
+pub struct MemorySnapshot {
     epoch: Epoch,
     records: Records,
 }
@@ -43,28 +44,28 @@ impl Memory {
     }
 
     /// Takes a snapshot that can be restored later.
-    pub fn copy(&self) -> MemoryCopy {
+    pub fn snapshot(&self) -> MemorySnapshot {
         let state = self.lock();
-        MemoryCopy { epoch: state.epoch, records: state.records.clone() }
+        MemorySnapshot { epoch: state.epoch, records: state.records.clone() }
     }
 
     /// Creates a store from a snapshot. The epoch is kept, which simulates an undetected rollback.
-    pub fn put_back(copy: MemoryCopy, identity: &StoreIdentity, env: &Env) -> Self {
-        let MemoryCopy { epoch, records } = copy;
+    pub fn restore(snapshot: MemorySnapshot, identity: &StoreIdentity, env: &Env) -> Self {
+        let MemorySnapshot { epoch, records } = snapshot;
         let state = State { epoch, closed: false, records };
         Self { buckets: identity.buckets, env: env.clone(), state: Arc::new(Mutex::new(state)) }
     }
 
     /// Removes all records and starts a new epoch, which simulates a replaced disk.
     pub fn wipe(&self) -> Epoch {
-        self.go_back(MemoryCopy { epoch: self.epoch(), records: Records::default() })
+        self.roll_back(MemorySnapshot { epoch: self.epoch(), records: Records::default() })
     }
 
     /// Rolls a running store back to a snapshot. The node detects the rollback by the new epoch.
-    pub fn go_back(&self, copy: MemoryCopy) -> Epoch {
+    pub fn roll_back(&self, snapshot: MemorySnapshot) -> Epoch {
         let mut state = self.lock();
-        state.epoch = epoch::generate(&self.env, &[Some(state.epoch), Some(copy.epoch)]);
-        state.records = copy.records;
+        state.epoch = epoch::generate(&self.env, &[Some(state.epoch), Some(snapshot.epoch)]);
+        state.records = snapshot.records;
         state.epoch
     }
 
@@ -85,11 +86,14 @@ impl Memory {
         Ok(state.epoch)
     }
 
-    pub(super) async fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+    pub(super) async fn get_many<T: From<StoredValue>>(
+        &self,
+        storage_keys: &[StorageKey],
+    ) -> Result<Vec<T>, StoreError> {
         Ok(self.lock_open()?.records.get_many(storage_keys))
     }
 
-    pub(super) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
         Some(self.lock_open().ok()?.records.get_many(storage_keys))
     }
 

@@ -47,19 +47,19 @@ pub use error::{OpenError, StoreError, Warning};
 pub use files::create_directory;
 pub(crate) use files::{read_file, remove_file, replace_file};
 pub use health::Health;
-pub use memory::{Memory, MemoryCopy};
+pub use memory::{Memory, MemorySnapshot};
 pub(crate) use memory_limit::{MemoryPressure, MemoryReport};
 pub use memory_limit::{MemoryProbe, MemoryUsage};
 #[cfg(feature = "redis")]
 pub use redis::Redis;
 #[cfg(any(test, feature = "simulation"))]
-pub use simulated::Damage;
+pub use simulated::Corruption;
 #[cfg(any(test, feature = "simulation"))]
 pub use simulated::Disk;
 #[cfg(any(test, feature = "simulation"))]
-pub use simulated::DiskCopy;
-#[cfg(any(test, feature = "simulation"))]
 pub use simulated::DiskFaults;
+#[cfg(any(test, feature = "simulation"))]
+pub use simulated::DiskSnapshot;
 pub(crate) use state_file::StateFile;
 
 use crate::common::env::Env;
@@ -127,13 +127,13 @@ pub struct ScanPage {
     /// Whether more records may follow the last item.
     pub more: bool,
     /// The number of corrupt regions that were skipped. Records that existed only there are missing.
-    pub damaged: u64,
+    pub corrupt_regions: u64,
 }
 
 impl ScanPage {
     /// Returns whether any record of the page is unreadable or missing because of corruption.
-    pub fn is_damaged(&self) -> bool {
-        self.damaged > 0 || self.items.iter().any(|(_, value)| *value == UNREADABLE)
+    pub fn has_corruption(&self) -> bool {
+        self.corrupt_regions > 0 || self.items.iter().any(|(_, value)| *value == UNREADABLE)
     }
 }
 
@@ -143,24 +143,24 @@ pub const UNREADABLE: Bytes = Bytes::new();
 
 /// The result of reading one key, with flags that tell the caller how far to trust it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct StoredValue {
     /// The value, or `None` if the key does not exist.
     pub(crate) value: Option<Bytes>,
     /// Whether the value has stayed in memory since [`Engine::write_checked`], and so needs no validation.
     pub(crate) is_checked: bool,
-    /// Whether `value` is only the prefix that contains the record's header. See [`Engine::get_to_write`].
+    /// Whether `value` is only the prefix that contains the record's header. See [`Engine::get_for_update`].
     pub(crate) is_header: bool,
 }
 
-impl From<Option<Bytes>> for Held {
+impl From<Option<Bytes>> for StoredValue {
     fn from(value: Option<Bytes>) -> Self {
         Self { value, is_checked: false, is_header: false }
     }
 }
 
-impl From<Held> for Option<Bytes> {
-    fn from(held: Held) -> Self {
-        held.value
+impl From<StoredValue> for Option<Bytes> {
+    fn from(stored: StoredValue) -> Self {
+        stored.value
     }
 }
 
@@ -169,7 +169,7 @@ impl From<Held> for Option<Bytes> {
 struct WriteOptions {
     /// Whether to sync before returning, if the configured durability requires it.
     synced: bool,
-    /// Whether the caller has validated the values. See [`Held`].
+    /// Whether the caller has validated the values. See [`StoredValue`].
     is_checked: bool,
 }
 
@@ -334,7 +334,10 @@ impl Engine {
         self.read(storage_keys).await
     }
 
-    async fn read<T: From<Held> + Send + 'static>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+    async fn read<T: From<StoredValue> + Send + 'static>(
+        &self,
+        storage_keys: &[StorageKey],
+    ) -> Result<Vec<T>, StoreError> {
         self.check_read(storage_keys)?;
         dispatch!(self, engine => engine.get_many(storage_keys).await)
     }
@@ -346,7 +349,7 @@ impl Engine {
     }
 
     /// Like [`Engine::get_many`], but also reports whether each value needs validation.
-    pub(crate) async fn get_held(&self, storage_keys: &[StorageKey]) -> Result<Vec<Held>, StoreError> {
+    pub(crate) async fn get_stored(&self, storage_keys: &[StorageKey]) -> Result<Vec<StoredValue>, StoreError> {
         self.read(storage_keys).await
     }
 
@@ -355,14 +358,14 @@ impl Engine {
     ///
     /// The flag is true if the records came from the Redis engine's cache. The caller must then follow up with
     /// [`Engine::write`] or [`Engine::confirm`], which verify that the server still has them.
-    pub(crate) async fn get_to_write(
+    pub(crate) async fn get_for_update(
         &self,
         storage_keys: &[StorageKey],
         is_header_enough: impl Fn(&StorageKey) -> bool,
-    ) -> Result<(Vec<Held>, bool), StoreError> {
+    ) -> Result<(Vec<StoredValue>, bool), StoreError> {
         if let Self::Embedded(engine) = self {
             self.check_read(storage_keys)?;
-            return Ok((engine.get_to_write(storage_keys, is_header_enough).await?, false));
+            return Ok((engine.get_for_update(storage_keys, is_header_enough).await?, false));
         }
         #[cfg(feature = "redis")]
         if let Self::Redis(engine) = self
@@ -373,7 +376,7 @@ impl Engine {
         Ok((self.read(storage_keys).await?, false))
     }
 
-    /// Verifies that cached results of [`Engine::get_to_write`] are still valid, when there is nothing to write.
+    /// Verifies that cached results of [`Engine::get_for_update`] are still valid, when there is nothing to write.
     ///
     /// # Errors
     /// See [`Engine::write`].
@@ -383,11 +386,11 @@ impl Engine {
     }
 
     /// Returns the records without blocking if all of them are in memory, and `None` otherwise.
-    pub(crate) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+    pub(crate) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
         self.check_read(storage_keys).ok()?;
         match self {
-            Self::Memory(engine) => engine.recall(storage_keys),
-            Self::Embedded(engine) => engine.recall(storage_keys),
+            Self::Memory(engine) => engine.get_cached(storage_keys),
+            Self::Embedded(engine) => engine.get_cached(storage_keys),
             #[cfg(feature = "redis")]
             Self::Redis(_) => None,
         }
@@ -443,7 +446,7 @@ impl Engine {
 
     /// Reads the records of a bucket that start with `prefix` and sort after the key `after`, in key order. The page
     /// ends after `limit` records, or with the record that brings keys and values to `bytes`. Corruption does not fail
-    /// the scan; see [`ScanPage::is_damaged`].
+    /// the scan; see [`ScanPage::has_corruption`].
     ///
     /// # Errors
     /// See [`Engine::get_many`].

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::model::types::Bucket;
-use crate::storage::{Held, Mutation, ScanPage, ScanRange, StorageKey, StoreSize};
+use crate::storage::{Mutation, ScanPage, ScanRange, StorageKey, StoreSize, StoredValue};
 
 /// Records by bucket and key.
 #[derive(Debug, Clone, Default)]
@@ -19,23 +19,23 @@ pub(crate) struct Records {
 #[derive(Debug, Clone)]
 struct Record {
     value: Bytes,
-    /// See [`Held`].
+    /// See [`StoredValue`].
     is_checked: bool,
 }
 
 impl Records {
     /// Looks up records, in request order.
-    pub(crate) fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Vec<T> {
+    pub(crate) fn get_many<T: From<StoredValue>>(&self, storage_keys: &[StorageKey]) -> Vec<T> {
         let get = |storage_key: &StorageKey| match self.records.get(&(storage_key.bucket, storage_key.key.clone())) {
             Some(Record { value, is_checked }) => {
-                Held { value: Some(value.clone()), is_checked: *is_checked, is_header: false }
+                StoredValue { value: Some(value.clone()), is_checked: *is_checked, is_header: false }
             }
-            None => Held::default(),
+            None => StoredValue::default(),
         };
         storage_keys.iter().map(|storage_key| get(storage_key).into()).collect()
     }
 
-    /// Applies mutations in order. See [`Held`] for `is_checked`.
+    /// Applies mutations in order. See [`StoredValue`] for `is_checked`.
     pub(crate) fn apply(&mut self, batch: Vec<Mutation>, is_checked: bool) {
         for mutation in batch {
             match mutation {

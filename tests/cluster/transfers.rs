@@ -93,7 +93,7 @@ async fn stored(cluster: &Cluster, node: usize) -> BTreeMap<Bytes, Bytes> {
     let mut records = BTreeMap::new();
     for bucket in buckets.buckets() {
         let page = engine.scan(bucket, b"", None, 1_000, usize::MAX).await.unwrap();
-        assert!(!page.more && !page.is_damaged());
+        assert!(!page.more && !page.has_corruption());
         records.extend(page.items);
     }
     engine.close().await.unwrap();

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions};
-use dynamomini::storage::{Damage, DiskCopy, DiskFaults, Durability};
+use dynamomini::storage::{Corruption, DiskFaults, DiskSnapshot, Durability};
 use dynamomini::types::Consistency;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -81,7 +81,7 @@ struct FaultInjector {
     /// The only node that may lose acknowledged writes. Durability requires that fewer than W nodes do.
     lossy_node: usize,
     /// The disk contents of `lossy_node` at the start of the round.
-    snapshot: DiskCopy,
+    snapshot: DiskSnapshot,
     active: Vec<(Instant, Undo)>,
     corrupted: bool,
 }
@@ -93,7 +93,7 @@ impl FaultInjector {
             .into_iter()
             .filter(|kind| rng.random_bool(0.6) && (clock_jumps || *kind != Fault::ClockJump))
             .collect();
-        let snapshot = cluster.host(lossy_node).disk.copy();
+        let snapshot = cluster.host(lossy_node).disk.snapshot();
         Self { rng, kinds, durability, lossy_node, snapshot, active: Vec::new(), corrupted: false }
     }
 
@@ -153,7 +153,7 @@ impl FaultInjector {
             }
             Fault::RollBackDisk => {
                 cluster.crash(victim);
-                cluster.host(victim).disk.put_back(self.snapshot.clone());
+                cluster.host(victim).disk.restore(self.snapshot.clone());
             }
             Fault::Corrupt => {
                 self.corrupt(cluster, victim);
@@ -193,8 +193,8 @@ impl FaultInjector {
         let disk = &cluster.host(victim).disk;
         for storage_key in disk.storage_keys() {
             if self.rng.random_bool(0.3) {
-                let damage = if self.rng.random_bool(0.5) { Damage::Flipped } else { Damage::Unreadable };
-                assert!(disk.damage(&storage_key, damage));
+                let damage = if self.rng.random_bool(0.5) { Corruption::Flipped } else { Corruption::Unreadable };
+                assert!(disk.corrupt(&storage_key, damage));
                 self.corrupted = true;
             }
         }

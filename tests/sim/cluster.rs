@@ -19,7 +19,7 @@ use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socke
 use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::placement::layout::{Change, Layout};
 use dynamomini::replication::transfer::JoinRole;
-use dynamomini::storage::{Disk, Durability, Engine, Memory, MemoryCopy, StoreConfig, StoreIdentity};
+use dynamomini::storage::{Disk, Durability, Engine, Memory, MemorySnapshot, StoreConfig, StoreIdentity};
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
 use dynamomini::wire::blob;
 use dynamomini::wire::gossip::MemberState;
@@ -192,19 +192,19 @@ impl Cluster {
     }
 
     /// Takes a snapshot of a node's memory storage.
-    pub(crate) fn snapshot(&self, number: usize) -> MemoryCopy {
+    pub(crate) fn snapshot(&self, number: usize) -> MemorySnapshot {
         let Engine::Memory(memory) = &self.running[&number].engine else {
             panic!("the node does not use memory storage")
         };
-        memory.copy()
+        memory.snapshot()
     }
 
     /// Rolls the storage of a running node back to a snapshot.
-    pub(crate) fn roll_back(&self, number: usize, snapshot: MemoryCopy) {
+    pub(crate) fn roll_back(&self, number: usize, snapshot: MemorySnapshot) {
         let Engine::Memory(memory) = &self.running[&number].engine else {
             panic!("the node does not use memory storage")
         };
-        memory.go_back(snapshot);
+        memory.roll_back(snapshot);
     }
 
     /// Fetches a node's status through a client.
@@ -222,7 +222,7 @@ impl Cluster {
 
     /// Starts a node on a restored snapshot, including the metadata that could reveal the rollback, or on empty
     /// storage.
-    pub(crate) async fn start_node_on(&mut self, number: usize, snapshot: Option<MemoryCopy>) {
+    pub(crate) async fn start_node_on(&mut self, number: usize, snapshot: Option<MemorySnapshot>) {
         self.surviving.remove(&number);
         self.run_node(number, snapshot, false).await;
     }
@@ -253,11 +253,11 @@ impl Cluster {
         self.surviving.get_mut(&number).unwrap().directory = TempDir::new().unwrap();
     }
 
-    async fn run_node(&mut self, number: usize, snapshot: Option<MemoryCopy>, joins: bool) {
+    async fn run_node(&mut self, number: usize, snapshot: Option<MemorySnapshot>, joins: bool) {
         self.run_as(number, number, snapshot, joins).await;
     }
 
-    async fn run_as(&mut self, name_number: usize, number: usize, snapshot: Option<MemoryCopy>, joins: bool) {
+    async fn run_as(&mut self, name_number: usize, number: usize, snapshot: Option<MemorySnapshot>, joins: bool) {
         self.incarnations += 1;
         let surviving =
             self.setup.survives_crash.then(|| self.surviving.entry(number).or_insert_with(SurvivingState::empty));
@@ -272,7 +272,7 @@ impl Cluster {
         let identity =
             StoreIdentity { cluster: cluster.cluster.clone(), node: cluster.node.clone(), buckets: cluster.partitions };
         let engine = match (snapshot, surviving.flatten()) {
-            (Some(snapshot), _) => Engine::Memory(Memory::put_back(snapshot, &identity, &world.env())),
+            (Some(snapshot), _) => Engine::Memory(Memory::restore(snapshot, &identity, &world.env())),
             (None, Some(surviving)) => surviving,
             (None, None) => self.open(number, &identity, &world).await,
         };
@@ -338,7 +338,7 @@ impl Cluster {
     pub(crate) fn lose_disk(&mut self, number: usize) {
         assert!(!self.running.contains_key(&number), "n{number} is running");
         let host = self.hosts.get_mut(&number).unwrap();
-        host.disk.lose();
+        host.disk.erase();
         host.files = TempDir::new().unwrap();
     }
 

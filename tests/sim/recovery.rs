@@ -8,7 +8,7 @@ use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
 use dynamomini::model::hash::ClusterHash;
 use dynamomini::model::version::Dot;
-use dynamomini::storage::{DiskFaults, Durability, Engine, MemoryCopy, Mutation, StorageKey};
+use dynamomini::storage::{DiskFaults, Durability, Engine, MemorySnapshot, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, NodeName};
 use dynamomini::wire::status::NodeStatus;
 use rand::RngExt;
@@ -160,7 +160,7 @@ async fn read_one(
 async fn roll_back(
     cluster: &mut Cluster,
     rng: &mut StdRng,
-    (victim, copy): (usize, MemoryCopy),
+    (victim, copy): (usize, MemorySnapshot),
     node_state: NodeState,
     sabotage: Sabotage,
 ) {
@@ -319,12 +319,12 @@ async fn recent_snapshot_scenario(simulation: Simulation, restart_twice: bool) {
     let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
     let client = cluster.pinned(1, 3).await;
     put(&client, "earlier", "value", &CausalContext::default()).await;
-    let copy = cluster.host(3).disk.copy();
+    let copy = cluster.host(3).disk.snapshot();
     put(&client, "key", "first", &CausalContext::default()).await;
     client.close().await;
 
     (1..=3).for_each(|number| cluster.crash(number));
-    cluster.host(3).disk.put_back(copy);
+    cluster.host(3).disk.restore(copy);
     if restart_twice {
         cluster.start_node(3).await;
         cluster.stop(3).await;

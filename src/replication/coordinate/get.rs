@@ -32,7 +32,7 @@ use crate::replication::replica::Apply;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
-use crate::storage::{Held, StorageKey};
+use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::{self, Fetched, GetRequest, KeyContext, KeyRead, ReplicaWrite, ServeError, SiblingInfo, Verb};
@@ -400,8 +400,8 @@ impl From<Fetched> for ReplicaResponse {
     }
 }
 
-impl From<Held> for ReplicaResponse {
-    fn from(held: Held) -> Self {
+impl From<StoredValue> for ReplicaResponse {
+    fn from(held: StoredValue) -> Self {
         let fetched = held.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
         Self { fetched, is_checked: held.is_checked }
     }
@@ -753,7 +753,7 @@ pub(crate) async fn fetch(
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
-    let to_fetched = |(storage_key, held): (&StorageKey, Held)| {
+    let to_fetched = |(storage_key, held): (&StorageKey, StoredValue)| {
         let ticket = tickets.next();
         if let Some(record) = held.value.as_ref().filter(|_| !held.is_checked) {
             base.replica.verify(&storage_key.key, record)?;

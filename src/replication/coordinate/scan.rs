@@ -416,7 +416,7 @@ async fn read_page(
     base.meters.record_storage_call(StorageCall::Scan, began.elapsed(), &page);
 
     let page = page.map_err(|error| storage_error(&error))?;
-    if page.damaged > 0 {
+    if page.corrupt_regions > 0 {
         base.replica.report_unreadable(partition, &RecordError::Corrupt);
         return Err(ServeError::Unavailable("the store's files are corrupt in this range".to_owned()));
     }

@@ -16,7 +16,7 @@ pub(crate) fn storage_error(error: &StoreError) -> ServeError {
 /// Checks whether a batch may have been applied despite this error.
 pub(super) fn is_uncertain(error: &StoreError) -> bool {
     match error {
-        StoreError::Unavailable(_) | StoreError::Timeout(_) | StoreError::Damaged(_) => true,
+        StoreError::Unavailable(_) | StoreError::Timeout(_) | StoreError::Corrupt(_) => true,
         StoreError::EpochChanged | StoreError::Full(_) | StoreError::ReadOnly(_) | StoreError::Misuse(_) => false,
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use crate::model::types::Epoch;
 use crate::replication::replica::Replica;
 use crate::replication::replica::read_gate::ReadGate;
-use crate::storage::{Held, StorageKey, StoreError};
+use crate::storage::{StorageKey, StoreError, StoredValue};
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
@@ -34,9 +34,9 @@ impl Replica {
     }
 
     /// Returns a record if this node serves reads and the record is available without I/O.
-    pub(crate) fn read_cached(&self, storage_key: &StorageKey) -> Option<Held> {
+    pub(crate) fn read_cached(&self, storage_key: &StorageKey) -> Option<StoredValue> {
         let epoch = Some(self.epoch()).filter(|epoch| self.gate.serves_reads(*epoch))?;
-        let held = self.engine.recall(std::slice::from_ref(storage_key))?.pop();
+        let held = self.engine.get_cached(std::slice::from_ref(storage_key))?.pop();
         let _span = tracing::debug_span!("storage_read", keys = 1);
         self.check_still_readable(epoch).ok().and(held)
     }

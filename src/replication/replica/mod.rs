@@ -78,7 +78,7 @@ use crate::replication::replica::trees::Trees;
 use crate::replication::replica::walk::{Walk, WalkRange};
 use crate::replication::replica::writes::{QueuedWrite, Writer};
 use crate::replication::stats::Meters;
-use crate::storage::{Engine, Held, ScanPage, StorageKey, StoreError};
+use crate::storage::{Engine, ScanPage, StorageKey, StoreError, StoredValue};
 use crate::wire::changes::{JournalOffset, Watermark};
 use crate::wire::rpc::ServeError;
 
@@ -331,11 +331,11 @@ impl Replica {
         &self,
         storage_keys: Vec<StorageKey>,
         deadline: Option<Instant>,
-    ) -> Result<Vec<Held>, ServeError> {
+    ) -> Result<Vec<StoredValue>, ServeError> {
         let span = tracing::debug_span!("storage_read", keys = storage_keys.len());
         // An empty read is a health check, so it must reach the store.
         if !storage_keys.is_empty()
-            && let Some(records) = self.engine.recall(&storage_keys)
+            && let Some(records) = self.engine.get_cached(&storage_keys)
         {
             return Ok(records);
         }

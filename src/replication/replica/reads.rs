@@ -12,7 +12,7 @@ use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::op::ReplyTo;
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
 use crate::replication::stats::{Meters, Stage, StorageCall};
-use crate::storage::{Engine, Held, StorageKey, StoreError};
+use crate::storage::{Engine, StorageKey, StoreError, StoredValue};
 use crate::wire::rpc::ServeError;
 
 /// A queued read.
@@ -21,7 +21,7 @@ pub(super) struct QueuedRead {
     pub(super) queued_at: Instant,
     /// The caller's deadline, if it has one.
     pub(super) deadline: Option<Instant>,
-    pub(super) reply: ReplyTo<Vec<Held>>,
+    pub(super) reply: ReplyTo<Vec<StoredValue>>,
 }
 
 /// Serves queued reads in batches. The next batch accumulates while one is being read.
@@ -83,15 +83,15 @@ fn drop_expired(reads: Vec<QueuedRead>, now: Instant, meters: &Meters) -> Vec<Qu
     live
 }
 
-async fn read_all(engine: &Engine, storage_keys: &[StorageKey]) -> Result<Vec<Held>, StoreError> {
+async fn read_all(engine: &Engine, storage_keys: &[StorageKey]) -> Result<Vec<StoredValue>, StoreError> {
     let mut records = Vec::with_capacity(storage_keys.len());
     for chunk in storage_keys.chunks(limits::STORE_CALL_MAX) {
-        let mut result = engine.get_held(chunk).await;
+        let mut result = engine.get_stored(chunk).await;
         for _ in 1..EPOCH_ATTEMPTS {
             if !matches!(result, Err(StoreError::EpochChanged)) {
                 break;
             }
-            result = engine.get_held(chunk).await;
+            result = engine.get_stored(chunk).await;
         }
         records.extend(result?);
     }

@@ -8,7 +8,7 @@ use crate::model::types::Bucket;
 use crate::model::version::{Dot, Siblings, Version};
 use crate::replication::replica::hint_record;
 use crate::replication::replica::op::{Cleanup, Op};
-use crate::storage::{Held, StorageKey};
+use crate::storage::{StorageKey, StoredValue};
 
 /// The state of a storage key before a batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -112,9 +112,9 @@ pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
 pub(crate) fn decode(
     hash: &ClusterHash,
     storage_keys: &[StorageKey],
-    stored: Vec<impl Into<Held>>,
+    stored: Vec<impl Into<StoredValue>>,
 ) -> Vec<StoredRecord> {
-    let decode = |(storage_key, held): (&StorageKey, Held)| {
+    let decode = |(storage_key, held): (&StorageKey, StoredValue)| {
         let record = held.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);
         let state = record.map(|record| match held.is_header {
             true => record::decode_header(record),

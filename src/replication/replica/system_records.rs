@@ -109,7 +109,7 @@ impl Replica {
         match read.as_slice() {
             [Some(found)] if *found == value => Ok(()),
             _ if self.engine.epoch() != epoch => Err(StoreError::EpochChanged),
-            _ => Err(StoreError::Damaged("the self-test read back different data than it wrote".to_owned())),
+            _ => Err(StoreError::Corrupt("the self-test read back different data than it wrote".to_owned())),
         }
     }
 

@@ -23,7 +23,7 @@ use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, count_corrupt, decode, storage_keys};
 use crate::replication::replica::writes::gather;
 use crate::replication::replica::{QueuedWrite, hint_record, system};
-use crate::storage::{Held, Mutation, StorageKey, UNREADABLE};
+use crate::storage::{Mutation, StorageKey, StoredValue, UNREADABLE};
 use crate::wire::rpc::ServeError;
 
 /// A batch planner with an in-memory store.
@@ -117,7 +117,9 @@ impl TestReplica {
                 .clone()
                 .zip(header.filter(|_| HeaderOnlyRecords::is_allowed(ops) && !full_records.contains(storage_key)))
             {
-                Some((value, &end)) => Held { value: Some(value.slice(..end)), is_checked: true, is_header: true },
+                Some((value, &end)) => {
+                    StoredValue { value: Some(value.slice(..end)), is_checked: true, is_header: true }
+                }
                 None => value.into(),
             }
         };

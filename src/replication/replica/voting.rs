@@ -39,7 +39,7 @@ impl Replica {
     pub(crate) async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<LocalRecord, ServeError> {
         let epoch = self.epoch();
         let ticket = self.acceptor.ticket(key);
-        let read = self.engine.get_to_write(std::slice::from_ref(key), |_| header_only).await;
+        let read = self.engine.get_for_update(std::slice::from_ref(key), |_| header_only).await;
         let held = read.map_err(|error| storage_error(&error))?.0.pop().unwrap_or_default();
         self.check_still_readable(epoch)?;
 

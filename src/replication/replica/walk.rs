@@ -127,8 +127,8 @@ pub(super) async fn page(
     let mut damaged = 0;
     loop {
         let mut page = engine.scan_live_values(bucket, prefix, after.as_deref(), (limit, bytes), live_at).await?;
-        damaged += page.damaged;
-        page.damaged = damaged;
+        damaged += page.corrupt_regions;
+        page.corrupt_regions = damaged;
         let Some(last) = page.items.last().map(|(key, _): &(Bytes, Bytes)| key.to_vec()) else { return Ok(page) };
         page.items.retain(|(key, _)| record::position(locator.hash(), key).is_some_and(|at| partition.holds(at)));
 

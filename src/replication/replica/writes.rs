@@ -301,14 +301,14 @@ impl Writer {
         Ok(Some(plan))
     }
 
-    /// Reads the current values with [`Engine::get_to_write`]. Returns `None` if the epoch changed.
+    /// Reads the current values with [`Engine::get_for_update`]. Returns `None` if the epoch changed.
     async fn read_current(
         &self,
         storage_keys: &[StorageKey],
         is_header_enough: impl Fn(&StorageKey) -> bool,
     ) -> Result<Option<(Vec<StoredRecord>, bool)>, ServeError> {
         let began = Instant::now();
-        let read = self.engine.get_to_write(storage_keys, is_header_enough).await;
+        let read = self.engine.get_for_update(storage_keys, is_header_enough).await;
         self.meters.record_storage_call(StorageCall::Read, began.elapsed(), &read);
         match read {
             Ok((held, is_cached)) => Ok(Some((stored::decode(&self.hash, storage_keys, held), is_cached))),

@@ -28,8 +28,8 @@ use crate::storage::embedded::{format, key_file, loss};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
 use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::{
-    Durability, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, UNREADABLE, WriteOptions,
-    epoch, position_file,
+    Durability, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, StoredValue, UNREADABLE,
+    WriteOptions, epoch, position_file,
 };
 
 pub(crate) struct EngineCore {
@@ -74,7 +74,7 @@ impl EngineCore {
     }
 
     /// Returns the records if none of them requires a disk read.
-    pub(super) fn recall<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Option<Vec<T>> {
+    pub(super) fn get_cached<T: From<StoredValue>>(&self, storage_keys: &[StorageKey]) -> Option<Vec<T>> {
         if self.closed.load(Ordering::Acquire) {
             return None;
         }
@@ -83,14 +83,15 @@ impl EngineCore {
     }
 
     /// Returns each record from memory: its value if cached, or else its header if `is_enough` allows that.
-    pub(super) fn recall_each(
+    pub(super) fn get_cached_or_header(
         &self,
         storage_keys: &[StorageKey],
         is_enough: impl Fn(&StorageKey) -> bool,
-    ) -> Result<Vec<Option<Held>>, StoreError> {
+    ) -> Result<Vec<Option<StoredValue>>, StoreError> {
         self.check_open()?;
         let index = self.shared.read();
-        let header = |of: &StorageKey| index.header(of.bucket, &of.key).filter(|held| !held.is_header || is_enough(of));
+        let header =
+            |of: &StorageKey| index.header(of.bucket, &of.key).filter(|stored| !stored.is_header || is_enough(of));
         Ok(storage_keys
             .iter()
             .map(|storage_key| in_memory(&index, storage_key).or_else(|| header(storage_key)))
@@ -98,7 +99,7 @@ impl EngineCore {
     }
 
     /// Reads records, in request order.
-    pub(super) fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+    pub(super) fn get_many<T: From<StoredValue>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
         let _call = self.monitor.begin();
         self.check_open()?;
         let read = |storage_key: &StorageKey| {
@@ -114,7 +115,7 @@ impl EngineCore {
         self.check_open()?;
 
         let (keys, more) = self.shared.read().page(range);
-        let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, damaged: 0 };
+        let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, corrupt_regions: 0 };
         for (key, header) in keys {
             if let Some(header) = header {
                 page.items.push((key, header));
@@ -132,11 +133,11 @@ impl EngineCore {
     }
 
     /// Resolves an index lookup to a value, reading from disk if necessary.
-    fn fetch(&self, bucket: Bucket, key: &[u8], mut found: Lookup, should_cache: bool) -> io::Result<Held> {
+    fn fetch(&self, bucket: Bucket, key: &[u8], mut found: Lookup, should_cache: bool) -> io::Result<StoredValue> {
         loop {
             let (location, file) = match found {
-                Lookup::Absent => return Ok(Held::default()),
-                Lookup::InMemory(value, is_checked) => return Ok(Held { is_checked, ..Some(value).into() }),
+                Lookup::Absent => return Ok(StoredValue::default()),
+                Lookup::InMemory(value, is_checked) => return Ok(StoredValue { is_checked, ..Some(value).into() }),
                 Lookup::Lost => return Ok(Some(UNREADABLE).into()),
                 Lookup::OnDisk(location, file) => (location, file),
             };
@@ -529,10 +530,10 @@ impl<'a> Batch<'a> {
 }
 
 /// Returns a record if it requires no disk read.
-fn in_memory(index: &Index, storage_key: &StorageKey) -> Option<Held> {
+fn in_memory(index: &Index, storage_key: &StorageKey) -> Option<StoredValue> {
     match index.find(storage_key.bucket, &storage_key.key) {
-        Lookup::Absent => Some(Held::default()),
-        Lookup::InMemory(value, is_checked) => Some(Held { is_checked, ..Some(value).into() }),
+        Lookup::Absent => Some(StoredValue::default()),
+        Lookup::InMemory(value, is_checked) => Some(StoredValue { is_checked, ..Some(value).into() }),
         Lookup::Lost => Some(Some(UNREADABLE).into()),
         Lookup::OnDisk(..) => None,
     }

@@ -16,7 +16,7 @@ use crate::storage::embedded::disk::{DiskFile, is_media_error, read_with_retries
 use crate::storage::embedded::format;
 use crate::storage::embedded::format::{DecodedEntry, ENTRY, Entries, FileHead, FrameHead, Framing, HEAD, Kind};
 use crate::storage::embedded::table::{EncodedLocation, Key, Row, Table};
-use crate::storage::{Held, ScanRange, StoreSize};
+use crate::storage::{ScanRange, StoreSize, StoredValue};
 
 /// The position and checksum of a record's value in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(crate) struct Location {
 /// The data that accompanies a frame's head and entries.
 #[derive(Clone, Copy)]
 pub(super) enum Payload<'a> {
-    /// The frame includes its values. See [`Held`] for `is_checked`.
+    /// The frame includes its values. See [`StoredValue`] for `is_checked`.
     Values { is_checked: bool },
     /// Only the concatenated headers are available. They are empty if they could not be read.
     Headers(&'a [u8]),
@@ -42,7 +42,7 @@ const LOST: u32 = u32::MAX;
 /// The result of an index lookup.
 pub(super) enum Lookup {
     Absent,
-    /// The value, and whether it has been validated. See [`Held`].
+    /// The value, and whether it has been validated. See [`StoredValue`].
     InMemory(Bytes, bool),
     Lost,
     /// The value must be read from this file.
@@ -231,9 +231,9 @@ impl Index {
     }
 
     /// Returns a record's header instead of its value. For a short record, the header is the whole value.
-    pub(super) fn header(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
+    pub(super) fn header(&self, bucket: Bucket, key: &[u8]) -> Option<StoredValue> {
         let Row { location, header, .. } = self.row(bucket, key)?;
-        (!header.is_empty()).then(|| Held {
+        (!header.is_empty()).then(|| StoredValue {
             value: Some(Bytes::copy_from_slice(header)),
             is_checked: true,
             is_header: header.len() < Location::decode(location).bytes(),
@@ -251,7 +251,7 @@ impl Index {
 
     /// Looks up a record, using the cache if possible.
     pub(super) fn find(&self, bucket: Bucket, key: &[u8]) -> Lookup {
-        if let Some(Held { value: Some(value), is_checked, .. }) = self.cache.get(bucket, key) {
+        if let Some(StoredValue { value: Some(value), is_checked, .. }) = self.cache.get(bucket, key) {
             return Lookup::InMemory(value, is_checked);
         }
         match self.location(bucket, key) {

@@ -57,8 +57,8 @@ use crate::storage::files::create_directory;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport};
 use crate::storage::position_file::PositionFile;
 use crate::storage::{
-    Durability, Health, Held, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
-    StoreSize, Warning, WriteOptions,
+    Durability, Health, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize,
+    StoredValue, Warning, WriteOptions,
 };
 
 /// The time that closing waits for background tasks to finish.
@@ -110,7 +110,7 @@ impl Embedded {
             Some(opened) => opened.map(|(core, warnings)| (Self::start(core, scope), warnings)),
             None if env.is_stopping() => Err(OpenError::Stopping),
             // fjall panics on some kinds of corruption.
-            None => Err(OpenError::Damaged { directory: database, reason: "reading it caused a panic".to_owned() }),
+            None => Err(OpenError::Corrupt { directory: database, reason: "reading it caused a panic".to_owned() }),
         }
     }
 
@@ -160,15 +160,15 @@ impl Embedded {
         self.run(move |core| core.renew_epoch(from)).await
     }
 
-    pub(super) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
-        self.core.recall(storage_keys)
+    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
+        self.core.get_cached(storage_keys)
     }
 
     pub(super) async fn get_many<T>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError>
     where
-        T: From<Held> + Send + 'static,
+        T: From<StoredValue> + Send + 'static,
     {
-        if let Some(found) = self.core.recall(storage_keys) {
+        if let Some(found) = self.core.get_cached(storage_keys) {
             return Ok(found);
         }
         let storage_keys = storage_keys.to_vec();
@@ -176,19 +176,19 @@ impl Embedded {
     }
 
     /// Reads from disk only the records for which the cache and the headers in the index are not enough.
-    pub(super) async fn get_to_write(
+    pub(super) async fn get_for_update(
         &self,
         storage_keys: &[StorageKey],
         is_header_enough: impl Fn(&StorageKey) -> bool,
-    ) -> Result<Vec<Held>, StoreError> {
-        let cached = self.core.recall_each(storage_keys, is_header_enough)?;
-        let uncached = storage_keys.iter().zip(&cached).filter(|(_, held)| held.is_none());
+    ) -> Result<Vec<StoredValue>, StoreError> {
+        let cached = self.core.get_cached_or_header(storage_keys, is_header_enough)?;
+        let uncached = storage_keys.iter().zip(&cached).filter(|(_, stored)| stored.is_none());
         let uncached: Vec<StorageKey> = uncached.map(|(storage_key, _)| storage_key.clone()).collect();
 
         let read =
             if uncached.is_empty() { Vec::new() } else { self.run(move |core| core.get_many(&uncached)).await? };
         let mut read = read.into_iter();
-        Ok(cached.into_iter().filter_map(|held| held.or_else(|| read.next())).collect())
+        Ok(cached.into_iter().filter_map(|stored| stored.or_else(|| read.next())).collect())
     }
 
     pub(super) async fn write(
@@ -248,7 +248,7 @@ impl Embedded {
         wait(delay / 2).await;
         let result = self.core.env.blocking(move || job(&core)).await;
         wait(delay / 2).await;
-        result.unwrap_or_else(|| Err(StoreError::Damaged("a storage operation panicked".to_owned())))
+        result.unwrap_or_else(|| Err(StoreError::Corrupt("a storage operation panicked".to_owned())))
     }
 }
 

@@ -143,7 +143,7 @@ impl OpenParams {
     fn open_error(&self, error: RecoveryError) -> OpenError {
         match error {
             RecoveryError::Io(name, error) => OpenError::File { path: self.log_dir.join(name), error },
-            RecoveryError::Corrupt(reason) => OpenError::Damaged { directory: self.log_dir.clone(), reason },
+            RecoveryError::Corrupt(reason) => OpenError::Corrupt { directory: self.log_dir.clone(), reason },
             RecoveryError::OutOfMemory(overflow) => OpenError::OutOfMemory {
                 index_mib: overflow.index_bytes.div_ceil(1 << 20),
                 limit_mib: overflow.usage.limit >> 20,

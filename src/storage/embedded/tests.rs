@@ -10,7 +10,9 @@ use bytes::Bytes;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::storage::contract::{copy_all, get, identity, put, storage_key};
-use crate::storage::{Durability, Engine, Held, OpenError, StoreConfig, StoreError, UNREADABLE, Warning, contract};
+use crate::storage::{
+    Durability, Engine, OpenError, StoreConfig, StoreError, StoredValue, UNREADABLE, Warning, contract,
+};
 
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(20));
 
@@ -73,10 +75,10 @@ async fn passes_contract_with_and_without_cache() {
 #[tokio::test]
 async fn value_read_from_disk_is_unchecked() {
     let dir = tempfile::tempdir().unwrap();
-    let held = async |engine: &Engine| engine.get_to_write(&[storage_key(1, "a")], |_| true).await.unwrap().0;
+    let held = async |engine: &Engine| engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap().0;
     let engine = open(dir.path(), INTERVAL).await;
     engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], Vec::new(), false).await.unwrap();
-    let mut expected = Held { value: Some(Bytes::from("x")), is_checked: true, is_header: false };
+    let mut expected = StoredValue { value: Some(Bytes::from("x")), is_checked: true, is_header: false };
     assert_eq!(held(&engine).await, std::slice::from_ref(&expected));
     engine.close().await.unwrap();
     let engine = open(dir.path(), INTERVAL).await;
@@ -92,9 +94,9 @@ async fn headers_survive_restart_but_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let value = |n: u8| vec![n; limits::STORE_CACHED_VALUE_MAX + 1];
     let held = async |engine: &Engine, n: u8, is_enough: bool| {
-        engine.get_to_write(&[storage_key(1, [n])], |_| is_enough).await.unwrap().0.remove(0)
+        engine.get_for_update(&[storage_key(1, [n])], |_| is_enough).await.unwrap().0.remove(0)
     };
-    let header = |n: u8| Held { value: Some(vec![n; 48].into()), is_checked: true, is_header: true };
+    let header = |n: u8| StoredValue { value: Some(vec![n; 48].into()), is_checked: true, is_header: true };
 
     let engine = open(dir.path(), INTERVAL).await;
     for n in 1..=4 {
@@ -259,7 +261,7 @@ async fn corrupt_or_newer_store_is_rejected_with_remedy() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path(), Durability::EveryBatch).await.close().await.unwrap();
     for (name, content, expected) in
-        [("damaged", "something else", "run mv '"), ("later", "DMSTORE\u{7}", "storage format 7")]
+        [("corrupt", "something else", "run mv '"), ("later", "DMSTORE\u{7}", "storage format 7")]
     {
         let copy = killed(dir.path());
         for file in fs::read_dir(copy.path().join("log")).unwrap() {

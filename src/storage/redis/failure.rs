@@ -19,7 +19,7 @@ pub(super) struct Failure {
 impl Failure {
     /// Returns the failure for a response of an unexpected form.
     pub(super) fn malformed() -> Self {
-        let error = StoreError::Damaged("Redis sent a malformed response".to_owned());
+        let error = StoreError::Corrupt("Redis sent a malformed response".to_owned());
         Self { error, fault: None, disconnects: true }
     }
 
@@ -53,7 +53,7 @@ impl Failure {
         }
         if has_code("WRONGTYPE") {
             let text = format!("a key with the node's prefix has an unexpected type: {text}");
-            return Self { error: StoreError::Damaged(text), fault: None, disconnects: false };
+            return Self { error: StoreError::Corrupt(text), fault: None, disconnects: false };
         }
 
         let disconnects = first.is_none() && !matches!(error.kind(), ErrorKind::Server(_));
@@ -100,7 +100,7 @@ mod tests {
         let loading = failure("-LOADING Redis is loading the dataset in memory\r\n");
         assert!(matches!(loading.error, StoreError::Unavailable(_)) && !loading.disconnects);
         assert!(matches!(failure("-NOAUTH Authentication required.\r\n").fault, Some(Fault::Down(_))));
-        assert!(matches!(failure("-WRONGTYPE Operation against\r\n").error, StoreError::Damaged(_)));
+        assert!(matches!(failure("-WRONGTYPE Operation against\r\n").error, StoreError::Corrupt(_)));
         let timeout = RedisError::from(std::io::Error::from(std::io::ErrorKind::TimedOut));
         assert!(matches!(Failure::of(&timeout).error, StoreError::Timeout(_)));
         assert!(Failure::of(&timeout).disconnects);

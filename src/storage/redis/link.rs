@@ -449,6 +449,6 @@ mod tests {
         both.cmd("SET").arg("text").arg("x").cmd("LPUSH").arg("text").arg("y");
         let error = both.query_async::<()>(&mut connection).await.unwrap_err();
         let failure = Failure::of(&error);
-        assert!(matches!(failure.error, StoreError::Damaged(_)) && !failure.disconnects, "{failure:?}");
+        assert!(matches!(failure.error, StoreError::Corrupt(_)) && !failure.disconnects, "{failure:?}");
     }
 }

@@ -44,8 +44,8 @@ use crate::storage::redis::link::{Link, Session};
 use crate::storage::redis::scripts::Reply;
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
-    Health, Held, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
-    StoreSize, Warning, WriteOptions,
+    Health, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize,
+    StoredValue, Warning, WriteOptions,
 };
 
 /// The time that closing waits for the monitoring task to finish.
@@ -108,14 +108,17 @@ impl Redis {
         self.link.renew(from).await
     }
 
-    pub(super) async fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+    pub(super) async fn get_many<T: From<StoredValue>>(
+        &self,
+        storage_keys: &[StorageKey],
+    ) -> Result<Vec<T>, StoreError> {
         let values = self.link.get_many(storage_keys).await?;
-        Ok(values.into_iter().map(|value| Held::from(value).into()).collect())
+        Ok(values.into_iter().map(|value| StoredValue::from(value).into()).collect())
     }
 
     /// Returns the records if all of them are cached. Only the next write, or an empty [`Redis::get_many`], verifies
     /// that the server still has them.
-    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
         self.link.get_cached(storage_keys)
     }
 

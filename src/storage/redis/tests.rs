@@ -282,7 +282,7 @@ async fn cached_overwrite_fails_after_data_loss() {
     for loss in ["FLUSHALL", "SWAPDB 0 1", "HINCRBY dm:meta seq -1", "DEL dm:meta"] {
         for confirms in [false, true] {
             let known = cached().expect("the last write is cached");
-            assert_eq!(engine.get_to_write(&[storage_key(1, "a")], |_| true).await.unwrap(), (known, true));
+            assert_eq!(engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap(), (known, true));
             engine.confirm(epoch).await.unwrap();
             server.command(loss).await.unwrap();
             let response = match confirms {
@@ -312,7 +312,7 @@ async fn cached_overwrite_fails_after_takeover() {
     second.write(second.epoch(), vec![put(1, "a", "theirs")]).await.unwrap();
     let late = first.write(epoch, vec![put(1, "a", "late")]).await;
     assert!(matches!(late, Err(StoreError::Unavailable(_))), "{late:?}");
-    assert!(first.get_to_write(&[storage_key(1, "a")], |_| true).await.is_err(), "the engine used its stale cache");
+    assert!(first.get_for_update(&[storage_key(1, "a")], |_| true).await.is_err(), "the engine used its stale cache");
     assert_eq!(get(&second, 1, "a").await.as_deref(), Some(&b"theirs"[..]));
 }
 

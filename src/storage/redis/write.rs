@@ -13,7 +13,7 @@ use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link::{Link, Session, Watch};
 use crate::storage::redis::scripts;
 use crate::storage::redis::write_cache::WriteCache;
-use crate::storage::{Held, Mutation, StorageKey, StoreError};
+use crate::storage::{Mutation, StorageKey, StoreError, StoredValue};
 
 impl Session {
     pub(super) fn cache(&self) -> MutexGuard<'_, WriteCache> {
@@ -41,7 +41,7 @@ impl Session {
 
 impl Link {
     /// Returns the records if all of them are in the session's write cache.
-    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
         let session = self.current().filter(|session| session.epoch == self.epoch())?;
         let cache = session.cache();
         storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect()
@@ -53,7 +53,7 @@ impl Link {
         self.current().is_some_and(|session| *session.watch() == Watch::On)
     }
 
-    /// Writes a batch. See [`Held`] for `is_checked`. Without an `epoch`, the call uses the current one.
+    /// Writes a batch. See [`StoredValue`] for `is_checked`. Without an `epoch`, the call uses the current one.
     pub(super) async fn write(
         &self,
         epoch: Option<Epoch>,

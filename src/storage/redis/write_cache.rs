@@ -4,7 +4,7 @@
 //! response therefore leaves no stale entry.
 
 use crate::storage::cache::Cache;
-use crate::storage::{Held, Mutation, StorageKey};
+use crate::storage::{Mutation, StorageKey, StoredValue};
 
 /// The write cache of one session.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ impl WriteCache {
     }
 
     /// Returns the cached value of a key.
-    pub(super) fn find(&self, storage_key: &StorageKey) -> Option<Held> {
+    pub(super) fn find(&self, storage_key: &StorageKey) -> Option<StoredValue> {
         self.0.get(storage_key.bucket, &storage_key.key)
     }
 
@@ -34,7 +34,7 @@ impl WriteCache {
         }
     }
 
-    /// Caches an acknowledged batch. No later write of its keys may have started. See [`Held`] for `is_checked`.
+    /// Caches an acknowledged batch. No later write of its keys may have started. See [`StoredValue`] for `is_checked`.
     pub(super) fn insert(&mut self, batch: &[Mutation], is_checked: bool) {
         for mutation in batch {
             match mutation {
@@ -63,7 +63,7 @@ mod tests {
     fn record_is_cached_until_next_write_starts() {
         let mut cache = WriteCache::new(1 << 20);
         cache.insert(&[put(1, "a", "x"), put(1, "a", "y"), put(2, "a", "z"), put(1, "b", "x"), delete(1, "b")], true);
-        let held = |value| Some(Held { value: Some(Bytes::from(value)), is_checked: true, is_header: false });
+        let held = |value| Some(StoredValue { value: Some(Bytes::from(value)), is_checked: true, is_header: false });
         assert_eq!(cache.find(&storage_key(1, "a")), held("y"));
         assert_eq!(cache.find(&storage_key(2, "a")), held("z"));
         assert_eq!(cache.find(&storage_key(1, "b")), None);

@@ -53,7 +53,7 @@ pub struct DiskFaults {
 
 /// A way to corrupt a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Damage {
+pub enum Corruption {
     /// One bit is flipped.
     Flipped,
     /// Every byte is changed.
@@ -62,7 +62,7 @@ pub enum Damage {
 
 /// A snapshot of a disk's log files. It excludes the position file.
 #[derive(Debug, Clone)]
-pub struct DiskCopy {
+pub struct DiskSnapshot {
     files: Files,
 }
 
@@ -203,7 +203,7 @@ impl Disk {
     }
 
     /// Erases the disk and kills the process that has it open.
-    pub fn lose(&self) {
+    pub fn erase(&self) {
         let state = &mut *self.lock();
         state.process += 1;
         state.files = Files::default();
@@ -212,16 +212,16 @@ impl Disk {
     }
 
     /// Takes a snapshot of the log files, including unsynced writes.
-    pub fn copy(&self) -> DiskCopy {
-        DiskCopy { files: self.lock().files.clone() }
+    pub fn snapshot(&self) -> DiskSnapshot {
+        DiskSnapshot { files: self.lock().files.clone() }
     }
 
     /// Restores the log files from a snapshot and kills the process that has the disk open. The position file is
     /// unchanged.
-    pub fn put_back(&self, copy: DiskCopy) {
+    pub fn restore(&self, snapshot: DiskSnapshot) {
         let state = &mut *self.lock();
         state.process += 1;
-        state.files = copy.files;
+        state.files = snapshot.files;
         state.files.sync_all();
     }
 
@@ -231,7 +231,7 @@ impl Disk {
     }
 
     /// Corrupts a record's value in place, unless its batch is unsynced. Returns whether the record exists.
-    pub fn damage(&self, storage_key: &StorageKey, damage: Damage) -> bool {
+    pub fn corrupt(&self, storage_key: &StorageKey, corruption: Corruption) -> bool {
         let Some(located) = self.located().into_iter().find(|located| located.storage_key == *storage_key) else {
             return false;
         };
@@ -242,16 +242,16 @@ impl Disk {
             state.files.sync(watermark::FILE_NAME);
             let at = state.rng.random_range(0..located.length);
             let bit = 1 << state.rng.random_range(0..8);
-            state.files.change(&located.file, located.offset, located.length, |value| match damage {
-                Damage::Flipped => value[at] ^= bit,
-                Damage::Unreadable => value.iter_mut().for_each(|byte| *byte = !*byte),
+            state.files.change(&located.file, located.offset, located.length, |value| match corruption {
+                Corruption::Flipped => value[at] ^= bit,
+                Corruption::Unreadable => value.iter_mut().for_each(|byte| *byte = !*byte),
             });
         }
         true
     }
 
     /// Corrupts the entries of the frame that holds a record, so that recovery loses the whole frame.
-    pub fn damage_key(&self, storage_key: &StorageKey) {
+    pub fn corrupt_key(&self, storage_key: &StorageKey) {
         for located in self.located().into_iter().filter(|located| located.storage_key == *storage_key) {
             // A frame's entries end where its first value starts, so this works for the first record of a frame.
             self.lock().files.change(&located.file, located.offset - 1, 1, |last| last[0] ^= 1);

@@ -268,7 +268,7 @@ async fn unreadable_block_in_a_value_costs_only_its_record() {
         let keys = ["before", "victim", "after"].map(|key| storage_key(1, key));
         let expected = ["intact".into(), UNREADABLE, "intact".into()].map(Some);
         assert_eq!((engine.get_many(&keys).await.unwrap(), engine.epoch()), (expected.to_vec(), epoch));
-        assert!(engine.scan(Bucket(1), b"", None, 10, usize::MAX).await.unwrap().is_damaged());
+        assert!(engine.scan(Bucket(1), b"", None, 10, usize::MAX).await.unwrap().has_corruption());
     };
     check(&engine).await;
     disk.kill();

@@ -129,17 +129,17 @@ async fn restored_or_erased_disk_renews_epoch() {
     let engine = open(&disk, Durability::EveryBatch);
     batches(&engine, 3).await;
     engine.close().await.unwrap();
-    let copy = disk.copy();
+    let copy = disk.snapshot();
     let engine = open(&disk, Durability::EveryBatch);
     let before = engine.epoch();
     batches(&engine, 9).await;
     engine.close().await.unwrap();
-    disk.put_back(copy);
+    disk.restore(copy);
     let engine = open(&disk, Durability::EveryBatch);
     assert_eq!(prefix(&engine).await, 3);
     assert_ne!(engine.epoch(), before);
     let before = engine.epoch();
-    disk.lose();
+    disk.erase();
     let engine = open(&disk, Durability::EveryBatch);
     assert_eq!(prefix(&engine).await, 0);
     assert_ne!(engine.epoch(), before);
@@ -238,9 +238,10 @@ async fn corrupt_record_stays_unreadable_until_overwritten() {
     engine.write(engine.epoch(), keys.map(|key| put(1, key, "value")).to_vec()).await.unwrap();
     engine.write(engine.epoch(), vec![put(3, "later", "value")]).await.unwrap();
     assert!(
-        disk.damage(&storage_key(1, "a"), Damage::Flipped) && disk.damage(&storage_key(1, "b"), Damage::Unreadable)
+        disk.corrupt(&storage_key(1, "a"), Corruption::Flipped)
+            && disk.corrupt(&storage_key(1, "b"), Corruption::Unreadable)
     );
-    assert!(!disk.damage(&storage_key(1, "c"), Damage::Flipped));
+    assert!(!disk.corrupt(&storage_key(1, "c"), Corruption::Flipped));
     for round in 0..2 {
         for key in keys {
             assert_eq!(get(&engine, 1, key).await, Some(UNREADABLE), "{key}, round {round}");
@@ -264,7 +265,7 @@ async fn records_of_corrupt_frame_are_relocated_gradually() {
     let keys: Vec<StorageKey> = (0..100u8).map(|n| storage_key(1, [n])).collect();
     let batch = (0..100u8).map(|n| put(1, [n], vec![n; 4_000])).collect();
     engine.write_checked(engine.epoch(), batch, vec![HEADER; keys.len()], true).await.unwrap();
-    disk.damage_key(&keys[0]);
+    disk.corrupt_key(&keys[0]);
 
     let mut moved = 0;
     for _ in 0..1_000 {
@@ -275,7 +276,7 @@ async fn records_of_corrupt_frame_are_relocated_gradually() {
         moved += u64::from(grown > 10_000);
     }
     assert!(moved >= 10, "only {moved} batches relocated records");
-    let (held, _) = engine.get_to_write(&keys, |_| true).await.unwrap();
+    let (held, _) = engine.get_for_update(&keys, |_| true).await.unwrap();
     assert!((0..).zip(held).all(|(n, held)| held.is_header && held.value.unwrap() == vec![n; HEADER]));
 }
 
@@ -298,12 +299,12 @@ async fn missing_file_or_head_is_detected() {
     }
     let whole = contents(&engine).await;
     let epoch = engine.epoch();
-    let copy = disk.copy();
+    let copy = disk.snapshot();
     let note = disk.lock().position_file.clone();
     let mut detected = 0;
     for name in copy.files.names() {
         for gone in [true, false] {
-            disk.put_back(copy.clone());
+            disk.restore(copy.clone());
             disk.lock().position_file = note.clone();
             if gone {
                 disk.lock().files.remove(&name);
@@ -405,7 +406,7 @@ impl Model {
         for (bucket, number) in (0..4).flat_map(|bucket| (0..24).map(move |number| (bucket, number))) {
             let key = format!("k{number}");
             let value = self.current.get(&(bucket, key.clone().into()));
-            let held = self.engine.get_to_write(&[storage_key(bucket, &key)], |_| true).await.unwrap().0.remove(0);
+            let held = self.engine.get_for_update(&[storage_key(bucket, &key)], |_| true).await.unwrap().0.remove(0);
             let expected = value.map(|value| if held.is_header { value.slice(..HEADER) } else { value.clone() });
             assert!(held.value == expected, "{case}: wrong value for an update of {bucket} {key}");
             assert!(get(&self.engine, bucket, &key).await.as_ref() == value, "{case}: wrong value for {bucket} {key}");
@@ -505,7 +506,7 @@ async fn corrupt_files_never_yield_wrong_values() {
         let (engine, _) = match model.disk.open(model.durability, &identity("n1"), &Env::new(Arc::new(OneThread))) {
             Ok(opened) => opened,
             Err(error) => {
-                assert!(matches!(error, OpenError::Damaged { .. }), "seed {seed}: {error}");
+                assert!(matches!(error, OpenError::Corrupt { .. }), "seed {seed}: {error}");
                 rejected += 1;
                 continue;
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::storage::{Damage, DiskCopy, DiskFaults};
+use dynamomini::storage::{Corruption, DiskFaults, DiskSnapshot};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -101,7 +101,7 @@ enum Repair {
     Resume,
     Restart,
     Disk,
-    RestartFrom(DiskCopy),
+    RestartFrom(DiskSnapshot),
     CutPower,
 }
 
@@ -205,11 +205,14 @@ impl Injector {
                     cluster.lose_directory(node);
                 }
             }
-            Fault::RollBack => return Some(Repair::RestartFrom(disk.copy())),
+            Fault::RollBack => return Some(Repair::RestartFrom(disk.snapshot())),
             Fault::Corrupt => {
                 for storage_key in disk.storage_keys() {
                     if self.rng.random_bool(0.3) {
-                        disk.damage(&storage_key, *[Damage::Flipped, Damage::Unreadable].choose(&mut self.rng)?);
+                        disk.corrupt(
+                            &storage_key,
+                            *[Corruption::Flipped, Corruption::Unreadable].choose(&mut self.rng)?,
+                        );
                     }
                 }
             }
@@ -291,7 +294,7 @@ impl Injector {
             Repair::Disk | Repair::Restart => {}
             Repair::RestartFrom(copy) => {
                 cluster.crash(node);
-                cluster.host(node).disk.put_back(copy);
+                cluster.host(node).disk.restore(copy);
             }
             Repair::CutPower => drop(cluster.power_cut(node)),
         }

@@ -118,12 +118,12 @@ async fn page(base: &Base, window: &PageCursor) -> Result<(Vec<ScannedRecord>, b
     let copies = base.replica.trees().copies();
     let mut items = Vec::with_capacity(page.items.len());
 
-    let mut unreadable = page.damaged;
-    if page.damaged > 0 {
+    let mut unreadable = page.corrupt_regions;
+    if page.corrupt_regions > 0 {
         base.meters.records_damaged.increment();
         tracing::warn!(
             partition = %window.partition,
-            places = page.damaged,
+            places = page.corrupt_regions,
             "the store's files have corrupt regions; the missing records will be repaired from other replicas"
         );
     }

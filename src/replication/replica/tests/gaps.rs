@@ -64,5 +64,5 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
 #[tokio::test(start_paused = true)]
 async fn dedup_entries_survive_a_crash_but_not_a_gap() {
     assert!(is_deduplicated_after(|_, _| ()).await);
-    assert!(!is_deduplicated_after(Disk::damage_key).await);
+    assert!(!is_deduplicated_after(Disk::corrupt_key).await);
 }

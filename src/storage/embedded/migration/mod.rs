@@ -268,7 +268,7 @@ impl Migration<'_> {
     fn read_error(&self, error: ReadError) -> OpenError {
         match error {
             ReadError::Io(error) => self.failed("db", error),
-            ReadError::Corrupt(reason) => OpenError::Damaged { directory: self.path("db"), reason },
+            ReadError::Corrupt(reason) => OpenError::Corrupt { directory: self.path("db"), reason },
         }
     }
 

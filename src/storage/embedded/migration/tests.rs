@@ -85,7 +85,7 @@ async fn only_valid_records_get_headers() {
 
     let engine = open(dir.path(), Durability::EveryBatch).await;
     let keys = [contract::storage_key(1, b"whole"), contract::storage_key(1, b"misplaced")];
-    let (held, _) = engine.get_to_write(&keys, |_| true).await.unwrap();
+    let (held, _) = engine.get_for_update(&keys, |_| true).await.unwrap();
     assert!(held[0].is_header);
     assert_eq!(record::decode_header(held[0].value.as_ref().unwrap()).unwrap().context(), state.context());
     assert_eq!(held[1], Some(stored).into());
