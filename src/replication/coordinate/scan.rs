@@ -33,8 +33,8 @@ use crate::wire::rpc::{
     Verb,
 };
 
-/// Most buckets that are read at the same time.
-const AT_ONCE: usize = 16;
+/// The maximum number of buckets that are read concurrently.
+const CONCURRENCY: usize = 16;
 /// The number of omitted records that are fetched from a replica in one request.
 const FETCH_KEYS: usize = 16;
 
@@ -70,11 +70,11 @@ pub(crate) async fn scan(
     Ok(ScanReply { items, next })
 }
 
-/// How many buckets to read next: as many as hold what is wanted, if they hold as much as those that were seen. What is
-/// read beyond that is thrown away, by every replica that was asked.
-fn ahead(wanted: usize, found: usize, seen: u32) -> usize {
+/// Returns the number of buckets to read next, estimated from the `found` records in the `seen` buckets so far. Reading
+/// more would waste work on every replica.
+fn read_ahead(wanted: usize, found: usize, seen: u32) -> usize {
     let seen = usize::try_from(seen).unwrap_or(usize::MAX);
-    wanted.saturating_mul(seen).div_ceil(found.max(1)).clamp(1, AT_ONCE)
+    wanted.saturating_mul(seen).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
 }
 
 pub(super) struct Scan<'a> {
@@ -83,7 +83,7 @@ pub(super) struct Scan<'a> {
     pub(super) needed: u8,
     pub(super) namespace: &'a Namespace,
     pub(super) prefix: Bytes,
-    /// Most keys of an answer.
+    /// The maximum number of keys in a response.
     pub(super) limit: usize,
     /// The time that decides whether a value has expired.
     pub(super) wall_ms: u64,
@@ -109,9 +109,10 @@ fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
 }
 
 impl Scan<'_> {
-    /// Reads on from a place until there is enough for an answer, and says where the next one begins. `show` says what
-    /// is told of a record, if anything, and its size; it is given the namespaced key, and the user's. Partitions may
-    /// be cut between two answers, buckets not.
+    /// Reads one response's worth of keys from a cursor, and returns them with the next cursor.
+    ///
+    /// `show` receives the namespaced key, the user's key and the record, and returns the item with its size, or `None`
+    /// to skip it. Cursors refer to buckets, because partitions may be split between two responses.
     pub(super) async fn read<T>(
         &self,
         from: Option<ScanCursor>,
@@ -120,47 +121,47 @@ impl Scan<'_> {
         let ScanCursor { bucket: start, mut after } = from.unwrap_or(ScanCursor { bucket: Bucket(0), after: None });
         let buckets = self.coordinator.locator.buckets().count();
         let started = Instant::now();
-        let enough = started + self.scope.deadline.saturating_duration_since(started) / 2;
+        let soft_deadline = started + self.scope.deadline.saturating_duration_since(started) / 2;
 
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut skipped = 0;
         let mut first = start.0;
-        let mut at_once = 1;
+        let mut concurrency = 1;
 
         while first < buckets {
-            let reads = (first..buckets).take(at_once).map(|bucket| self.merged(Bucket(bucket), after.take()));
-            let mut pages = std::pin::pin!(stream::iter(reads).buffered(at_once));
+            let reads = (first..buckets).take(concurrency).map(|bucket| self.merged(Bucket(bucket), after.take()));
+            let mut pages = std::pin::pin!(stream::iter(reads).buffered(concurrency));
             while let Some(page) = pages.next().await {
                 let page = page?;
                 skipped += page.skipped;
-                let behind = |key| Some(ScanCursor { bucket: Bucket(first), after: Some(Blob(key)) });
+                let cursor_after = |key| Some(ScanCursor { bucket: Bucket(first), after: Some(Blob(key)) });
                 for (stored, state) in page.records {
                     let Some((_, key)) = record::split_namespaced_key(&stored) else { continue };
                     let Some((shown, size)) = show(&stored, &key, &state) else { continue };
                     bytes += key.len() + size;
                     items.push((Blob(key.clone()), shown));
                     if items.len() >= self.limit || bytes >= limits::SCAN_PAGE_BYTES {
-                        return Ok((items, behind(key)));
+                        return Ok((items, cursor_after(key)));
                     }
                 }
 
                 if let Some((_, key)) = page.resume.as_ref().and_then(record::split_namespaced_key) {
-                    return Ok((items, behind(key)));
+                    return Ok((items, cursor_after(key)));
                 }
 
                 first += 1;
-                if first < buckets && (skipped >= limits::SCAN_SKIPPED_MAX || Instant::now() >= enough) {
-                    // What there is by now, or just how far it came, is better than an answer that comes too late.
+                if first < buckets && (skipped >= limits::SCAN_SKIPPED_MAX || Instant::now() >= soft_deadline) {
+                    // A partial or even empty page with a cursor is better than a timeout.
                     return Ok((items, Some(ScanCursor { bucket: Bucket(first), after: None })));
                 }
             }
-            at_once = ahead(self.limit - items.len(), items.len(), first - start.0);
+            concurrency = read_ahead(self.limit - items.len(), items.len(), first - start.0);
             if skipped > 0 {
                 // Do not read far beyond the bucket at which the dead records will end this page.
                 let seen = first - start.0;
-                let affordable = ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, seen);
-                at_once = at_once.min(affordable).min(2 * seen as usize);
+                let affordable = read_ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, seen);
+                concurrency = concurrency.min(affordable).min(2 * seen as usize);
             }
         }
         Ok((items, None))
@@ -428,10 +429,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_buckets_are_read_as_the_page_needs() {
-        assert_eq!(ahead(100, 0, 1), AT_ONCE, "nothing was found yet");
-        assert_eq!(ahead(900, 100, 1), 9);
-        assert_eq!(ahead(1, 999, 1), 1);
-        assert_eq!(ahead(50, 150, 3), 1);
+    fn read_ahead_matches_the_remaining_page() {
+        assert_eq!(read_ahead(100, 0, 1), CONCURRENCY, "nothing was found yet");
+        assert_eq!(read_ahead(900, 100, 1), 9);
+        assert_eq!(read_ahead(1, 999, 1), 1);
+        assert_eq!(read_ahead(50, 150, 3), 1);
     }
 }

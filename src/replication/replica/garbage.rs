@@ -69,7 +69,7 @@ struct Summary {
     tally: Option<Tally>,
     /// The earliest time of death among the records written since the latest survey began.
     written: u64,
-    /// The same for the writes that precede a survey which has not finished.
+    /// The earliest time of death among the records written before a survey that has not finished.
     surveying: u64,
 }
 
