@@ -120,7 +120,7 @@ function chart([title, unit, lines], hour) {
     const box = svg.getBoundingClientRect();
     const at = ((event.clientX - box.left) / box.width) * width;
     const off = (part) => Math.abs(x(part.ago_s) - at);
-    const nearest = hour.reduce((best, (off(part) < off(hour[best]) ? place => part, index) => (off(part) < off(hour[best]) ? index => (off(part) < off(hour[best]) ? place : best), 0);
+    const nearest = hour.reduce((best, part, index) => (off(part) < off(hour[best]) ? index : best), 0);
     for (const end of ["x1", "x2"]) cursor.setAttribute(end, x(hour[nearest].ago_s));
     cursor.setAttribute("visibility", "visible");
     updateLegend(nearest);
