@@ -77,7 +77,8 @@ async fn settings() {
 
 #[tokio::test]
 async fn metrics_and_findings() {
-    let cluster = Cluster::start(&["--storage", "memory"]).await;
+    // The memory engine exports no memory metrics, so this test needs the default engine.
+    let cluster = Cluster::start(&[]).await;
     let families = metrics(cluster.field(0, "admin")).await;
     let rows = families.iter().map(|(name, family)| [format!("`{name}`"), family.kind.clone(), family.help.clone()]);
     check_section("docs/metrics.md", "metrics", &table(["Metric", "Type", "Description"], rows));
