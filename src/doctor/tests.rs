@@ -111,7 +111,7 @@ fn down_member() {
         reports[2].checkup = Err("no response".to_owned());
         (0..2).for_each(|at| checkup(&mut reports[at]).peers.push(unreached("n3", MemberState::Failed)));
     }));
-    let fragments = ["n1 and n2 have considered it down for 1m 0s", "n3:7400 (timed out)", "cluster replace n3"];
+    let fragments = ["n1 and n2 have considered it down for 1m 0s", "n3:7400 fail (timed out)", "cluster replace n3"];
     assert_finding(&finding, Kind::MemberDown, Severity::Critical, &["n3"], &fragments);
 }
 

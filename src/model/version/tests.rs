@@ -131,7 +131,7 @@ fn superseding_one_duplicate_hides_the_other() {
     assert_eq!(values(&b), ["new"]);
     a.put(&seen, write(2, "new"), actor(1), 0);
     a.merge(&late);
-    assert_eq!(values(&a), ["the duplicate arrived after its successor"], "the twin came after its successor");
+    assert_eq!(values(&a), ["new"], "the duplicate arrived after its successor");
     assert_eq!(a.latest(0).and_then(|version| version.value.clone()), Some(Bytes::from_static(b"new")));
     let before = a.clone();
     assert!(
