@@ -20,8 +20,8 @@ pub(crate) fn open(file: &Path) -> anyhow::Result<(Box<dyn BufRead>, String)> {
     if file == Path::new("-") {
         return Ok((Box::new(BufReader::new(std::io::stdin())), "standard input".to_owned()));
     }
-    let open = File::open(file).with_context(|| format!("failed to read {}", file.display()))?;
-    Ok((Box::new(BufReader::new(open)), file.display().to_string()))
+    let handle = File::open(file).with_context(|| format!("failed to read {}", file.display()))?;
+    Ok((Box::new(BufReader::new(handle)), file.display().to_string()))
 }
 
 /// Opens a batch file. `ttl` is the default for values that have none.

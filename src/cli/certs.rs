@@ -77,7 +77,8 @@ enum Command {
         #[arg(long, global = true)]
         ecdsa: bool,
     },
-    /// Sign a CSR with the CA in --dir. This grants everything it requests, so inspect it with `certs show` first.
+    /// Sign a CSR with the CA in --dir. The certificate gets every permission that the CSR requests, so inspect the CSR
+    /// with `certs show` first.
     #[command(after_help = "Example:\n  dynamomini certs sign n1.csr --out n1.crt")]
     Sign {
         /// The certificate signing request.
@@ -125,8 +126,8 @@ enum SubjectArgs {
 struct NodeArgs {
     /// The node's name, as in node.name.
     name: NodeName,
-    /// A DNS name or IP address of the node (repeatable). It is for other tools only: nodes authenticate each other by
-    /// node name.
+    /// A DNS name or IP address of the node (repeatable). Only external tools check it: nodes authenticate each other
+    /// by node name.
     #[arg(long = "host", value_name = "DNS|IP")]
     hosts: Vec<String>,
 }
@@ -135,8 +136,8 @@ struct NodeArgs {
 struct ClientArgs {
     /// The client's name, which appears in logs and error messages.
     name: String,
-    /// A permission to grant (repeatable).
-    #[arg(long = "grant", value_name = "NAMESPACE:VERBS[:PREFIX]", value_parser = parse_grant)]
+    /// The permissions to grant in one namespace (repeatable).
+    #[arg(long = "grant", value_name = "NAMESPACE:PERMISSIONS[:PREFIX]", value_parser = parse_grant)]
     grants: Vec<Grant>,
     /// Allow all operations in all namespaces. Equivalent to --grant '*:*'.
     #[arg(long, conflicts_with = "grants")]
@@ -151,7 +152,7 @@ struct Days {
 }
 
 const GRANT_HELP: &str =
-    "A grant has the form NAMESPACE:VERBS[:PREFIX]. VERBS lists the allowed operations (get, put, delete, scan), joined
+    "A grant has the form NAMESPACE:PERMISSIONS[:PREFIX]. PERMISSIONS lists the allowed operations (get, put, delete, scan), joined
 by +. A * matches every namespace or operation. PREFIX restricts the grant to keys with that prefix.
 
 Examples:
@@ -161,7 +162,7 @@ Examples:
 
 const REQUEST_HELP: &str = "The CA must preserve the request's URI subject alternative names:
   dynamomini://node/NAME  dynamomini://client/NAME  dynamomini://admin/NAME
-  dynamomini://grant/NAMESPACE-or-*/VERBS-or-*/PERCENT-ENCODED-PREFIX  (clients, one for each grant)
+  dynamomini://grant/NAMESPACE-or-*/PERMISSIONS-or-*/PERCENT-ENCODED-PREFIX  (clients, one for each grant)
 It must also set the extended key usages: serverAuth and clientAuth for nodes, and clientAuth otherwise. See certs/README.md.
 
 Example:
@@ -235,8 +236,8 @@ impl CertDir {
         let (identity, cert_pem) = authority.sign_request(&context.env, file, &store::read(file)?, days.days)?;
         let cert = out.unwrap_or_else(|| file.with_extension("crt"));
         store::write_public(&cert, &cert_pem, self.force)?;
-        let rights: Vec<String> = identity.uris().into_iter().skip(1).collect();
-        print_written(context, &[vec![format!("certificate of {identity}")], rights].concat().join(", "), &[&cert])
+        let grants: Vec<String> = identity.uris().into_iter().skip(1).collect();
+        print_written(context, &[vec![format!("certificate of {identity}")], grants].concat().join(", "), &[&cert])
     }
 
     fn renew(&self, context: &Context, file: &Path, days: Days) -> anyhow::Result<()> {

@@ -81,8 +81,8 @@ impl Args {
     }
 }
 
-fn warnings(settled: &MergedSettings) -> Vec<String> {
-    settled.warnings.iter().map(ToString::to_string).collect()
+fn warnings(merged: &MergedSettings) -> Vec<String> {
+    merged.warnings.iter().map(ToString::to_string).collect()
 }
 
 fn print_ok(context: &Context, subject: &str, warnings: &[String]) -> anyhow::Result<()> {
@@ -94,12 +94,12 @@ fn print_ok(context: &Context, subject: &str, warnings: &[String]) -> anyhow::Re
 }
 
 /// Prints the configuration even if it is invalid, and then fails if it is.
-fn print_settings(context: &Context, settled: MergedSettings) -> anyhow::Result<()> {
-    context.output.print(&show::json(&settled), |_| show::text(&settled))?;
-    if settled.problems.is_empty() {
+fn print_settings(context: &Context, merged: MergedSettings) -> anyhow::Result<()> {
+    context.output.print(&show::json(&merged), |_| show::text(&merged))?;
+    if merged.problems.is_empty() {
         return Ok(());
     }
-    Err(ConfigError::Invalid { title: settled.catalogue.title, problems: settled.problems }.into())
+    Err(ConfigError::Invalid { title: merged.catalogue.title, problems: merged.problems }.into())
 }
 
 fn print_keys(context: &Context, markdown: bool) -> anyhow::Result<()> {

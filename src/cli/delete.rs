@@ -11,9 +11,9 @@ use crate::model::types::Condition;
 /// Arguments of `delete`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A delete succeeds whether or not the key had a value. Without --context, it removes whatever the key holds. With \
---context, it removes only the values that the read returned, so a later write survives. With several keys, each gets its own \
-result line, as with `set --batch`.
+    after_help = "A delete succeeds whether or not the key had a value. Without --context, all values of the key are deleted. With \
+--context, only the values that the context covers are deleted, so a value written after the context was read survives. With \
+several keys, one result line is printed per key, as with `set --batch`.
 
 Examples:
   dynamomini delete cart:7

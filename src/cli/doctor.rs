@@ -63,19 +63,19 @@ async fn examine_all(
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
-        let within_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
+        let half_rtt_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
         // A node of an older release cannot report its tombstones.
-        if let Ok(checkup) = &mut result
+        if let Ok(node_report) = &mut result
             && let Ok(Ok(ExamineReply::Tombstones(report))) =
                 timeout(node_timeout, client.examine(&member.name, ExamineRequest::Tombstones)).await
         {
-            checkup.gc = report;
+            node_report.gc = report;
         }
         Ok(QueryResult {
             node: member.name.clone(),
             checkup: result,
-            at_ms: sent_ms.saturating_add(within_ms),
-            uncertainty_ms: within_ms,
+            at_ms: sent_ms.saturating_add(half_rtt_ms),
+            uncertainty_ms: half_rtt_ms,
         })
     });
     join_all(requests).await.into_iter().collect()
@@ -83,7 +83,7 @@ async fn examine_all(
 
 async fn examine_node(client: &Client, node: &NodeName) -> Result<NodeReport, ClientError> {
     match client.examine(node, ExamineRequest::Node).await? {
-        ExamineReply::Node(checkup) => Ok(*checkup),
+        ExamineReply::Node(report) => Ok(*report),
         _ => Err(ClientError::Protocol("unexpected response type".to_owned())),
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::connect::Connect;
-use crate::cli::redraw::Report;
+use crate::cli::redraw::StatusResponse;
 use crate::cli::table::{row, table};
 use crate::cli::waiting::WaitFlags;
 use crate::cli::{AlreadyReported, Context, output, redraw};
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[command(
     after_help = "When an owner misses a write, another node stores a hint and delivers the write once the owner is back.
 
-HINTS is the number of hints that NODE stores for TARGET, and BYTES is their size, excluding the records. Beyond \
+HINTS is the number of hints that NODE stores for TARGET, and BYTES is their size, excluding the records they refer to. Beyond \
 storage.hints_max hints, a node marks whole partitions for delivery instead; MARKED counts those. OLDEST is the age of the \
 oldest hint or mark.
 
@@ -82,7 +82,7 @@ impl Args {
 
 /// Returns an upper bound on the hints and marks that are at least `age` old, or `None` if a node did not respond or is
 /// still counting its hints.
-fn count_pending(reports: &[Report], age: Duration) -> Option<u64> {
+fn count_pending(reports: &[StatusResponse], age: Duration) -> Option<u64> {
     let mut pending = 0;
     for (_, response) in reports {
         let status = response.as_ref().ok().filter(|status| status.hints_counted)?;
@@ -92,7 +92,7 @@ fn count_pending(reports: &[Report], age: Duration) -> Option<u64> {
     Some(pending)
 }
 
-fn text(reports: &[Report]) -> String {
+fn text(reports: &[StatusResponse]) -> String {
     let mut rows = vec![row(["NODE", "TARGET", "HINTS", "BYTES", "MARKED", "OLDEST"])];
     let mut problems = String::new();
     for (member, response) in reports {
@@ -124,7 +124,7 @@ fn text(reports: &[Report]) -> String {
     format!("{}{gap}{problems}", table(&rows))
 }
 
-fn object((member, response): &Report) -> Value {
+fn object((member, response): &StatusResponse) -> Value {
     match response {
         Ok(status) => json!({
             "id": member.name.as_str(),

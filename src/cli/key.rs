@@ -169,13 +169,13 @@ fn version_row(name: &str, role: &str, version: &StoredVersion, wall_ms: u64, hi
 
 /// Summarizes whether the responding owners agree.
 fn summary(reports: &[NodeReport]) -> String {
-    let held: Vec<Option<u64>> = owners(reports).map(|state| digest(&state.held)).collect();
-    let same = held.windows(2).all(|pair| pair[0] == pair[1]);
-    match held.as_slice() {
+    let digests: Vec<Option<u64>> = owners(reports).map(|state| digest(&state.held)).collect();
+    let same = digests.windows(2).all(|pair| pair[0] == pair[1]);
+    match digests.as_slice() {
         [] => "no owner responded".to_owned(),
         [None, ..] if same => "not found on any owner".to_owned(),
         [_] => "only one owner responded".to_owned(),
-        all if same => format!("{} owners agree", all.len()),
+        agreeing if same => format!("{} owners agree", agreeing.len()),
         _ => "the owners disagree".to_owned(),
     }
 }
@@ -184,8 +184,8 @@ fn owners(reports: &[NodeReport]) -> impl Iterator<Item = &KeyState> {
     reports.iter().filter(|report| report.role.is_some()).filter_map(|report| report.result.as_ref().ok())
 }
 
-fn digest(held: &KeyContent) -> Option<u64> {
-    if let KeyContent::Record { digest, .. } = held { Some(*digest) } else { None }
+fn digest(content: &KeyContent) -> Option<u64> {
+    if let KeyContent::Record { digest, .. } = content { Some(*digest) } else { None }
 }
 
 fn object(key: &str, reports: &[NodeReport]) -> Value {

@@ -23,7 +23,7 @@ STATE   alive, suspect (missed probes, and has a short time to refute the suspic
 DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
 HEALTH  the health of the member's storage engine
 RTT     the round-trip time from the queried node
-CLOCK   how far the member's clock is ahead of the others
+CLOCK   how far the member's clock is ahead of the other members' clocks
 
 Examples:
   dynamomini members

@@ -68,7 +68,7 @@ impl Rates {
     }
 
     /// Returns the larger of the put and get p99 latencies.
-    pub(crate) fn slowest(&self) -> Duration {
+    pub(crate) fn max_p99(&self) -> Duration {
         self.put.per_mille(990).max(self.get.per_mille(990)).unwrap_or_default()
     }
 
@@ -148,7 +148,7 @@ mod tests {
         let rates = Rates::between(&before, &after, Duration::from_secs(2)).unwrap();
         assert_eq!((rates.puts, rates.gets, rates.operations(), rates.cores), (25.0, 0.0, 25.0, Some(0.5)));
         assert_eq!(rates.put.count(), 50);
-        assert!(rates.slowest() < Duration::from_millis(2), "{:?}", rates.slowest());
+        assert!(rates.max_p99() < Duration::from_millis(2), "{:?}", rates.max_p99());
         assert_eq!(Rates::between(&after, &before, Duration::from_secs(2)), None, "the node restarted");
     }
 }

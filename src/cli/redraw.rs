@@ -21,7 +21,7 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const CLEAR: &str = "\u{1b}[H\u{1b}[J";
 
 /// A member with its status, or with the error from requesting it.
-pub(crate) type Report = (MemberInfo, Result<NodeStatus, String>);
+pub(crate) type StatusResponse = (MemberInfo, Result<NodeStatus, String>);
 
 /// One refresh of the display.
 pub(crate) struct Frame {
@@ -41,7 +41,7 @@ pub(crate) fn interval(text: &str) -> Result<Duration, String> {
 }
 
 /// Requests the status of all members in parallel, with `timeout` for each.
-pub(crate) async fn fetch_statuses(client: &Client, timeout: Duration) -> Vec<Report> {
+pub(crate) async fn fetch_statuses(client: &Client, timeout: Duration) -> Vec<StatusResponse> {
     // Discover new members. If that fails, query the last known ones.
     match tokio::time::timeout(timeout, client.refresh()).await {
         Ok(Ok(_)) => {}

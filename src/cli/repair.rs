@@ -1,7 +1,6 @@
 //! `dynamomini repair`: triggers anti-entropy and shows its progress.
 //!
-//! Nodes run anti-entropy continuously. This subcommand only makes all comparisons due immediately, and can wait for
-//! them.
+//! Nodes run anti-entropy periodically. This subcommand only starts the comparisons early, and can wait for them.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -27,9 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Arguments of `repair`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Nodes continuously compare their data with the other owners and repair differences. This command makes all \
-comparisons due immediately, or with --node only those of one node. --wait returns once every comparison has either found the \
-replicas equal or failed because a node rejects a record (its log says why).
+    after_help = "Each node periodically compares its partitions with the other owners and repairs the differences. This command \
+starts those comparisons now, on all nodes or only on --node. --wait returns once every comparison has either found the replicas \
+equal or failed because a node rejects a record (the node's log gives the reason).
 
 VERIFIED counts completed comparisons, one per partition and peer, and OLDEST is the age of the least recent one. RECORDS and \
 BYTES count the data received and sent in the exchanges that the node has initiated since it started.
@@ -181,10 +180,10 @@ fn text(jobs: &[Job]) -> String {
         if done < total {
             problems.push_str(&format!("{}: {done} of {total} comparisons completed since the request\n", job.name));
         }
-        let known = progress.sync.known;
+        let loaded = progress.sync.known;
         let total = progress.sync.partitions;
-        if known < total {
-            problems.push_str(&format!("{}: has loaded {known} of its {total} partitions so far\n", job.name));
+        if loaded < total {
+            problems.push_str(&format!("{}: has loaded {loaded} of its {total} partitions so far\n", job.name));
         }
     }
     let gap = if problems.is_empty() { "" } else { "\n" };

@@ -6,7 +6,7 @@ use anyhow::bail;
 use serde_json::{Value, json};
 
 use crate::cli::connect::Connect;
-use crate::cli::redraw::{Frame, Report};
+use crate::cli::redraw::{Frame, StatusResponse};
 use crate::cli::table::{row, table};
 use crate::cli::{AlreadyReported, Context, redraw};
 use crate::common::meter::quantity::{bytes, span};
@@ -21,8 +21,8 @@ use crate::wire::sync::SyncStatus;
 STATE     up, not ready or down; reasons are printed below the table
 KEYS      the number of stored keys, including tombstones
 VERIFIED  the age of the node's oldest anti-entropy comparison, or - until all partitions were compared (see `repair`)
-PEERS     how many of the other nodes it is connected to
-GOSSIP    how many of its known members are alive
+PEERS     how many of the other nodes the node is connected to
+GOSSIP    how many of the members that the node knows are alive
 
 Examples:
   dynamomini status
@@ -66,11 +66,11 @@ impl Args {
     }
 }
 
-fn cluster_object(cluster: &str, reports: &[Report]) -> Value {
+fn cluster_object(cluster: &str, reports: &[StatusResponse]) -> Value {
     json!({"cluster": cluster, "nodes": reports.iter().map(object).collect::<Vec<_>>()})
 }
 
-fn text(reports: &[Report]) -> String {
+fn text(reports: &[StatusResponse]) -> String {
     let head = [
         "NODE", "STATE", "VERSION", "ENGINE", "HEALTH", "EPOCH", "KEYS", "BYTES", "HINTS", "VERIFIED", "UPTIME",
         "PEERS", "GOSSIP",
@@ -123,9 +123,9 @@ fn text(reports: &[Report]) -> String {
 }
 
 /// Describes the ownership change in progress, according to the newest layout that any node reported.
-fn change_in_progress(reports: &[Report]) -> String {
-    let known = reports.iter().filter_map(|(_, response)| Some(&response.as_ref().ok()?.layout));
-    let Some(change) = known.max_by_key(|layout| layout.version).and_then(|layout| layout.change.as_ref()) else {
+fn change_in_progress(reports: &[StatusResponse]) -> String {
+    let layouts = reports.iter().filter_map(|(_, response)| Some(&response.as_ref().ok()?.layout));
+    let Some(change) = layouts.max_by_key(|layout| layout.version).and_then(|layout| layout.change.as_ref()) else {
         return String::new();
     };
     let since = change.since;
@@ -140,7 +140,7 @@ fn verified(sync: &SyncStatus) -> String {
     oldest.into_iter().max().map_or_else(|| "-".to_owned(), |age| span(Duration::from_millis(age)))
 }
 
-fn object((member, response): &Report) -> Value {
+fn object((member, response): &StatusResponse) -> Value {
     let mut object = json!({
         "id": member.name.as_str(),
         "quic": member.quic,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::cli::connect::Connect;
 use crate::cli::rates::Rates;
-use crate::cli::redraw::{Frame, Report};
+use crate::cli::redraw::{Frame, StatusResponse};
 use crate::cli::table::{row, table};
 use crate::cli::{Context, redraw};
 use crate::common::meter::Distribution;
@@ -21,10 +21,17 @@ use crate::wire::status::NodeStatus;
 /// Arguments of `top`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "All figures cover the last interval. PUT/S and GET/S count keys, and SCAN/S counts pages, that clients requested \
-from the node. PEER/S counts requests from other coordinators. Latencies are p50/p99 in milliseconds, measured on the node \
-from request to response. READ and WRITE are storage engine calls, each of which may serve many requests. Percentiles are \
-estimated from histogram buckets and may be off by up to 50%. CPU is in percent of one core.
+    after_help = "All rates and latencies cover the last interval. Latencies are p50/p99 in milliseconds. They are estimated from \
+histogram buckets and may be off by up to 50%.
+
+PUT/S, GET/S       keys that clients wrote or read through the node, per second
+SCAN/S             scan pages per second
+PEER/S             requests from other coordinators per second
+FAIL/S             quorum failures per second
+PUT MS, GET MS     request latency, measured on the node
+READ MS, WRITE MS  latency of storage engine calls, each of which may serve many requests
+CONNS, BUSY        open connections, and requests in flight
+CPU                CPU usage in percent of one core
 
 Examples:
   dynamomini top
@@ -64,7 +71,7 @@ enum Sort {
 
 /// A node's status and its rates during one interval.
 struct NodeSample {
-    report: Report,
+    report: StatusResponse,
     rates: Option<Rates>,
 }
 
@@ -77,22 +84,22 @@ impl Args {
             redraw::run(context, interval, count, async || {
                 let reports = redraw::fetch_statuses(client, redraw::timeout_for(interval)).await;
                 let now = Instant::now();
-                let line = |report: Report| {
+                let sample = |report: StatusResponse| {
                     let status = report.1.as_ref().ok();
                     let rates = status.and_then(|status| {
-                        let (at, before) = before.get(&status.node)?;
-                        Rates::between(before, status, now.saturating_duration_since(*at))
+                        let (sampled_at, before) = before.get(&status.node)?;
+                        Rates::between(before, status, now.saturating_duration_since(*sampled_at))
                     });
                     NodeSample { report, rates }
                 };
-                let mut lines: Vec<NodeSample> = reports.into_iter().map(line).collect();
-                for status in lines.iter().filter_map(|line| line.report.1.as_ref().ok()) {
+                let mut samples: Vec<NodeSample> = reports.into_iter().map(sample).collect();
+                for status in samples.iter().filter_map(|sample| sample.report.1.as_ref().ok()) {
                     before.insert(status.node.clone(), (now, status.clone()));
                 }
-                sort.apply(&mut lines);
+                sort.apply(&mut samples);
                 // The first sample is only a baseline for the second.
                 let has_baseline = !std::mem::take(&mut is_first);
-                has_baseline.then(|| Frame { object: object(&lines, interval), text: text(&lines) })
+                has_baseline.then(|| Frame { object: object(&samples, interval), text: text(&samples) })
             })
             .await
         })
@@ -100,18 +107,20 @@ impl Args {
 }
 
 impl Sort {
-    fn apply(self, lines: &mut [NodeSample]) {
-        let usage = |line: &NodeSample| line.report.1.as_ref().ok().and_then(|status| status.process);
-        let rates = |line: &NodeSample| line.rates.clone().unwrap_or_default();
+    fn apply(self, samples: &mut [NodeSample]) {
+        let usage = |sample: &NodeSample| sample.report.1.as_ref().ok().and_then(|status| status.process);
+        let rates = |sample: &NodeSample| sample.rates.clone().unwrap_or_default();
         // `f64` is not `Ord`, so convert to a type that is.
         let sort_key = |number: f64| Duration::try_from_secs_f64(number).unwrap_or_default();
         match self {
-            Self::Name => lines.sort_by(|a, b| a.report.0.name.cmp(&b.report.0.name)),
-            Self::Ops => lines.sort_by_key(|line| Reverse(sort_key(rates(line).operations()))),
-            Self::P99 => lines.sort_by_key(|line| Reverse(rates(line).slowest())),
-            Self::Cpu => lines.sort_by_key(|line| Reverse(rates(line).cores.map(sort_key))),
-            Self::Rss => lines.sort_by_key(|line| Reverse(usage(line).map(|usage| usage.resident))),
-            Self::Keys => lines.sort_by_key(|line| Reverse(line.report.1.as_ref().ok().map(|status| status.keys))),
+            Self::Name => samples.sort_by(|a, b| a.report.0.name.cmp(&b.report.0.name)),
+            Self::Ops => samples.sort_by_key(|sample| Reverse(sort_key(rates(sample).operations()))),
+            Self::P99 => samples.sort_by_key(|sample| Reverse(rates(sample).max_p99())),
+            Self::Cpu => samples.sort_by_key(|sample| Reverse(rates(sample).cores.map(sort_key))),
+            Self::Rss => samples.sort_by_key(|sample| Reverse(usage(sample).map(|usage| usage.resident))),
+            Self::Keys => {
+                samples.sort_by_key(|sample| Reverse(sample.report.1.as_ref().ok().map(|status| status.keys)))
+            }
         }
     }
 }
@@ -125,7 +134,7 @@ pub(crate) fn state(status: &NodeStatus) -> &str {
     }
 }
 
-fn text(lines: &[NodeSample]) -> String {
+fn text(samples: &[NodeSample]) -> String {
     let head = [
         "NODE", "STATE", "PUT/S", "GET/S", "SCAN/S", "PEER/S", "FAIL/S", "PUT MS", "GET MS", "READ MS", "WRITE MS",
         "KEYS", "BYTES", "HINTS", "CONNS", "BUSY", "CPU", "RSS",
@@ -133,7 +142,7 @@ fn text(lines: &[NodeSample]) -> String {
     let mut rows = vec![row(head)];
     let mut problems = String::new();
     let mut sum = Rates::default();
-    for NodeSample { report: (member, response), rates } in lines {
+    for NodeSample { report: (member, response), rates } in samples {
         match response {
             Ok(status) => {
                 rows.push(cells(member.name.as_str(), status, rates.as_ref()));
@@ -201,8 +210,8 @@ fn millis(samples: &Distribution) -> String {
     }
 }
 
-fn object(lines: &[NodeSample], interval: Duration) -> Value {
-    let nodes = lines.iter().map(|NodeSample { report: (member, response), rates }| match response {
+fn object(samples: &[NodeSample], interval: Duration) -> Value {
+    let nodes = samples.iter().map(|NodeSample { report: (member, response), rates }| match response {
         Err(error) => json!({"id": member.name.as_str(), "reachable": false, "state": "unreachable", "error": error}),
         Ok(status) => json!({
             "id": member.name.as_str(),

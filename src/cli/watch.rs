@@ -66,10 +66,11 @@ impl Args {
         let options = WatchOptions { keys_only: !values, resume: from.or(saved) };
         connect.run(context, async |client: &Client, _| {
             let mut watch = client.watch(prefix, options);
-            let mut printer = Printer { context, values, state, remaining: limit.unwrap_or(u64::MAX), reached: None };
+            let mut printer =
+                Printer { context, values, state, remaining: limit.unwrap_or(u64::MAX), last_token: None };
             let result = printer.run(&mut watch).await;
-            if let Some(reached) = printer.reached.filter(|_| result.is_err() || !context.output.is_json()) {
-                output::note(&format!("to resume: --from {reached}"));
+            if let Some(last_token) = printer.last_token.filter(|_| result.is_err() || !context.output.is_json()) {
+                output::note(&format!("to resume: --from {last_token}"));
             }
             result
         })
@@ -95,7 +96,7 @@ struct Printer<'a> {
     state: Option<PathBuf>,
     remaining: u64,
     /// The token that resumes after the last printed change.
-    reached: Option<Resume>,
+    last_token: Option<Resume>,
 }
 
 impl Printer<'_> {
@@ -161,7 +162,7 @@ impl Printer<'_> {
         if let Some(state) = &self.state {
             out_file::replace(state, format!("{resume}\n").as_bytes())?;
         }
-        self.reached = Some(resume);
+        self.last_token = Some(resume);
         Ok(true)
     }
 }

@@ -146,8 +146,8 @@ fn read_value(value: Option<OsString>, file: Option<PathBuf>) -> anyhow::Result<
             read_limited(std::io::stdin().lock(), Path::new("standard input"))
         }
         (None, Some(file)) => {
-            let open = File::open(&file).with_context(|| format!("failed to read {}", file.display()))?;
-            read_limited(open, &file)
+            let handle = File::open(&file).with_context(|| format!("failed to read {}", file.display()))?;
+            read_limited(handle, &file)
         }
         _ => Err(Usage("a value is required: give VALUE, --file FILE, or - to read standard input".to_owned()).into()),
     }

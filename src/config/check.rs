@@ -14,12 +14,12 @@ use crate::net::certs::verify;
 use crate::net::certs::verify::ExpectedIdentity;
 
 /// Checks a node's settings against the host, skipping settings that have no value.
-pub(crate) fn node(merged: &mut MergedSettings, ports: bool, now_ms: u64) {
+pub(crate) fn node(merged: &mut MergedSettings, check_ports: bool, now_ms: u64) {
     let expected = merged.parsed("node.name").map_or(ExpectedIdentity::AnyNode, ExpectedIdentity::Node);
     certificate(merged, &expected, now_ms);
 
     if let Some(dir) = merged.path("node.data_dir")
-        && let Err(error) = writable(&dir)
+        && let Err(error) = check_writable(&dir)
     {
         let message = format!("{} is not writable: {error}", dir.display());
         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
@@ -36,7 +36,7 @@ pub(crate) fn node(merged: &mut MergedSettings, ports: bool, now_ms: u64) {
         merged.report_transient("redis.users", message, "correct the path, or create the file");
     }
 
-    if ports {
+    if check_ports {
         // Hold every socket until the end, so that two settings with the same address cannot both succeed.
         let quic = udp(merged, "listen.quic");
         let gossip = udp(merged, "listen.gossip");
@@ -98,7 +98,7 @@ fn bind_failed(merged: &mut MergedSettings, key: &str, protocol: &str, address: 
 
 /// Creates and removes a probe file in `dir`, or in its nearest existing ancestor. The directory itself is not
 /// created, because the check may run as a different user than the node.
-fn writable(dir: &Path) -> std::io::Result<()> {
+fn check_writable(dir: &Path) -> std::io::Result<()> {
     let mut existing = dir;
     while !existing.exists() {
         existing = match existing.parent() {

@@ -63,8 +63,8 @@ pub fn find(flag: Option<&Path>, inputs: &Inputs) -> Result<Option<PathBuf>, Con
 }
 
 fn user_file() -> Option<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let dir = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")))?;
+    let path_from_env = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let dir = path_from_env("XDG_CONFIG_HOME").or_else(|| path_from_env("HOME").map(|home| home.join(".config")))?;
     Some(dir.join("dynamomini").join("client.toml"))
 }
 

@@ -92,7 +92,7 @@ pub fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> Document
 /// Converts a byte offset in `text` to a line and column, both 1-based.
 fn position(text: &str, byte: usize) -> (usize, usize) {
     let before = text.get(..byte).unwrap_or(text);
-    let start = before.rfind('\n').map_or(0, |at| at + 1);
+    let start = before.rfind('\n').map_or(0, |offset| offset + 1);
     (before.matches('\n').count() + 1, before.get(start..).unwrap_or("").chars().count() + 1)
 }
 
@@ -188,9 +188,9 @@ impl Flattener<'_> {
 
     fn is_table(&self, key: &str) -> bool {
         let prefix = format!("{key}.");
-        let names_namespace = key.strip_prefix("namespaces.").is_some_and(|name| !name.contains('.'));
+        let is_namespace = key.strip_prefix("namespaces.").is_some_and(|name| !name.contains('.'));
         let has_namespaces = self.catalogue.find(&format!("{NAMESPACE_DEFAULT}n")).is_some();
-        (names_namespace && has_namespaces)
+        (is_namespace && has_namespaces)
             || self.catalogue.settings.iter().any(|setting| setting.key.starts_with(&prefix))
     }
 
@@ -227,8 +227,8 @@ impl Flattener<'_> {
     fn tables(&self) -> Vec<String> {
         let mut tables: Vec<String> = Vec::new();
         for setting in self.catalogue.settings {
-            for (at, _) in setting.key.match_indices('.') {
-                tables.push(setting.key.get(..at).unwrap_or_default().to_owned());
+            for (offset, _) in setting.key.match_indices('.') {
+                tables.push(setting.key.get(..offset).unwrap_or_default().to_owned());
             }
         }
         if !self.catalogue.members.is_empty() {

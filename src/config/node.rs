@@ -143,7 +143,7 @@ pub struct Timeouts {
     pub idle: Duration,
     /// The keepalive interval on a quiet connection.
     pub keepalive: Duration,
-    /// The age at which tombstones and expired records may be dropped. `None` keeps them forever.
+    /// The minimum age at which tombstones and expired records are garbage collected. `None` keeps them forever.
     pub tombstone_gc_after: Option<Duration>,
     /// The p99 request latency above which background work slows down.
     pub background: Duration,
@@ -207,7 +207,7 @@ pub struct MemberConfig {
 }
 
 /// Builds the configuration. Returns `None` if a required value is missing, which is recorded as a problem. The caller
-/// must also check `settled.problems` before using the result.
+/// must also check `merged.problems` before using the result.
 pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
     let members = members(merged);
     let own_name = merged.parsed::<NodeName>("node.name");
@@ -280,14 +280,14 @@ fn warn_if_few_partitions(merged: &mut MergedSettings, members: usize) {
     let Some(partitions) = merged.parsed(KEY).and_then(|count| Partitions::new(count).ok()) else { return };
     if members > partitions.suits_nodes() {
         let count = partitions.count();
-        let suits = partitions.suits_nodes();
+        let max_nodes = partitions.suits_nodes();
         let message = format!(
-            "{count} partitions suit up to {suits} nodes, but there are {members}, so joins and leaves will move \
+            "{count} partitions suit up to {max_nodes} nodes, but there are {members}, so joins and leaves will move \
              more data than necessary"
         );
-        let enough = Partitions::for_nodes(members).count();
+        let recommended = Partitions::for_nodes(members).count();
         let fix = format!(
-            "use {enough} for a new cluster of this size, or run `dynamomini cluster split` on an existing cluster"
+            "use {recommended} for a new cluster of this size, or run `dynamomini cluster split` on an existing cluster"
         );
         merged.warnings.push(Problem::new(&merged.source(KEY), KEY, message, fix));
     }

@@ -52,7 +52,7 @@ impl Problem {
     pub fn new(source: &Source, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Self {
         let location = match source {
             Source::Default | Source::Derived(_) => String::new(),
-            set => set.to_string(),
+            explicit => explicit.to_string(),
         };
         Self { location, key: key.to_owned(), message: message.into(), fix: fix.into(), transient: false }
     }

@@ -79,8 +79,8 @@ pub enum RedisEndpoint {
 impl fmt::Display for RedisEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp(at) => write!(f, "redis://{at}"),
-            Self::Tls(at) => write!(f, "rediss://{at}"),
+            Self::Tcp(address) => write!(f, "redis://{address}"),
+            Self::Tls(address) => write!(f, "rediss://{address}"),
             Self::Unix(path) => {
                 f.write_str("unix://")?;
                 path.as_os_str().as_bytes().iter().try_for_each(|byte| match byte {
@@ -181,7 +181,7 @@ fn percent_decode(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-const KEY: &str = "storage.redis.";
+const KEY_PREFIX: &str = "storage.redis.";
 
 /// Builds the Redis configuration if Redis is the storage engine, and reports invalid or conflicting settings.
 pub(crate) fn build(merged: &mut MergedSettings) -> Option<RedisConfig> {
@@ -189,7 +189,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<RedisConfig> {
         return None;
     }
 
-    let key = |field: &str| format!("{KEY}{field}");
+    let key = |field: &str| format!("{KEY_PREFIX}{field}");
     let url = match merged.text(&key("url"))?.parse::<RedisUrl>() {
         Ok(url) => url,
         Err(invalid) => {
@@ -230,7 +230,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<RedisConfig> {
 fn check_tls_files(merged: &mut MergedSettings, url: &RedisUrl) {
     let is_tls = matches!(url.endpoint, RedisEndpoint::Tls(_));
     for field in ["ca", "cert", "key"] {
-        let key = format!("{KEY}{field}");
+        let key = format!("{KEY_PREFIX}{field}");
         let Some(path) = merged.path(&key) else { continue };
         if !is_tls {
             let fix = "use a rediss:// URL, or remove the key";
@@ -245,7 +245,7 @@ fn check_tls_files(merged: &mut MergedSettings, url: &RedisUrl) {
     }
 
     for (present, other) in [("cert", "key"), ("key", "cert")] {
-        let (present, other) = (format!("{KEY}{present}"), format!("{KEY}{other}"));
+        let (present, other) = (format!("{KEY_PREFIX}{present}"), format!("{KEY_PREFIX}{other}"));
         if merged.get(&present).is_some() && merged.get(&other).is_none() {
             merged.report(&present, format!("is set without {other}"), "set both, or neither");
         }

@@ -52,9 +52,9 @@ pub enum Kind {
 
 impl Kind {
     /// Describes the allowed values, for documentation.
-    pub fn shape(&self) -> String {
+    pub fn format_description(&self) -> String {
         match self {
-            Self::Text(_, shape) | Self::Number(_, shape) => (*shape).to_owned(),
+            Self::Text(_, format_description) | Self::Number(_, format_description) => (*format_description).to_owned(),
             Self::Choice(choices) => choices.join(" \\| "),
             Self::Integer(min, max) => format!("{min} to {max}"),
             Self::Millis(min, max) => format!("{min} to {max} ms"),
@@ -192,7 +192,7 @@ const fn client_settings(nodes: Kind, path: Kind, timeout: Kind) -> [Setting; 10
     [
         Setting::new("cluster.name", CLUSTER, Required, "Name of the cluster to connect to."),
         Setting::new("nodes", nodes, Required, "Nodes to contact first. The client discovers the other nodes through them."),
-        Setting::new("tls.ca", path, Required, "Certificate (PEM) of the CA whose nodes are trusted."),
+        Setting::new("tls.ca", path, Required, "CA certificate (PEM) used to verify the certificates of nodes."),
         Setting::new("tls.cert", path, Required, "This client's certificate (PEM)."),
         Setting::new("tls.key", path, Required, "Private key for tls.cert (PEM, unencrypted). Must be readable only by its owner."),
         Setting::new("namespace", NAMESPACE, Value("default"), "Namespace that requests use."),

@@ -86,7 +86,7 @@ fn rows(catalogue: &Catalogue) -> Vec<ReferenceRow> {
     let top_level = catalogue.settings.iter().map(|setting| ReferenceRow {
         key: setting.key.to_owned(),
         default: default(setting.default),
-        shape: setting.kind.shape(),
+        shape: setting.kind.format_description(),
         env: catalogue.env_name(setting.key),
         flag: if setting.flag().len() == 1 { format!("-{}", setting.flag()) } else { format!("--{}", setting.flag()) },
         help: setting.help,
@@ -95,7 +95,7 @@ fn rows(catalogue: &Catalogue) -> Vec<ReferenceRow> {
     let members = catalogue.members.iter().map(|setting| ReferenceRow {
         key: format!("members[].{}", setting.key),
         default: default(setting.default),
-        shape: setting.kind.shape(),
+        shape: setting.kind.format_description(),
         env: "DYNAMOMINI_MEMBERS".to_owned(),
         flag: "--member".to_owned(),
         help: setting.help,

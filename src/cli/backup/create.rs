@@ -68,7 +68,7 @@ impl Args {
             "done": true, "run": report.number, "after": report.parent, "keys": report.size.keys,
             "gone": report.size.removed, "bytes": report.size.bytes, "took_ms": millis(elapsed),
         });
-        let text = text(&path, &report, elapsed);
+        let text = summary_text(&path, &report, elapsed);
         // If the backup itself went to standard output, the summary goes to standard error.
         match (to_stdout, context.output.is_json()) {
             (true, true) => output::note(&value.to_string()),
@@ -79,7 +79,7 @@ impl Args {
     }
 }
 
-fn text(dir: &Path, report: &BackupReport, elapsed: Duration) -> String {
+fn summary_text(dir: &Path, report: &BackupReport, elapsed: Duration) -> String {
     let name = report.number.map_or_else(String::new, |number| format!("backup {number} in {}: ", dir.display()));
     let keys = output::count(report.size.keys, "key");
     let contents = match report.parent {

@@ -50,12 +50,20 @@ Latencies cover successful operations. Failed operations get their own row and m
 nodes' CPU time and memory are reported too. Ctrl-C ends the run early and prints the report.
 
 With --json: {\"mix\", \"distribution\", \"keys\", …, \"interrupted\", \"seconds\", \"all\": {\"operations\", \"per_second\", \
-\"mean\", \"min\", \"p50\", \"p90\", \"p99\", \"p99_9\", \"max\"}, \"kinds\": {KIND: as all}, \"failed\": as all, \"errors\", \
+\"mean\", \"min\", \"p50\", \"p90\", \"p99\", \"p99_9\", \"max\"}, \"kinds\": {KIND: like \"all\"}, \"failed\": like \"all\", \"errors\", \
 \"error_kinds\": {KIND: {\"count\", \"example\"}}, \"not_begun\", \"missing\", \"siblings\", \"settled\", \"contexts_refused\", \
 \"requests\": {\"sent\", \"hedges\", \"failovers\", \"retries\", \"turned_away\"}, \
 \"processes\": [{\"node\", \"program\", \"pid\", \"cpu_s\", \"rss_bytes\"}], \"node_cpu_s_per_1000\", \"own_cpu_s_per_1000\", \
 \"own_rss_bytes\", \"timeline\": [{\"at_s\", \"per_second\", \"errors\", \"p50\", \"p99\", \"max\"}]}. All latencies are in \
 milliseconds.
+
+not_begun         scheduled operations that never started
+missing           reads that found no value
+siblings          reads that found siblings
+settled           writes that were preceded by a read to merge siblings
+contexts_refused  causal contexts that were not cached because the cache was full
+turned_away       requests that an overloaded node rejected
+*_cpu_s_per_1000  CPU seconds per 1000 successful operations, for all nodes (node_) or for the benchmark itself (own_)
 
 Examples:
   dynamomini bench load --keys 100000 --value-size 1KiB
@@ -137,15 +145,15 @@ impl Args {
             Some(Command::Load(load)) => load.run(context),
             Some(Command::Check(check)) => check.run(context),
             None => {
-                let job = self.load.job(context.env.wall_ms())?;
-                run::run(context, self.connect, job)
+                let config = self.load.into_config(context.env.wall_ms())?;
+                run::run(context, self.connect, config)
             }
         }
     }
 }
 
 impl RunArgs {
-    fn job(self, now_ms: u64) -> Result<run::RunConfig, Usage> {
+    fn into_config(self, now_ms: u64) -> Result<run::RunConfig, Usage> {
         let Self {
             mix,
             data,

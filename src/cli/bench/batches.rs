@@ -26,11 +26,11 @@ pub(super) struct Failures(BTreeMap<&'static str, ErrorCount>);
 impl Failures {
     pub(super) fn add(&mut self, error: ClientError) {
         let problem = classify_error(error);
-        self.0.entry(problem.kind).or_insert(ErrorCount { count: 0, example: problem.text }).count += 1;
+        self.0.entry(problem.kind).or_insert(ErrorCount { count: 0, example: problem.message }).count += 1;
     }
 
     /// Merges the counts of `other`.
-    pub(super) fn add_all(&mut self, other: Self) {
+    pub(super) fn merge(&mut self, other: Self) {
         for (kind, ErrorCount { count, example }) in other.0 {
             self.0.entry(kind).or_insert(ErrorCount { count: 0, example }).count += count;
         }
@@ -64,7 +64,7 @@ impl Serialize for Failures {
 }
 
 /// Calls `work` for each batch of keys, with up to `concurrency` batches in flight, and passes each result to
-/// `on_result`. `action` labels the progress line. Returns false if Ctrl-C interrupted it.
+/// `on_result`. `action` labels the progress line. Returns false if Ctrl-C was pressed.
 pub(super) async fn for_each_batch<T, F: Future<Output = T>>(
     data: &DataSet,
     keys: u64,
@@ -124,9 +124,15 @@ mod tests {
         for (keys, size) in [(1, 24), (200, 24), (1_001, 24), (23, 8 << 20)] {
             let data = DataSet::new(1, Sizes::Fixed(16), Sizes::Fixed(size)).unwrap();
             let mut visited = Vec::new();
-            let completed =
-                for_each_batch(&data, keys, 3, "met", async |range: Range<u64>| range, |range| visited.extend(range))
-                    .await;
+            let completed = for_each_batch(
+                &data,
+                keys,
+                3,
+                "visited",
+                async |range: Range<u64>| range,
+                |range| visited.extend(range),
+            )
+            .await;
             visited.sort_unstable();
             assert!(completed && visited == (0..keys).collect::<Vec<_>>(), "{keys} keys: {visited:?}");
         }
@@ -136,7 +142,7 @@ mod tests {
     fn failures_are_counted_by_kind() {
         let mut failures = Failures::default();
         failures.add(ClientError::Protocol("first".to_owned()));
-        failures.add_all(failures.clone());
+        failures.merge(failures.clone());
         assert_eq!((failures.count(), &*failures.text()), (2, "2 errors, rejected: first\n"));
         let json = serde_json::to_value(&failures).unwrap();
         assert_eq!(json, serde_json::json!({"rejected": {"count": 2, "example": "first"}}));

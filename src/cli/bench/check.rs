@@ -22,7 +22,8 @@ Otherwise it is missing, wrong (corrupt, or from another key or data set), has s
 unless all keys are correct.
 
 With --json: {\"keys\", \"passes\": [{\"node\", \"right\", \"missing\", \"wrong\", \"siblings\", \"unread\", \"error_kinds\": \
-{KIND: {\"count\", \"example\"}}, \"example\"}], \"interrupted\"}. \"node\" is null if the client chose the coordinators.
+{KIND: {\"count\", \"example\"}}, \"example\"}], \"interrupted\"}. \"right\" counts correct keys, and \"unread\" counts \
+unreadable keys. \"node\" is null if the client chose the coordinators.
 
 Example:
   dynamomini bench check --keys 1000000 --value-size uniform:100..2000 --seed 7 --every-node -r one"

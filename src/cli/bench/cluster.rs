@@ -45,7 +45,7 @@ impl ClusterTarget {
         }
         if found.siblings.iter().any(|sibling| !data::belongs_to(operation.number, &sibling.value)) {
             let text = format!("key {} returned a value that bench never wrote under it", operation.number);
-            return Err(OperationError { kind: "wrong-value", text });
+            return Err(OperationError { kind: "wrong-value", message: text });
         }
         let outcome = OperationOutcome {
             missing: !found.exists(),
@@ -60,14 +60,14 @@ impl ClusterTarget {
             return self.write(operation, CausalContext::default()).await.map(|_| OperationOutcome::default());
         };
         let number = operation.number;
-        let WritePlan { context, read_first: settle } = contexts.begin_write(number);
+        let WritePlan { context, read_first } = contexts.begin_write(number);
         let written = async {
-            let context = if settle { self.get(&operation).await?.0.context } else { context };
+            let context = if read_first { self.get(&operation).await?.0.context } else { context };
             self.write(operation, context).await
         }
         .await;
         contexts.end_write(number, written.as_ref().ok());
-        written.map(|_| OperationOutcome { read_first: settle, ..OperationOutcome::default() })
+        written.map(|_| OperationOutcome { read_first, ..OperationOutcome::default() })
     }
 
     async fn write(&self, operation: Operation, context: CausalContext) -> Result<CausalContext, OperationError> {
@@ -107,5 +107,5 @@ pub(super) fn classify_error(error: ClientError) -> OperationError {
         other if other.is_retryable() => "unavailable",
         _ => "rejected",
     };
-    OperationError { kind, text: error.to_string() }
+    OperationError { kind, message: error.to_string() }
 }

@@ -89,7 +89,7 @@ impl<T: Target> Driver<T> {
         // Report the operations that a stalled target prevented from starting. If the driver had spare capacity, any
         // operation that is due now was prevented only by the end of the run.
         let has_capacity = !exhausted && running.len() < self.in_flight;
-        self.recorder.lock().not_started = if has_capacity { 0 } else { self.schedule.late(Instant::now()) };
+        self.recorder.lock().not_started = if has_capacity { 0 } else { self.schedule.overdue_slots(Instant::now()) };
     }
 
     fn record(&self, completion: Completion) {

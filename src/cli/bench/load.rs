@@ -130,7 +130,7 @@ impl LoadReport {
         self.written += batch.written;
         self.bytes += batch.bytes;
         self.failed += batch.failures.count();
-        self.error_kinds.add_all(batch.failures);
+        self.error_kinds.merge(batch.failures);
     }
 
     fn text(&self) -> String {

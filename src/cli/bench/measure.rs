@@ -133,10 +133,10 @@ fn drivers<T: Target>(
 ) -> anyhow::Result<Vec<Driver<T>>> {
     let count = targets.len();
     let drivers = u64::try_from(count).context("there are too many clients")?;
-    let parts = workload.sources(drivers).into_iter().zip(Schedule::all(plan, start, drivers));
+    let parts = workload.sources(drivers).into_iter().zip(Schedule::for_drivers(plan, start, drivers));
     let driver = |(index, (target, (source, schedule))): (usize, (T, (OperationSource, Schedule)))| {
         let period = schedule.period().filter(|_| exact);
-        let pacer = period.map_or(Pacer::Tokio, |period| Pacer::threaded(env, schedule.first(), period));
+        let pacer = period.map_or(Pacer::Tokio, |period| Pacer::threaded(env, schedule.first_slot_time(), period));
         Driver {
             target: Arc::new(target),
             source,

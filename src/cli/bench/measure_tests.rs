@@ -55,7 +55,7 @@ impl Target for Stalling {
         sleep(Duration::from_millis(1)).await;
         let mut done = self.done.lock();
         *done += 1;
-        let failure = || OperationError { kind: "quorum", text: format!("operation {done}") };
+        let failure = || OperationError { kind: "quorum", message: format!("operation {done}") };
         if self.fails && done.is_multiple_of(10) { Err(failure()) } else { Ok(OperationOutcome::default()) }
     }
 }
@@ -82,7 +82,7 @@ fn is_about(actual: Option<f64>, expected: f64) -> bool {
 #[tokio::test(start_paused = true)]
 async fn percentiles_match_the_target() {
     let Measurement { total, elapsed, .. } = run(vec![Stepped::default()], closed(1, Length::Count(10_000))).await;
-    let all = total.all();
+    let all = total.successful();
     assert_eq!((all.count(), total.not_started, total.failed.count()), (10_000, 0, 0));
     for (quantile, expected) in
         [(0.5, 2.0), (0.89, 2.0), (0.91, 10.0), (0.99, 10.0), (0.9955, 100.0), (0.9985, 100.0), (1.0, 500.0)]
@@ -100,7 +100,7 @@ async fn concurrency_is_split_across_clients() {
     let targets = (0..3).map(|_| Stepped::default()).collect();
     let Measurement { total, elapsed, points, .. } =
         run(targets, closed(10, Length::Time(Duration::from_secs(10)))).await;
-    let done = crate::cli::bench::random::float(total.all().count());
+    let done = crate::cli::bench::random::float(total.successful().count());
     // Ten concurrent operations of 3.65 ms on average, plus up to 1 ms of timer rounding each.
     let expected = 10.0 * 10.0 / 3.65e-3;
     assert!((expected * 0.75..expected * 1.05).contains(&done), "{done}");
@@ -112,7 +112,7 @@ async fn concurrency_is_split_across_clients() {
 #[tokio::test(start_paused = true)]
 async fn only_an_open_loop_shows_a_stall() {
     let plan = closed(1, Length::Time(Duration::from_secs(10)));
-    let closed_loop = run(vec![Stalling::new(false)], plan).await.total.all();
+    let closed_loop = run(vec![Stalling::new(false)], plan).await.total.successful();
     assert!(is_about(closed_loop.quantile_ms(1.0), 2_000.0), "{:?}", closed_loop.quantile_ms(1.0));
     assert!(
         is_about(closed_loop.quantile_ms(0.999), 1.0),
@@ -122,7 +122,7 @@ async fn only_an_open_loop_shows_a_stall() {
 
     // At 100/s for 10 s, the 2 s stall delays a fifth of the operations, by between 0 and 2 s.
     let open_loop = run(vec![Stalling::new(false)], RunPlan { rate: Some(100), in_flight: 64, ..plan }).await.total;
-    let all = open_loop.all();
+    let all = open_loop.successful();
     assert_eq!((all.count(), open_loop.not_started), (1_000, 0));
     for (quantile, expected) in [(0.5, 1.0), (0.79, 1.0), (0.9, 1_000.0), (0.99, 1_900.0), (0.999, 1_990.0)] {
         let actual = all.quantile_ms(quantile).unwrap();
@@ -133,7 +133,7 @@ async fn only_an_open_loop_shows_a_stall() {
 #[tokio::test(start_paused = true)]
 async fn in_flight_limit_does_not_hide_a_stall() {
     let plan = RunPlan { rate: Some(100), ..closed(1, Length::Time(Duration::from_secs(10))) };
-    let all = run(vec![Stalling::new(false)], plan).await.total.all();
+    let all = run(vec![Stalling::new(false)], plan).await.total.successful();
     assert_eq!(all.count(), 1_000);
     assert!(all.quantile_ms(0.9).unwrap() > 900.0, "{:?}", all.quantile_ms(0.9));
 }
@@ -144,7 +144,7 @@ async fn reports_operations_that_never_started() {
     let plan = RunPlan { rate: Some(5_000), grace: Duration::ZERO, ..closed(1, Length::Time(Duration::from_secs(2))) };
     let total = run(vec![Stalling::new(false)], plan).await.total;
     assert!(total.not_started > 5_000, "{}", total.not_started);
-    assert_eq!(total.not_started + total.all().count(), 10_000);
+    assert_eq!(total.not_started + total.successful().count(), 10_000);
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,7 +155,7 @@ async fn operations_due_at_the_end_are_not_late() {
         let targets = vec![Stepped::default()];
         let measured = measure(&env, targets, &workload(), plan, false, sleep(stopped_after), |_| {}).await.unwrap();
         assert_eq!(measured.total.not_started, 0, "stopped after {stopped_after:?}");
-        assert!(measured.total.all().count() > 900);
+        assert!(measured.total.successful().count() > 900);
     }
 }
 
@@ -163,9 +163,9 @@ async fn operations_due_at_the_end_are_not_late() {
 async fn excludes_warmup_and_separates_failures() {
     let plan = RunPlan { warmup: Duration::from_secs(6), ..closed(2, Length::Count(1_000)) };
     let total = run(vec![Stalling::new(true)], plan).await.total;
-    assert_eq!(total.all().count() + total.failed.count(), 1_000);
+    assert_eq!(total.successful().count() + total.failed.count(), 1_000);
     assert!(total.errors["quorum"].count.abs_diff(100) <= 1, "{:?}", total.errors);
-    assert!(total.all().quantile_ms(1.0).unwrap() < 3.0, "the stall was in the warm-up");
+    assert!(total.successful().quantile_ms(1.0).unwrap() < 3.0, "the stall was in the warm-up");
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,5 +176,5 @@ async fn interrupt_returns_partial_results() {
     let targets = vec![Stalling::new(false)];
     let measured = measure(&Env::real(), targets, &workload(), plan, false, interrupt, |_| {}).await.unwrap();
     assert!(measured.interrupted && begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
-    assert!(measured.total.all().count() > 1_000);
+    assert!(measured.total.successful().count() > 1_000);
 }

@@ -8,7 +8,8 @@ use rand::{Rng, RngExt};
 use crate::cli::bench::distribution::KeyDistribution;
 use crate::model::types::Invalid;
 
-const FORMS: &str = "put, get, mixed, ycsb-a to ycsb-f, or weights such as get=95,put=5 (get, put, insert, scan, rmw)";
+const FORMATS: &str =
+    "put, get, mixed, ycsb-a to ycsb-f, or weights such as get=95,put=5 (get, put, insert, scan, rmw)";
 
 /// A kind of operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,7 +116,7 @@ impl Mix {
 impl FromStr for Mix {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        Self::named(text).or_else(|| Self::from_weights(text)).ok_or_else(|| Invalid::new("mix", text, FORMS))
+        Self::named(text).or_else(|| Self::from_weights(text)).ok_or_else(|| Invalid::new("mix", text, FORMATS))
     }
 }
 

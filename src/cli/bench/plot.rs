@@ -54,10 +54,10 @@ fn time_axis(end_s: f64, x: impl Fn(f64) -> f64) -> Vec<String> {
 }
 
 fn latencies(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
-    let all: Vec<f64> =
+    let values: Vec<f64> =
         points.iter().flat_map(|point| CURVES.iter().filter_map(|(_, _, value_of)| value_of(point))).collect();
-    let low = all.iter().copied().fold(f64::INFINITY, f64::min).clamp(1e-3, 1e9).log10().floor();
-    let high = all.iter().copied().fold(0.0, f64::max).clamp(1e-2, 1e9).log10().ceil().max(low + 1.0);
+    let low = values.iter().copied().fold(f64::INFINITY, f64::min).clamp(1e-3, 1e9).log10().floor();
+    let high = values.iter().copied().fold(0.0, f64::max).clamp(1e-2, 1e9).log10().ceil().max(low + 1.0);
     let y = |ms: f64| LATENCY.1 - (LATENCY.1 - LATENCY.0) * (ms.max(1e-3).log10() - low) / (high - low);
     let decades = (0..=random::floor(high - low)).map(|decade| 10_f64.powf(low + random::float(decade)));
     let mut parts: Vec<String> = decades
@@ -67,8 +67,8 @@ fn latencies(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
         })
         .collect();
     for (index, (name, colour, value_of)) in CURVES.iter().enumerate() {
-        let at = RIGHT - 60.0 * random::float(u64::try_from(index).unwrap_or(0)) - 20.0;
-        parts.push(format!("<g fill=\"{colour}\">{}</g>", text(at, 44.0, "middle", name)));
+        let legend_x = RIGHT - 60.0 * random::float(u64::try_from(index).unwrap_or(0)) - 20.0;
+        parts.push(format!("<g fill=\"{colour}\">{}</g>", text(legend_x, 44.0, "middle", name)));
         // An interval in which nothing succeeded is a gap.
         for run in points.split(|point| value_of(point).is_none()).filter(|run| !run.is_empty()) {
             let coordinates = run.iter().filter_map(|point| Some((x(point.at_s), y(value_of(point)?))));

@@ -68,8 +68,8 @@ pub(super) fn dev_cluster_processes(client_config: &Path) -> Vec<NodeProcess> {
 fn find(node: &str, pid: u32) -> Option<NodeProcess> {
     let Stat { program, started, .. } = stat(pid)?;
     // This executable may have been renamed, so accept its current name too.
-    let known = PROGRAMS.contains(&program.as_str()) || current().is_some_and(|own| own.program == program);
-    known.then(|| NodeProcess { node: node.to_owned(), program, pid, started })
+    let is_expected = PROGRAMS.contains(&program.as_str()) || current().is_some_and(|own| own.program == program);
+    is_expected.then(|| NodeProcess { node: node.to_owned(), program, pid, started })
 }
 
 pub(super) fn current() -> Option<NodeProcess> {
@@ -97,11 +97,11 @@ struct Stat {
 }
 
 fn stat(pid: u32) -> Option<Stat> {
-    read_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
 /// Parses `/proc/PID/stat`. The program name is in parentheses and may contain any character.
-fn read_stat(line: &str) -> Option<Stat> {
+fn parse_stat(line: &str) -> Option<Stat> {
     let (head, rest) = line.rsplit_once(") ")?;
     let (_, program) = head.split_once(" (")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
@@ -125,8 +125,8 @@ mod tests {
     fn parses_stat_with_any_program_name() {
         let line = "42 (a) b (c) S 1 42 42 0 -1 4194560 1 2 3 4 150 25 7 8 20 0 9 0 777 1000 200 18446744073709551615";
         let stat = Stat { program: "a) b (c".to_owned(), ticks: 175, started: 777 };
-        assert_eq!(read_stat(line), Some(stat));
-        assert_eq!(read_stat("42 (a) S 1"), None);
+        assert_eq!(parse_stat(line), Some(stat));
+        assert_eq!(parse_stat("42 (a) S 1"), None);
         assert_eq!(rss("Name:\ta\nVmRSS:\t    2048 kB\nThreads: 1\n"), 2 << 20);
     }
 

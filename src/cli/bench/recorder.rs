@@ -112,7 +112,7 @@ impl Recorder {
                 self.siblings += u64::from(siblings);
                 self.read_first += u64::from(read_first);
             }
-            Err(OperationError { kind, text }) => {
+            Err(OperationError { kind, message: text }) => {
                 self.failed.record(latency);
                 self.interval.errors += 1;
                 let errors = self.errors.entry(kind).or_insert(ErrorCount { count: 0, example: text });
@@ -146,10 +146,10 @@ impl Recorder {
     }
 
     /// Returns the latencies of all successful operations.
-    pub(super) fn all(&self) -> Latencies {
-        let mut all = Latencies::default();
-        self.kinds.values().for_each(|latencies| all.add(latencies));
-        all
+    pub(super) fn successful(&self) -> Latencies {
+        let mut successful = Latencies::default();
+        self.kinds.values().for_each(|latencies| successful.add(latencies));
+        successful
     }
 }
 
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     fn failure(kind: &'static str, text: &str) -> Result<OperationOutcome, OperationError> {
-        Err(OperationError { kind, text: text.to_owned() })
+        Err(OperationError { kind, message: text.to_owned() })
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!((interval.latencies.count(), interval.errors), (2, 2), "an interval was taken twice");
         total.add(&recorder);
         assert_eq!(total.errors["timeout"], ErrorCount { count: 4, example: "first".to_owned() });
-        assert_eq!((total.all().count(), total.failed.count(), total.siblings), (4, 4, 2));
-        assert!(total.all().quantile_ms(1.0).unwrap() < 3.01);
+        assert_eq!((total.successful().count(), total.failed.count(), total.siblings), (4, 4, 2));
+        assert!(total.successful().quantile_ms(1.0).unwrap() < 3.01);
     }
 }

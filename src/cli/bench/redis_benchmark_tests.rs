@@ -128,7 +128,7 @@ async fn percentiles_agree_with_redis_benchmark() {
     let plan = closed(CLIENTS, Length::Count(REQUESTS));
     let ours = measure(&env, vec![target], &workload(), plan, false, std::future::pending(), |_| {}).await.unwrap();
     env.stop();
-    let ours = ours.total.all();
+    let ours = ours.total.successful();
     assert_eq!(ours.count(), REQUESTS);
     for (quantile, expected) in PERCENTILES {
         let ours = ours.quantile_ms(quantile).unwrap();

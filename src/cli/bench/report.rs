@@ -83,7 +83,9 @@ pub(super) struct RunReport {
     pub(super) not_started: u64,
     missing: u64,
     siblings: u64,
+    /// Writes that were preceded by a read to merge siblings.
     settled: u64,
+    /// Causal contexts that were not cached because the cache was full.
     contexts_refused: u64,
     requests: RequestCounts,
     processes: Vec<ProcessReport>,
@@ -142,13 +144,13 @@ impl RunReport {
         parameters: RunParameters,
         measurement: &Measurement,
         baseline: &UsageBaseline,
-        contexts_refused: u64,
+        context_overflows: u64,
         requests: RequestCounts,
     ) -> Self {
         let Measurement { total, elapsed, points, interrupted } = measurement;
         let seconds = elapsed.as_secs_f64();
         let summary = |latencies: &Latencies| summary(latencies, seconds);
-        let all = total.all();
+        let all = total.successful();
         let per_1000 = |cpu_s: f64| (all.count() > 0).then(|| cpu_s * 1_000.0 / random::float(all.count()));
         let processes: Vec<ProcessReport> = baseline.nodes.iter().map(usage_since).collect();
         // Report no sum if a process has exited, because a partial sum would understate the cost.
@@ -171,7 +173,7 @@ impl RunReport {
             missing: total.missing,
             siblings: total.siblings,
             settled: total.read_first,
-            contexts_refused,
+            contexts_refused: context_overflows,
             requests,
             node_cpu_s_per_1000: node_cpu_s.filter(|_| !processes.is_empty()).and_then(per_1000),
             own_cpu_s_per_1000: own.as_ref().and_then(|own| own.cpu_s).and_then(per_1000),
@@ -251,10 +253,10 @@ impl RunReport {
     fn resource_usage(&self) -> String {
         let mut text = String::new();
         let per_1000 = [("nodes", self.node_cpu_s_per_1000), ("benchmark", self.own_cpu_s_per_1000)];
-        let known: Vec<String> =
+        let cpu_times: Vec<String> =
             per_1000.iter().filter_map(|(name, cpu_s)| Some(format!("{name} {:.4} s", (*cpu_s)?))).collect();
-        if !known.is_empty() {
-            text.push_str(&format!("\nCPU time per 1000 operations: {}\n", known.join(", ")));
+        if !cpu_times.is_empty() {
+            text.push_str(&format!("\nCPU time per 1000 operations: {}\n", cpu_times.join(", ")));
         }
         for ProcessReport { node, program, pid, cpu_s, rss_bytes } in &self.processes {
             let usage = match (cpu_s, rss_bytes) {
@@ -270,17 +272,17 @@ impl RunReport {
 }
 
 fn summary(latencies: &Latencies, seconds: f64) -> Option<Summary> {
-    let at = |quantile| latencies.quantile_ms(quantile);
+    let quantile_ms = |quantile| latencies.quantile_ms(quantile);
     Some(Summary {
         operations: latencies.count(),
         per_second: random::float(latencies.count()) / seconds.max(1e-9),
         mean: latencies.mean_ms()?,
-        min: at(0.0)?,
-        p50: at(0.5)?,
-        p90: at(0.9)?,
-        p99: at(0.99)?,
-        p99_9: at(0.999)?,
-        max: at(1.0)?,
+        min: quantile_ms(0.0)?,
+        p50: quantile_ms(0.5)?,
+        p90: quantile_ms(0.9)?,
+        p99: quantile_ms(0.99)?,
+        p99_9: quantile_ms(0.999)?,
+        max: quantile_ms(1.0)?,
     })
 }
 
@@ -316,7 +318,7 @@ mod tests {
         for ms in 1..=1_000 {
             total.record(OperationKind::Get, Duration::from_millis(ms), Ok(OperationOutcome::default()));
         }
-        let problem = OperationError { kind: "quorum", text: "needed 2, got 1".into() };
+        let problem = OperationError { kind: "quorum", message: "needed 2, got 1".into() };
         total.record(OperationKind::Get, Duration::from_secs(5), Err(problem));
         Measurement { total, elapsed: Duration::from_secs(10), points: Vec::new(), interrupted: false }
     }

@@ -41,10 +41,10 @@ pub(super) struct RunConfig {
     pub(super) plot: Option<PathBuf>,
 }
 
-pub(super) fn run(context: &Context, connect: Connect, mut job: RunConfig) -> anyhow::Result<()> {
+pub(super) fn run(context: &Context, connect: Connect, mut run_config: RunConfig) -> anyhow::Result<()> {
     let connector = connect.prepare(context)?;
-    job.plan.grace = connector.config.timeout;
-    let report = context.block_on(None, load(context, &connector, &job))?;
+    run_config.plan.grace = connector.config.timeout;
+    let report = context.block_on(None, run_benchmark(context, &connector, &run_config))?;
     context.output.print(&report, RunReport::text)?;
     match (report.errors, report.not_started) {
         (0, 0) => Ok(()),
@@ -54,9 +54,9 @@ pub(super) fn run(context: &Context, connect: Connect, mut job: RunConfig) -> an
     }
 }
 
-async fn load(context: &Context, connector: &Connector, job: &RunConfig) -> anyhow::Result<RunReport> {
-    let clients = connect_all(connector, job).await?;
-    let contexts = keeps_siblings(connector, &clients).then(Arc::<ContextCache>::default).filter(|_| !job.blind);
+async fn run_benchmark(context: &Context, connector: &Connector, run_config: &RunConfig) -> anyhow::Result<RunReport> {
+    let clients = connect_all(connector, run_config).await?;
+    let contexts = keeps_siblings(connector, &clients).then(Arc::<ContextCache>::default).filter(|_| !run_config.blind);
     let target = |client: &Client| ClusterTarget {
         client: client.clone(),
         r: connector.config.r,
@@ -64,34 +64,41 @@ async fn load(context: &Context, connector: &Connector, job: &RunConfig) -> anyh
         contexts: contexts.clone(),
     };
     if let (Some(contexts), Some(client)) = (&contexts, clients.first()) {
-        preload_contexts(connector, client, &job.workload, contexts).await;
+        preload_contexts(connector, client, &run_config.workload, contexts).await;
     }
     let nodes = connector.file.as_deref().map(processes::dev_cluster_processes).unwrap_or_default();
-    let own = processes::current();
+    let bench_process = processes::current();
     let mut baseline = UsageBaseline::default();
-    let mut sent = RequestCounts::default();
+    let mut warmup_requests = RequestCounts::default();
     let show_progress = std::io::stderr().is_terminal();
     let on_event = |event: RunEvent<'_>| match event {
         RunEvent::WarmupEnded => {
-            (baseline, sent) = (UsageBaseline::sample(&nodes, own.as_ref()), RequestCounts::total(&clients))
+            (baseline, warmup_requests) =
+                (UsageBaseline::sample(&nodes, bench_process.as_ref()), RequestCounts::total(&clients))
         }
         RunEvent::Point(point) if show_progress => output::progress(&progress(point)),
         RunEvent::Point(_) => {}
     };
     let scope = context.env.child();
     let targets = clients.iter().map(target).collect();
-    let measurement = measure(&scope, targets, &job.workload, job.plan, true, interrupted(), on_event).await;
+    let measurement =
+        measure(&scope, targets, &run_config.workload, run_config.plan, true, interrupted(), on_event).await;
     if show_progress {
         output::progress("");
     }
     let measurement = measurement?;
     let overflows = contexts.as_ref().map_or(0, |contexts| contexts.overflows());
-    let parameters = parameters(connector, job, contexts.is_some());
+    let parameters = parameters(connector, run_config, contexts.is_some());
     let title = format!("{}, {}, {} in flight", parameters.mix, parameters.distribution, parameters.in_flight);
-    let report =
-        RunReport::new(parameters, &measurement, &baseline, overflows, RequestCounts::total(&clients).since(sent));
+    let report = RunReport::new(
+        parameters,
+        &measurement,
+        &baseline,
+        overflows,
+        RequestCounts::total(&clients).since(warmup_requests),
+    );
     join_all(clients.into_iter().map(Client::close)).await;
-    if let Some(file) = &job.plot {
+    if let Some(file) = &run_config.plot {
         out_file::replace(file, plot::svg(&title, &measurement.points).as_bytes())?;
     }
     Ok(report)
@@ -117,10 +124,10 @@ async fn preload_contexts(connector: &Connector, client: &Client, workload: &Wor
     for_each_batch(&workload.data, keys, PRELOAD_CONCURRENCY, "read", read, on_result).await;
 }
 
-async fn connect_all(connector: &Connector, job: &RunConfig) -> anyhow::Result<Vec<Client>> {
-    let mut clients = Vec::with_capacity(job.clients);
-    for _ in 0..job.clients {
-        clients.push(connector.connect_with(job.hedging.then(Hedging::default)).await?);
+async fn connect_all(connector: &Connector, run_config: &RunConfig) -> anyhow::Result<Vec<Client>> {
+    let mut clients = Vec::with_capacity(run_config.clients);
+    for _ in 0..run_config.clients {
+        clients.push(connector.connect_with(run_config.hedging.then(Hedging::default)).await?);
     }
     Ok(clients)
 }
@@ -130,28 +137,28 @@ fn keeps_siblings(connector: &Connector, clients: &[Client]) -> bool {
     clients.first().is_some_and(|client| {
         let view = client.view();
         let mut policies = view.info().namespaces.iter();
-        let own = policies.find(|(name, _)| *name == connector.config.namespace);
-        own.is_none_or(|(_, policy)| policy.conflict == ConflictPolicy::Siblings)
+        let namespace = policies.find(|(name, _)| *name == connector.config.namespace);
+        namespace.is_none_or(|(_, policy)| policy.conflict == ConflictPolicy::Siblings)
     })
 }
 
-fn parameters(connector: &Connector, job: &RunConfig, contexts: bool) -> RunParameters {
-    let Workload { data, mix, distribution, keys, .. } = &job.workload;
+fn parameters(connector: &Connector, run_config: &RunConfig, contexts: bool) -> RunParameters {
+    let Workload { data, mix, distribution, keys, .. } = &run_config.workload;
     RunParameters {
         mix: mix.to_string(),
         distribution: distribution.to_string(),
         keys: *keys,
         key_size: data.key_sizes.to_string(),
         value_size: data.value_sizes.to_string(),
-        clients: job.clients,
-        in_flight: job.plan.in_flight,
-        rate: job.plan.rate,
+        clients: run_config.clients,
+        in_flight: run_config.plan.in_flight,
+        rate: run_config.plan.rate,
         seed: data.seed,
         namespace: connector.config.namespace.to_string(),
         r: connector.config.r.map(|r| r.to_string()),
         w: connector.config.w.map(|w| w.to_string()),
         contexts,
-        hedging: job.hedging,
+        hedging: run_config.hedging,
     }
 }
 

@@ -57,7 +57,7 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Creates the schedules for `drivers` drivers.
-    pub(super) fn all(plan: RunPlan, begin: Instant, drivers: u64) -> Vec<Self> {
+    pub(super) fn for_drivers(plan: RunPlan, begin: Instant, drivers: u64) -> Vec<Self> {
         let started = Arc::new(AtomicU64::new(0));
         (0..drivers).map(|slot| Self { plan, begin, slot, step: drivers, started: started.clone() }).collect()
     }
@@ -68,7 +68,7 @@ impl Schedule {
     }
 
     /// Returns the time of this driver's first slot.
-    pub(super) fn first(&self) -> Instant {
+    pub(super) fn first_slot_time(&self) -> Instant {
         self.begin + self.plan.rate.map_or(Duration::ZERO, |rate| slot_offset(self.slot, rate))
     }
 
@@ -95,7 +95,9 @@ impl Schedule {
 
     fn open(&mut self, rate: u64, now: Instant) -> Step {
         let from = self.begin + slot_offset(self.slot, rate);
-        if self.slot >= self.end(rate) || now > self.begin + slot_offset(self.end(rate), rate) + self.plan.grace {
+        if self.slot >= self.end_slot(rate)
+            || now > self.begin + slot_offset(self.end_slot(rate), rate) + self.plan.grace
+        {
             return Step::Over;
         }
         if from > now {
@@ -106,7 +108,7 @@ impl Schedule {
     }
 
     /// Returns the index of the first slot after the end of an open loop.
-    fn end(&self, rate: u64) -> u64 {
+    fn end_slot(&self, rate: u64) -> u64 {
         let until = |time: Duration| {
             let slots = (time.as_nanos() * u128::from(rate)).div_ceil(NANOS_PER_SECOND);
             u64::try_from(slots).unwrap_or(u64::MAX)
@@ -118,11 +120,11 @@ impl Schedule {
     }
 
     /// Returns the number of this driver's slots that are due but have not started.
-    pub(super) fn late(&self, now: Instant) -> u64 {
+    pub(super) fn overdue_slots(&self, now: Instant) -> u64 {
         let Some(rate) = self.plan.rate else { return 0 };
         let slots =
             (now.saturating_duration_since(self.begin).as_nanos() * u128::from(rate)).div_ceil(NANOS_PER_SECOND);
-        let due = u64::try_from(slots).unwrap_or(u64::MAX).min(self.end(rate));
+        let due = u64::try_from(slots).unwrap_or(u64::MAX).min(self.end_slot(rate));
         due.saturating_sub(self.slot).div_ceil(self.step)
     }
 }
@@ -149,23 +151,23 @@ mod tests {
     #[test]
     fn closed_loop_ends_by_time_or_count() {
         let begin = Instant::now();
-        let mut timed = Schedule::all(plan(None, Length::Time(ms(3_000))), begin, 1).remove(0);
+        let mut timed = Schedule::for_drivers(plan(None, Length::Time(ms(3_000))), begin, 1).remove(0);
         assert_eq!(timed.next(begin), Step::Begin { from: begin, measured: false });
         assert_eq!(timed.next(begin + ms(1_000)), Step::Begin { from: begin + ms(1_000), measured: true });
         assert_eq!(timed.next(begin + ms(4_000)), Step::Over);
-        let mut counted = Schedule::all(plan(None, Length::Count(3)), begin, 2);
+        let mut counted = Schedule::for_drivers(plan(None, Length::Count(3)), begin, 2);
         let mut measured = 0;
         assert_eq!(counted[0].next(begin), Step::Begin { from: begin, measured: false });
         for slot in [0, 1, 1, 0, 1] {
             measured += u32::from(counted[slot].next(begin + ms(2_000)) != Step::Over);
         }
-        assert_eq!((measured, counted[0].late(begin + ms(9_000))), (3, 0));
+        assert_eq!((measured, counted[0].overdue_slots(begin + ms(9_000))), (3, 0));
     }
 
     #[test]
     fn open_loop_keeps_its_slots_after_a_stall() {
         let begin = Instant::now();
-        let mut drivers = Schedule::all(plan(Some(100), Length::Time(ms(1_000))), begin, 2);
+        let mut drivers = Schedule::for_drivers(plan(Some(100), Length::Time(ms(1_000))), begin, 2);
         assert_eq!(drivers[0].next(begin), Step::Begin { from: begin, measured: false });
         assert_eq!(drivers[0].next(begin), Step::Wait(begin + ms(20)));
         assert_eq!(drivers[1].next(begin), Step::Wait(begin + ms(10)));
@@ -176,24 +178,24 @@ mod tests {
             _ => None,
         })
         .collect();
-        assert_eq!(start_times, (0..75).map(|at| begin + ms(10 + 20 * at)).collect::<Vec<_>>());
-        assert_eq!(drivers[0].late(late), 74);
+        assert_eq!(start_times, (0..75).map(|index| begin + ms(10 + 20 * index)).collect::<Vec<_>>());
+        assert_eq!(drivers[0].overdue_slots(late), 74);
         // There are 200 slots, and the grace period lasts for two seconds after them.
         assert_eq!(drivers[0].next(begin + ms(3_990)), Step::Begin { from: begin + ms(20), measured: false });
         assert_eq!(drivers[0].next(begin + ms(4_001)), Step::Over);
-        assert_eq!(drivers[0].late(begin + ms(4_001)), 98);
+        assert_eq!(drivers[0].overdue_slots(begin + ms(4_001)), 98);
     }
 
     #[test]
     fn an_open_loop_can_end_by_count() {
         let begin = Instant::now();
-        let mut drivers = Schedule::all(plan(Some(1_000), Length::Count(500)), begin, 3);
+        let mut drivers = Schedule::for_drivers(plan(Some(1_000), Length::Count(500)), begin, 3);
         let mut measured = 0;
         for driver in &mut drivers {
             while let Step::Begin { measured: counts, .. } = driver.next(begin + ms(1_600)) {
                 measured += u32::from(counts);
             }
-            assert_eq!(driver.late(begin + ms(9_000)), 0);
+            assert_eq!(driver.overdue_slots(begin + ms(9_000)), 0);
         }
         assert_eq!(measured, 500);
     }

@@ -12,7 +12,7 @@ use crate::model::types::Invalid;
 /// The skew of `zipf:LOW..HIGH`. Out of 1,000 sizes, the smallest 100 get about 70% of the draws.
 const THETA: f64 = 0.99;
 
-const FORMS: &str = "a size such as 100, 4KiB or 1MiB, uniform:100..2000, or zipf:100..2000";
+const FORMATS: &str = "a size such as 100, 4KiB or 1MiB, uniform:100..2000, or zipf:100..2000";
 
 /// A distribution of sizes in bytes.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -51,7 +51,7 @@ impl Sizes {
 impl FromStr for Sizes {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let invalid = || Invalid::new("size", text, FORMS);
+        let invalid = || Invalid::new("size", text, FORMATS);
         let range = |range: &str| {
             let (low, high) = range.split_once("..")?;
             let (low, high) = (size(low)?, size(high)?);

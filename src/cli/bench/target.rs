@@ -27,5 +27,5 @@ pub(super) struct OperationError {
     /// A short category, by which errors are counted.
     pub(super) kind: &'static str,
     /// The full message.
-    pub(super) text: String,
+    pub(super) message: String,
 }

@@ -106,10 +106,10 @@ mod tests {
 
     #[test]
     fn operations_are_reproducible_and_differ_per_driver() {
-        let on_result = |source: &mut OperationSource| -> Vec<Operation> { (0..100).map(|_| source.next()).collect() };
+        let generate = |source: &mut OperationSource| -> Vec<Operation> { (0..100).map(|_| source.next()).collect() };
         let [mut first, mut again] = [0, 1].map(|_| workload("ycsb-a").sources(2));
-        assert_eq!(on_result(&mut first[0]), on_result(&mut again[0]));
-        assert_ne!(on_result(&mut first[0]), on_result(&mut first[1]));
+        assert_eq!(generate(&mut first[0]), generate(&mut again[0]));
+        assert_ne!(generate(&mut first[0]), generate(&mut first[1]));
     }
 
     #[test]

@@ -102,11 +102,11 @@ async fn apply(
 
 /// Submits the change for consensus. A node that became unreachable may have committed the change before it could
 /// respond, so the layout is checked before the next node is tried.
-async fn submit(client: &Client, change: &Change, despite: Despite) -> anyhow::Result<Layout> {
+async fn submit(client: &Client, change: &Change, force_level: Despite) -> anyhow::Result<Layout> {
     let mut attempts_left = MAX_ATTEMPTS;
     loop {
         attempts_left -= 1;
-        match client.change_layout(change.clone(), despite).await {
+        match client.change_layout(change.clone(), force_level).await {
             Err(error @ ClientError::Unreachable(_)) if attempts_left > 0 => {
                 tracing::info!(%error, "node is unreachable; retrying on another node");
                 let view = client.refresh().await?;
@@ -126,7 +126,7 @@ async fn build_plan(
 ) -> anyhow::Result<(ClusterSnapshot, Change, Plan)> {
     let snapshot = ClusterSnapshot::fetch(client, timeout).await?;
     let change = snapshot.change(request)?;
-    let plan = Plan::new(&snapshot.view, &change, &snapshot.facts)?;
+    let plan = Plan::new(&snapshot.view, &change, &snapshot.observations)?;
     Ok((snapshot, change, plan))
 }
 

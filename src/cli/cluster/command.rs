@@ -10,7 +10,7 @@ use crate::wire::layout::Despite;
 /// An ownership change with the flags `F`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ChangeCommand<F: clap::Args> {
-    /// Give a new node its share of the data. Nodes join automatically unless their cluster.join is `approve`.
+    /// Give a new node its share of the data. Nodes join automatically unless their cluster.join setting is `approve`.
     Join {
         /// The node, which must be running and connected to the cluster.
         name: NodeName,
@@ -74,8 +74,8 @@ pub(super) enum ChangeCommand<F: clap::Args> {
         #[command(flatten)]
         flags: F,
     },
-    /// Double the number of partitions, for a cluster that has outgrown them. Half of the data moves once, and later
-    /// joins and leaves move less.
+    /// Double the number of partitions, for a cluster that has too many nodes for its partition count. Half of the data
+    /// moves once, and later joins and leaves move less data.
     Split {
         #[command(flatten)]
         flags: F,

@@ -18,7 +18,7 @@ use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport};
     after_help = "Nodes generate gossip keys and exchange them over their authenticated connections, so no configuration is needed. \
 To rotate the key:
   dynamomini cluster keys add            distribute a new key, which members accept for decryption
-  dynamomini cluster keys use ID         encrypt with it (each member waits until it has had the key for 10 s)
+  dynamomini cluster keys use ID         encrypt with the new key (each member switches 10 s after receiving it)
   dynamomini cluster keys list           wait until every member has the new key and it is in use
   dynamomini cluster keys remove OLD     revoke the old key permanently
 
@@ -63,7 +63,7 @@ enum Command {
 
 impl Keys {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let (connect, order, action) = match self.command {
+        let (connect, command, action) = match self.command {
             Command::List { connect } => (connect, KeyOrder::List, ""),
             Command::Add { connect } => (connect, KeyOrder::Add, "added"),
             Command::Use { id, force, connect } => {
@@ -72,7 +72,7 @@ impl Keys {
             Command::Remove { id, connect } => (connect, KeyOrder::Remove { id: id.0 }, "removed"),
         };
         connect.run(context, async |client, _| {
-            let report = client.gossip_keys(order).await?;
+            let report = client.gossip_keys(command).await?;
             let now_ms = context.env.wall_ms();
             context.output.print(&object(&report), |_| text(&report, action, now_ms))
         })

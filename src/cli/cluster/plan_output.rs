@@ -37,11 +37,11 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
 
 /// Formats the minimum number of available owners during the change, for both placements if the replica count changes.
 fn min_available(ring: &RingPlan) -> String {
-    let (present, next) = ring.min_live;
+    let (current, next) = ring.min_live;
     if ring.copies.is_changing() {
-        format!("{present} of the current and {next} of the new")
+        format!("{current} of the current and {next} of the new")
     } else {
-        present.min(next).to_string()
+        current.min(next).to_string()
     }
 }
 
@@ -82,13 +82,14 @@ fn zones(plan: &Plan) -> String {
 }
 
 fn transfer_summary(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
-    let rate = bytes(snapshot.facts.rate);
-    let source = if snapshot.measured { "measured during the last transfer" } else { "assumed, not yet measured" };
+    let rate = bytes(snapshot.observations.rate);
+    let source =
+        if snapshot.rate_is_measured { "measured during the last transfer" } else { "assumed, not yet measured" };
     let estimate = match (plan.bytes, plan.duration) {
-        (Some(moved), Some(takes)) => format!(
+        (Some(moved), Some(duration)) => format!(
             ", about {} if partitions are equal in size; estimated time {} at {rate}/s per node ({source})",
             bytes(moved),
-            format_estimate(takes)
+            format_estimate(duration)
         ),
         _ => String::new(),
     };
@@ -96,8 +97,8 @@ fn transfer_summary(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
 }
 
 /// Formats an estimated duration.
-fn format_estimate(takes: Duration) -> String {
-    if takes < Duration::from_secs(60) { "under a minute".to_owned() } else { span(takes) }
+fn format_estimate(duration: Duration) -> String {
+    if duration < Duration::from_secs(60) { "under a minute".to_owned() } else { span(duration) }
 }
 
 pub(super) fn object(plan: &Plan, snapshot: &ClusterSnapshot) -> Value {
@@ -127,9 +128,9 @@ pub(super) fn object(plan: &Plan, snapshot: &ClusterSnapshot) -> Value {
         "copies": plan.copies,
         "least_copies": plan.min_copies,
         "bytes": plan.bytes,
-        "seconds": plan.duration.map(|takes| takes.as_secs()),
-        "bytes_per_second": snapshot.facts.rate,
-        "rate_measured": snapshot.measured,
+        "seconds": plan.duration.map(|duration| duration.as_secs()),
+        "bytes_per_second": snapshot.observations.rate,
+        "rate_measured": snapshot.rate_is_measured,
         "nodes": plan.nodes.iter().map(node).collect::<Vec<_>>(),
         "zones": zones.collect::<Vec<_>>(),
         "rings": rings.collect::<Vec<_>>(),

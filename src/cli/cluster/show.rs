@@ -40,9 +40,8 @@ fn text(survey: &LayoutSurvey) -> String {
     for (name, role) in members(survey) {
         let response = survey.responses.iter().find(|(node, _)| node == name).map(|(_, status)| status);
         let report = match response {
-            Some(Ok(status)) => {
-                [status.report.adopted, status.report.confirmed, status.report.copied].map(|at| at.to_string())
-            }
+            Some(Ok(status)) => [status.report.adopted, status.report.confirmed, status.report.copied]
+                .map(|version| version.to_string()),
             Some(Err(error)) => {
                 problems.push_str(&format!("{name}: {error}\n"));
                 ["-", "-", "-"].map(str::to_owned)
@@ -50,14 +49,14 @@ fn text(survey: &LayoutSurvey) -> String {
             None => ["-", "-", "-"].map(str::to_owned),
         };
         let [adopted, confirmed, copied] = &report;
-        let seat = if role.seat == *name { "itself" } else { role.seat.as_str() };
+        let placed_as = if role.seat == *name { "itself" } else { role.seat.as_str() };
         let weight = role.weight.to_string();
         rows.push(row([
             name.as_str(),
             ownership_state(survey, name),
             role.zone.as_str(),
             &weight,
-            seat,
+            placed_as,
             adopted,
             confirmed,
             copied,

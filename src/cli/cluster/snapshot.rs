@@ -26,9 +26,9 @@ pub(crate) struct ClusterSnapshot {
     /// Members and placement.
     pub(crate) view: Arc<ClusterView>,
     /// Liveness and data size per node.
-    pub(crate) facts: Observations,
+    pub(crate) observations: Observations,
     /// Whether the rate was measured in this cluster.
-    pub(crate) measured: bool,
+    pub(crate) rate_is_measured: bool,
     members: Vec<MemberStatus>,
 }
 
@@ -38,31 +38,36 @@ impl ClusterSnapshot {
         let reports = redraw::fetch_statuses(client, timeout).await;
         let view = client.view();
         let members = client.members().await?.members;
-        let mut facts = Observations::default();
+        let mut observations = Observations::default();
         for (member, response) in reports {
             if let Ok(status) = response {
-                facts.bytes.insert(member.name.clone(), status.bytes);
-                facts.alive.insert(member.name);
+                observations.bytes.insert(member.name.clone(), status.bytes);
+                observations.alive.insert(member.name);
             }
         }
         let non_owners =
             members.iter().filter(|member| view.layout().members().keys().all(|name| **name != member.name));
-        facts
+        observations
             .alive
             .extend(non_owners.filter(|member| member.state == MemberState::Alive).map(|member| member.name.clone()));
         let tasks = client.tasks(TaskOrder::List).await?.tasks;
         let measured = rate(&tasks);
-        facts.rate = measured.unwrap_or(ASSUMED_RATE);
-        Ok(Self { view, facts, measured: measured.is_some(), members })
+        observations.rate = measured.unwrap_or(ASSUMED_RATE);
+        Ok(Self { view, observations, rate_is_measured: measured.is_some(), members })
     }
 
     /// Builds the layout change for a request, taking the defaults for a new node from its gossip record.
     pub(super) fn change(&self, request: &ChangeRequest) -> anyhow::Result<Change> {
         Ok(match request.clone() {
-            ChangeRequest::Join(name, role) => {
+            ChangeRequest::Join(name, overrides) => {
                 let member = self.member(&name)?;
-                let zone = role.zone.map_or_else(|| member.zone.parse(), Ok)?;
-                Change::Join { quic: member.quic.clone(), zone, weight: role.weight.unwrap_or(member.weight), name }
+                let zone = overrides.zone.map_or_else(|| member.zone.parse(), Ok)?;
+                Change::Join {
+                    quic: member.quic.clone(),
+                    zone,
+                    weight: overrides.weight.unwrap_or(member.weight),
+                    name,
+                }
             }
             ChangeRequest::Replace(old, new) => Change::Replace { quic: self.member(&new)?.quic.clone(), old, new },
             ChangeRequest::Leave(name) => Change::Leave { name },
@@ -90,9 +95,9 @@ impl ClusterSnapshot {
 
 /// Returns the rate of the most recent sizeable transfer, in bytes per second.
 fn rate(tasks: &[Task]) -> Option<u64> {
-    let copies = tasks
+    let transfers = tasks
         .iter()
         .filter(|task| task.kind == TaskKind::Copy && task.bytes >= MIN_MEASURED_BYTES && task.active_ms > 0);
-    let last = copies.max_by_key(|task| task.began_ms)?;
+    let last = transfers.max_by_key(|task| task.began_ms)?;
     Some((u128::from(last.bytes) * 1000 / u128::from(last.active_ms)).try_into().unwrap_or(u64::MAX).max(1))
 }

@@ -140,8 +140,8 @@ async fn progress(client: &Client, survey: &LayoutSurvey) -> String {
     let since = survey.layout.next.as_ref().map(|next| next.since);
     let tasks = client.tasks(TaskOrder::List).await.map(|report| tasks::merge(report.tasks)).unwrap_or_default();
     let task_summary = tasks.iter().find(|task| Some(task.change) == since);
-    let share = task_summary.map_or_else(String::new, |task| format!(", {}", task.progress()));
-    let waits =
+    let task_progress = task_summary.map_or_else(String::new, |task| format!(", {}", task.progress()));
+    let obstacles =
         if survey.obstacles.is_empty() { String::new() } else { format!("; waiting: {}", survey.obstacles.join("; ")) };
-    format!("{stage}{share}{waits}")
+    format!("{stage}{task_progress}{obstacles}")
 }

@@ -86,7 +86,7 @@ impl Args {
 
     /// Asks the running `dev` to start the node.
     async fn request_node(&self, paths: &ClusterPaths) -> anyhow::Result<NodeEntry> {
-        let _lock = Lock::acquire(&paths.add_lock()).map_err(|locked| match locked {
+        let _lock = Lock::acquire(&paths.add_lock()).map_err(|lock_error| match lock_error {
             LockError::Held(pid) => {
                 anyhow!("another `dynamomini dev add` is in progress (pid {pid}); wait for it to finish")
             }

@@ -59,14 +59,14 @@ pub(super) fn take_request(paths: &ClusterPaths) -> Option<AddedNode> {
 }
 
 pub(super) fn respond(paths: &ClusterPaths, outcome: anyhow::Result<NodeEntry>) {
-    let respond = match outcome {
+    let response = match outcome {
         Ok(entry) => AddResponse::Started(entry),
         Err(error) => {
             tracing::warn!("failed to add a node: {error:#}");
             AddResponse::Refused(format!("{error:#}"))
         }
     };
-    let text = serde_json::to_string(&respond).context("failed to encode the response");
+    let text = serde_json::to_string(&response).context("failed to encode the response");
     let written = text.and_then(|text| directory::write_atomically(&paths.add_response(), &text));
     if let Err(error) = written {
         tracing::warn!("failed to respond to `dynamomini dev add`: {error:#}");

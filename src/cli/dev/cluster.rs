@@ -34,7 +34,7 @@ use crate::storage::lock::{Lock, LockError};
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(12);
 /// The polling interval for that wait.
 const PREVIOUS_RUN_POLL: Duration = Duration::from_millis(100);
-/// The time that a node gets in addition to its own shutdown timeout.
+/// The extra time that a node gets to exit, beyond its own shutdown timeout.
 const NODE_GRACE: Duration = Duration::from_secs(5);
 /// The interval between progress messages during shutdown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
         _ = signals.next() => return Ok(()),
         exited = wait_for_previous_run(&events, &paths, &spec) => exited?,
     }
-    let ports = take_ports(&spec, options.base_port)?;
+    let ports = claim_ports(&spec, options.base_port)?;
     spec.base_port = ports.base;
     cluster_dir.save_spec(&spec)?;
     files::create_certificates(context, &paths, &spec)?;
@@ -86,11 +86,11 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
 }
 
 /// Claims the requested ports, or else those of the previous run if they are free, or else the first free range.
-fn take_ports(spec: &Spec, base_port: Option<u16>) -> anyhow::Result<Ports> {
+fn claim_ports(spec: &Spec, base_port: Option<u16>) -> anyhow::Result<Ports> {
     if let Some(base) = base_port {
         ports::check(base, spec.total())?;
         let fix = "stop the process that uses it, or omit --base-port";
-        return ports::claim(base, spec.total()).map_err(|unclaimed| match unclaimed {
+        return ports::claim(base, spec.total()).map_err(|error| match error {
             ClaimError::Taken(taken) => anyhow!("--base-port {base}: {taken}; {fix}"),
             no_temp_dir @ ClaimError::TempDir { .. } => no_temp_dir.into(),
         });
@@ -109,7 +109,7 @@ async fn wait_for_previous_run(events: &EventPrinter, paths: &ClusterPaths, spec
     let deadline = Instant::now() + PREVIOUS_RUN_TIMEOUT;
     for name in (0..spec.total()).map(node_name) {
         let mut announced = false;
-        while let Some(user) = data_user(paths, &name).await {
+        while let Some(user) = process_using_data(paths, &name).await {
             if Instant::now() >= deadline {
                 bail!("{user} of this cluster is already running, perhaps started by hand; stop it first");
             }
@@ -124,12 +124,12 @@ async fn wait_for_previous_run(events: &EventPrinter, paths: &ClusterPaths, spec
 }
 
 /// Describes the process that is using a node's data, if any.
-async fn data_user(paths: &ClusterPaths, name: &NodeName) -> Option<String> {
+async fn process_using_data(paths: &ClusterPaths, name: &NodeName) -> Option<String> {
     if let Err(LockError::Held(pid)) = Lock::acquire(&paths.node_data(name).join(daemon::LOCK)) {
         return Some(format!("node {name} (pid {pid})"));
     }
-    let serves = redis::is_listening(&paths.redis_socket(name)).await;
-    serves.then(|| format!("the redis-server of {name}"))
+    let is_listening = redis::is_listening(&paths.redis_socket(name)).await;
+    is_listening.then(|| format!("the redis-server of {name}"))
 }
 
 /// The settings that the supervisor needs from the nodes' configurations.
@@ -144,16 +144,16 @@ struct ClusterSettings {
 fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
     let mut env = Inputs::from_process().env;
     settings::managed_variables().for_each(|variable| drop(env.remove(&variable)));
-    let mut merged = ClusterSettings { shutdown_timeout: Duration::ZERO, redis_tls: false };
+    let mut cluster_settings = ClusterSettings { shutdown_timeout: Duration::ZERO, redis_tls: false };
     for index in 0..spec.total() {
         let file = Some(paths.node_config(&node_name(index)));
         let inputs = Inputs { file, env: env.clone(), ..Inputs::default() };
         let config = load_node(&inputs, HostChecks::WithoutPorts, context.env.wall_ms()).into_result()?;
-        merged.shutdown_timeout = merged.shutdown_timeout.max(config.timeouts.shutdown);
-        merged.redis_tls |= config.redis.is_some_and(|redis| redis.tls);
+        cluster_settings.shutdown_timeout = cluster_settings.shutdown_timeout.max(config.timeouts.shutdown);
+        cluster_settings.redis_tls |= config.redis.is_some_and(|redis| redis.tls);
     }
-    merged.shutdown_timeout += NODE_GRACE;
-    Ok(merged)
+    cluster_settings.shutdown_timeout += NODE_GRACE;
+    Ok(cluster_settings)
 }
 
 /// The running processes of a cluster.
@@ -162,7 +162,7 @@ struct Cluster {
     events: EventPrinter,
     running: FuturesUnordered<BoxFuture<'static, Exited>>,
     names: Vec<(ProcessKind, NodeName)>,
-    /// Nodes whose redis-server has lost its guard.
+    /// Nodes whose redis-server is still running although its `guard` wrapper process has exited.
     unguarded: Vec<NodeName>,
     stop_nodes: StopControl,
     stop_redis: StopControl,
@@ -224,9 +224,9 @@ impl Cluster {
         }
         let identity = files::admin(&self.paths);
         let nodes: Vec<_> = entries.iter().map(|entry| (entry.id.clone(), entry.quic.clone())).collect();
-        let serves = self.await_startup(signals, "a node", ready::wait(&identity, &nodes)).await?;
+        let ready_result = self.await_startup(signals, "a node", ready::wait(&identity, &nodes)).await?;
         let file = ClusterFile { nodes: entries, client_config: self.paths.client_config() };
-        Ok(serves.map(|()| file))
+        Ok(ready_result.map(|()| file))
     }
 
     /// Starts the redis-server of a node.
@@ -239,7 +239,7 @@ impl Cluster {
     }
 
     /// Starts a node for `dev add`, and records it in the cluster's files.
-    async fn admit(
+    async fn add_node(
         &mut self,
         file: &mut ClusterFile,
         adder: &mut NodeAdder<'_>,
@@ -308,9 +308,9 @@ impl Cluster {
             Some(exited) = self.running.next() => {
                 self.forget(&exited);
                 let name = &exited.name;
-                let how = &exited.exit_status;
+                let exit_status = &exited.exit_status;
                 let tail = process::tail_text(&exited.log);
-                Err(anyhow!("the {} of {name} exited before the cluster was ready: {how}\n{tail}", process_name(exited.kind)))
+                Err(anyhow!("the {} of {name} exited before the cluster was ready: {exit_status}\n{tail}", process_name(exited.kind)))
             }
             result = timeout(ready::STARTUP_TIMEOUT, work) => match result {
                 Ok(result) => result.map(Some),
@@ -354,17 +354,17 @@ impl Cluster {
                     if let Err(error) = file.write(&self.paths) {
                         tracing::warn!("failed to remove an exited process from cluster.json: {error:#}");
                     }
-                    self.report(exited);
+                    self.report_exit(exited);
                 }
                 _ = poll.tick() => if let Some(options) = add_request::take_request(&self.paths) {
-                    let outcome = self.admit(&mut file, &mut adder, options).await;
+                    let outcome = self.add_node(&mut file, &mut adder, options).await;
                     add_request::respond(&self.paths, outcome);
                 },
             }
         }
     }
 
-    fn report(&mut self, exited: Exited) {
+    fn report_exit(&mut self, exited: Exited) {
         self.forget(&exited);
         let restart = match exited.kind {
             ProcessKind::Node => {

@@ -88,7 +88,7 @@ pub(super) fn redis_cli(paths: &ClusterPaths, ports: &Ports, tls: bool) -> Strin
 
 fn set_identity(table: &mut Table, files: &TlsFiles) {
     for (key, path) in [("tls.ca", &files.ca), ("tls.cert", &files.cert), ("tls.key", &files.key)] {
-        set(table, key, text(path));
+        set(table, key, path_value(path));
     }
 }
 
@@ -126,15 +126,15 @@ pub(super) fn write_node_config(paths: &ClusterPaths, spec: &Spec, ports: &Ports
     let name = node_name(index);
     create_directory(&paths.node(&name))?;
     let table = node_table(paths, spec, ports, index, &values);
-    let note = "# Rewritten by `dynamomini dev` at each start. To change settings, pass them to `dev` after --.\n";
-    directory::write_atomically(&paths.node_config(&name), &format!("{note}\n{}", toml::to_string(&table)?))
+    let header = "# Rewritten by `dynamomini dev` at each start. To change settings, pass them to `dev` after --.\n";
+    directory::write_atomically(&paths.node_config(&name), &format!("{header}\n{}", toml::to_string(&table)?))
 }
 
 /// Writes the client configuration.
 pub(super) fn write_client_config(paths: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
     let mut table = Table::new();
     set(&mut table, "cluster.name", CLUSTER.into());
-    let nodes = (0..spec.total()).map(|index| local(ports.node(index).quic).into());
+    let nodes = (0..spec.total()).map(|index| loopback_address(ports.node(index).quic).into());
     set(&mut table, "nodes", toml::Value::Array(nodes.collect()));
     set_identity(&mut table, &admin(paths));
     directory::write_atomically(&paths.client_config(), &toml::to_string(&table)?)
@@ -156,17 +156,17 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
     // An added node has no member list, and any other node may be down, so it gets as many seeds as possible.
     let max_seeds = if spec.added(index).is_some() { limits::SEEDS_MAX } else { SEEDS };
     let seeds = (0..spec.total()).filter(|seed| *seed != index).take(max_seeds);
-    let seeds: Vec<toml::Value> = seeds.map(|seed| local(ports.node(seed).quic).into()).collect();
+    let seeds: Vec<toml::Value> = seeds.map(|seed| loopback_address(ports.node(seed).quic).into()).collect();
     if !seeds.is_empty() {
         set(&mut table, "cluster.seeds", toml::Value::Array(seeds));
     }
     set(&mut table, "cluster.name", CLUSTER.into());
     set(&mut table, "node.name", name.as_str().into());
-    set(&mut table, "node.data_dir", text(&paths.node_data(&name)));
-    set(&mut table, "listen.quic", local(quic).into());
-    set(&mut table, "listen.gossip", local(gossip).into());
-    set(&mut table, "listen.admin", local(admin).into());
-    set(&mut table, "listen.redis", local(redis).into());
+    set(&mut table, "node.data_dir", path_value(&paths.node_data(&name)));
+    set(&mut table, "listen.quic", loopback_address(quic).into());
+    set(&mut table, "listen.gossip", loopback_address(gossip).into());
+    set(&mut table, "listen.admin", loopback_address(admin).into());
+    set(&mut table, "listen.redis", loopback_address(redis).into());
     set(&mut table, "storage.engine", spec.storage.name().into());
     if spec.storage == Storage::Redis {
         set(&mut table, "storage.redis.url", RedisEndpoint::Unix(paths.redis_socket(&name)).to_string().into());
@@ -200,8 +200,8 @@ fn members(spec: &Spec, ports: &Ports) -> toml::Value {
         let NodePorts { quic, gossip, .. } = ports.node(index);
         let mut member = Table::new();
         member.insert("name".to_owned(), node_name(index).as_str().into());
-        member.insert("quic".to_owned(), local(quic).into());
-        member.insert("gossip".to_owned(), local(gossip).into());
+        member.insert("quic".to_owned(), loopback_address(quic).into());
+        member.insert("gossip".to_owned(), loopback_address(gossip).into());
         if spec.zones > 1 {
             member.insert("zone".to_owned(), zone(spec, index).into());
         }
@@ -243,12 +243,12 @@ fn integer(number: u64) -> toml::Value {
     toml::Value::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-fn text(path: &Path) -> toml::Value {
+fn path_value(path: &Path) -> toml::Value {
     path.display().to_string().into()
 }
 
 /// Returns the loopback address with this port.
-pub(super) fn local(port: u16) -> String {
+pub(super) fn loopback_address(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
@@ -276,10 +276,10 @@ impl NodeEntry {
         let NodePorts { quic, gossip, admin, redis } = ports.node(index);
         Self {
             pid: None,
-            quic: local(quic),
-            gossip: local(gossip),
-            admin: local(admin),
-            redis: local(redis),
+            quic: loopback_address(quic),
+            gossip: loopback_address(gossip),
+            admin: loopback_address(admin),
+            redis: loopback_address(redis),
             dir: paths.node(&name),
             config: paths.node_config(&name),
             id: name,

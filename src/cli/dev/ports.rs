@@ -88,15 +88,15 @@ fn ports(base: u16, index: u16) -> NodePorts {
 /// # Errors
 /// Fails if no block is free.
 pub(super) fn find(nodes: u16) -> anyhow::Result<Ports> {
-    let mut last = String::new();
+    let mut last_error = String::new();
     for base in (BASE..LAST).step_by(usize::from(BLOCK)) {
         let check_rest = |ports| (nodes..BLOCK / STRIDE).try_for_each(|index| check_free(base, index)).map(|()| ports);
         match claim(base, nodes).and_then(check_rest) {
-            Err(ClaimError::Taken(taken)) => last = taken,
+            Err(ClaimError::Taken(taken)) => last_error = taken,
             result => return Ok(result?),
         }
     }
-    bail!("found no free ports for {nodes} nodes between {BASE} and {LAST} ({last}); use --base-port")
+    bail!("found no free ports for {nodes} nodes between {BASE} and {LAST} ({last_error}); use --base-port")
 }
 
 /// Claims the ports of `nodes` nodes, starting at `base`.
@@ -111,7 +111,7 @@ fn claim_block(block: u16) -> Result<Lock, ClaimError> {
     let start = u32::from(block) * u32::from(BLOCK);
     let dir = std::env::temp_dir();
     let path = dir.join(format!("dynamomini-dev-{start}.lock"));
-    Lock::acquire(&path).map_err(|locked| match locked {
+    Lock::acquire(&path).map_err(|lock_error| match lock_error {
         LockError::Io(error) if !belongs_to_other_user(&error, &path) => ClaimError::TempDir { dir, error },
         _ => ClaimError::Taken(format!("the ports from {start} are claimed by another `dynamomini dev`")),
     })

@@ -75,7 +75,7 @@ impl Process {
     /// Starts a node.
     pub(super) fn node(paths: &ClusterPaths, name: &NodeName) -> anyhow::Result<Self> {
         let log = paths.node_log(name);
-        let mut command = own_executable()?;
+        let mut command = current_executable()?;
         command.arg("node").arg("--config").arg(paths.node_config(name)).arg("--stop-on-stdin-eof");
         for variable in settings::managed_variables() {
             command.env_remove(variable);
@@ -89,7 +89,7 @@ impl Process {
     /// Starts a redis-server under a guard.
     pub(super) async fn redis(paths: &ClusterPaths, name: &NodeName, program: &str) -> anyhow::Result<Self> {
         let log = paths.redis_log(name);
-        let mut command = own_executable()?;
+        let mut command = current_executable()?;
         command.args(["dev", "guard-redis", "--program", program]);
         command.arg("--config").arg(paths.redis_config(name)).arg("--socket").arg(paths.redis_socket(name));
         command.stdout(Stdio::piped()).stderr(open_log(&log)?.1);
@@ -153,7 +153,7 @@ impl Process {
 }
 
 /// Returns a command for this executable, even if its file has since been replaced or removed.
-fn own_executable() -> anyhow::Result<Command> {
+fn current_executable() -> anyhow::Result<Command> {
     let path = std::env::current_exe().context("failed to find the path of this executable")?;
     let running = Path::new("/proc/self/exe");
     Ok(Command::new(if !path.exists() && running.exists() { running } else { &path }))

@@ -42,13 +42,13 @@ pub(super) fn values(settings: &[String]) -> anyhow::Result<BTreeMap<String, Val
         return Err(Usage(format!("{managed}: this setting is managed by dev; omit it")).into());
     }
     let inputs = Inputs { sets: settings.to_vec(), ..Inputs::default() };
-    let settled = MergedSettings::new(&NODE, &inputs);
+    let merged = MergedSettings::new(&NODE, &inputs);
     // Ignore missing required settings, which `dev` supplies.
-    let problems: Vec<Problem> = settled.problems.into_iter().filter(|problem| !problem.location.is_empty()).collect();
+    let problems: Vec<Problem> = merged.problems.into_iter().filter(|problem| !problem.location.is_empty()).collect();
     if !problems.is_empty() {
         return Err(ConfigError::Invalid { title: NODE.title, problems }.into());
     }
-    let from_flags = settled.values.into_iter().filter(|(_, sourced)| matches!(sourced.source, Source::Flag(_)));
+    let from_flags = merged.values.into_iter().filter(|(_, sourced)| matches!(sourced.source, Source::Flag(_)));
     Ok(from_flags.map(|(key, sourced)| (key, sourced.value)).collect())
 }
 

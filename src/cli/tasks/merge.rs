@@ -50,10 +50,10 @@ fn summarize(parts: Vec<Task>) -> TaskSummary {
     waits_for.sort();
     waits_for.dedup();
     let rate_of = |task: &Task| task.bytes.saturating_mul(1000) / task.active_ms.max(1);
-    let earliest = parts.iter().map(|task| task.began_ms).filter(|at| *at > 0).min();
-    let lead = parts.iter().find(|task| !task.waits_for.is_empty()).or(parts.first());
+    let earliest = parts.iter().map(|task| task.began_ms).filter(|began_ms| *began_ms > 0).min();
+    let described_by = parts.iter().find(|task| !task.waits_for.is_empty()).or(parts.first());
     let first = &parts[0];
-    let description = lead.map_or_else(String::new, |task| task.what.clone());
+    let description = described_by.map_or_else(String::new, |task| task.what.clone());
     let remaining = parts.iter().filter_map(estimate_remaining).max().filter(|_| state == TaskState::Running);
     TaskSummary {
         id: first.id.clone(),

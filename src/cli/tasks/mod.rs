@@ -211,9 +211,9 @@ fn show(context: &Context, task: &TaskSummary) -> anyhow::Result<()> {
 }
 
 /// Sends a pause or resume command, and prints the task.
-fn pause_or_resume(context: &Context, connect: Connect, id: &str, pause_or_resume: TaskOrder) -> anyhow::Result<()> {
+fn pause_or_resume(context: &Context, connect: Connect, id: &str, command: TaskOrder) -> anyhow::Result<()> {
     connect.run(context, async |client, _| {
-        let report = client.tasks(pause_or_resume).await?;
+        let report = client.tasks(command).await?;
         let found = report.found;
         let list = TaskList::new(report);
         let task = list.find(id)?;
@@ -254,22 +254,22 @@ async fn cancel(context: &Context, client: &Client, id: &str, yes: bool) -> anyh
 async fn wait(client: &Client, id: &str, within: Option<Duration>) -> anyhow::Result<TaskSummary> {
     let started = Instant::now();
     let show_progress = std::io::stderr().is_terminal();
-    let mut known: Option<TaskSummary> = None;
+    let mut last_seen: Option<TaskSummary> = None;
     loop {
         match client.tasks(TaskOrder::List).await {
             Ok(report) => {
                 let list = TaskList::new(report);
-                match (list.find(id), &known) {
-                    (Ok(task), _) => known = Some(task.clone()),
+                match (list.find(id), &last_seen) {
+                    (Ok(task), _) => last_seen = Some(task.clone()),
                     (Err(error), None) => return Err(error),
                     // The node restarted and forgot the task, or is briefly unreachable.
                     (Err(_), Some(_)) => {}
                 }
             }
-            Err(error) if known.is_none() => return Err(error.into()),
+            Err(error) if last_seen.is_none() => return Err(error.into()),
             Err(error) => tracing::debug!(%error, "failed to list tasks; will retry"),
         }
-        if let Some(task) = &known {
+        if let Some(task) = &last_seen {
             if show_progress {
                 output::progress(&task.progress());
             }

@@ -18,7 +18,7 @@ const WEIGHT: Kind = Kind::Integer(1, limits::WEIGHT_MAX as u64);
 const NODE_SETTINGS: &[Setting] = &[
     Setting::new("cluster.name", CLUSTER, Required, "Name of the cluster, fixed when the cluster is created. Nodes and clients of other clusters are rejected."),
     Setting::new("cluster.seeds", Kind::HostPorts, Absent, "QUIC addresses of nodes through which to discover the cluster. A host name may resolve to several addresses. Seeds are retried indefinitely, so nodes can start in any order."),
-    Setting::new("cluster.partitions", Kind::Number(partitions, "power of two, 16 to 65536"), Value("1024"), "Initial number of partitions; do not change it after `cluster split`. A node without [[members]] gets it from its seeds. Use 1024 for up to 40 nodes, 4096 for up to 101, 16384 for up to 256 and 65536 for up to 645."),
+    Setting::new("cluster.partitions", Kind::Number(partitions, "power of two, 16 to 65536"), Value("1024"), "Initial number of partitions; do not change it after `cluster split`. A node without [[members]] learns the number from its seeds. Size it for the largest expected cluster: 1024 partitions suit up to 40 nodes, 4096 suit about 100 nodes, 16384 about 250 nodes and 65536 about 640 nodes."),
     Setting::new("cluster.join", Kind::Choice(&["auto", "approve"]), Value("auto"), "Whether a new node takes over its share of the data automatically, or waits for `dynamomini cluster join`."),
     Setting::new("node.name", NODE_NAME, Required, "Name of the node: a DNS label that is unique in the cluster and matches the node's certificate."),
     Setting::new("node.zone", ZONE, Value("default"), "Failure zone, such as a rack or a region. Replicas are distributed across zones. Defaults to this node's entry in [[members]]."),
@@ -32,11 +32,11 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("advertise.gossip", Kind::HostPort, Absent, "Address at which other nodes reach listen.gossip. Defaults to this node's entry in [[members]], then to the listen address, then to the host of advertise.quic."),
     Setting::new("storage.engine", Kind::Choice(&["embedded", "redis", "memory"]), Value("embedded"), "Storage engine: files in data_dir, a Redis server dedicated to this node, or memory (for tests)."),
     Setting::new("storage.durability", Kind::Choice(&["off", "interval", "every-batch"]), Value("every-batch"), "When the embedded engine syncs to disk: left to the operating system, every interval_ms, or before each write is acknowledged."),
-    Setting::new("storage.interval_ms", Kind::Millis(1, 60_000), Value("100"), "Time between syncs when durability is interval. A power failure can lose the writes of this period."),
+    Setting::new("storage.interval_ms", Kind::Millis(1, 60_000), Value("100"), "Time between syncs when durability is interval. A power failure can lose the writes since the last sync."),
     Setting::new("storage.cache_mib", Kind::Integer(1, 1 << 20), Value("256"), "Size of the value cache in MiB. The embedded engine also keeps every key in memory, plus about 170 bytes per record."),
     Setting::new("storage.memory_limit_mib", Kind::Integer(0, 1 << 30), Value("0"), "Memory limit of the process in MiB, or 0 to use only the cgroup limit and the physical memory. Near the limit the node shrinks its cache, then warns, then rejects new keys."),
-    Setting::new("storage.reap_after_ms", Kind::Millis(0, 31_536_000_000), Value("600000"), "Age at which tombstones and expired records are garbage collected, once all members agree. At least 600000, or 0 to keep them forever."),
-    Setting::new("storage.hints_max", Kind::Integer(0, limits::HINTS_PER_TARGET_MAX), Value("1000000"), "Maximum number of hints stored for each node that is down. Beyond that, whole partitions are marked for repair instead."),
+    Setting::new("storage.reap_after_ms", Kind::Millis(0, 31_536_000_000), Value("600000"), "Minimum age at which tombstones and expired records are garbage collected. Collection also waits until every member confirms that no older version of the key remains. At least 600000, or 0 to keep them forever."),
+    Setting::new("storage.hints_max", Kind::Integer(0, limits::HINTS_PER_TARGET_MAX), Value("1000000"), "Maximum number of hints stored for each node that is down. Beyond this limit, whole partitions are marked for repair instead."),
     Setting::new("storage.redis.url", Kind::Secret, Value("redis://127.0.0.1:6379"), "URL of the Redis server dedicated to this node: redis://, rediss:// (TLS) or unix://."),
     Setting::new("storage.redis.username", Kind::Text(any_text, "text"), Absent, "Redis ACL user. Overwrites are cheaper if the user may run @transaction commands."),
     Setting::new("storage.redis.password", Kind::Secret, Absent, "Redis password. Prefer password_file or the environment variable."),
@@ -56,9 +56,9 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("namespaces.default.sloppy", Kind::Bool, Value("true"), "Whether a fallback node takes the place of an owner that does not respond (sloppy quorum)."),
     Setting::new("redis.databases", Kind::Text(|text| validation_result(databases(text)), "namespaces, separated by commas"), Value("default"), "Namespaces that Redis clients select with SELECT 0, SELECT 1 and so on."),
     Setting::new("redis.prefixes", Kind::Text(|text| validation_result(prefixes(text)), "PREFIX=NAMESPACE, separated by commas"), Absent, "Routes Redis keys with these prefixes to fixed namespaces, regardless of the selected database."),
-    Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. Without it, anyone who can connect to a listener without TLS has full access."),
+    Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. Without this file, anyone who can connect to a listener without TLS has full access."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
-    Setting::new("tls.ca", Kind::Path, Required, "Certificate (PEM) of the CA whose nodes and clients are trusted."),
+    Setting::new("tls.ca", Kind::Path, Required, "CA certificate (PEM) used to verify the certificates of other nodes and of clients."),
     Setting::new("tls.cert", Kind::Path, Required, "This node's certificate (PEM)."),
     Setting::new("tls.key", Kind::Path, Required, "Private key for tls.cert (PEM, unencrypted). Must be readable only by its owner."),
     Setting::new("timeouts.request_ms", Kind::Millis(10, 300_000), Value("5000"), "Timeout of a request that does not specify one."),
@@ -66,9 +66,9 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("timeouts.hedge_ms", Kind::Millis(1, 300_000), Value("50"), "Maximum delay before a read is also sent to another replica; the minimum delay is a fifth of this. At most replica_ms."),
     Setting::new("timeouts.idle_ms", Kind::Millis(500, 600_000), Value("3000"), "Period of silence after which a connection with requests in flight is considered lost. Idle connections time out after 330 s."),
     Setting::new("timeouts.keepalive_ms", Kind::Millis(100, 300_000), Value("1000"), "Keepalive interval while requests are in flight; at most half of idle_ms. Idle connections send a keepalive every 100 s."),
-    Setting::new("timeouts.background_p99_ms", Kind::Millis(1, 60_000), Value("50"), "Background work (partition transfers, repair, hints) is throttled while the p99 latency of puts or gets exceeds this value, or is 25% above the p99 without background work. It always gets at least 5% of the time, or 50% while restoring missing replicas."),
+    Setting::new("timeouts.background_p99_ms", Kind::Millis(1, 60_000), Value("50"), "Background work (partition transfers, repair, hints) is throttled while the p99 latency of puts or gets exceeds this value, or is 25% above the p99 without background work. Even when throttled, background work runs at least 5% of the time, or 50% while restoring missing replicas."),
     Setting::new("timeouts.shutdown_ms", Kind::Millis(0, 600_000), Value("10000"), "Time allowed for in-flight work to finish at shutdown."),
-    Setting::new("net.lanes", Kind::Integer(0, limits::LANES_MAX as u64), Value("0"), "Number of QUIC streams that carry a connection's requests. More streams tolerate packet loss better; fewer cost less. 0 selects 1 if the round-trip time is under 5 ms, and 16 otherwise."),
+    Setting::new("net.lanes", Kind::Integer(0, limits::LANES_MAX as u64), Value("0"), "Number of QUIC streams that carry a connection's requests. More streams tolerate packet loss better; fewer have less overhead. 0 selects 1 stream if the round-trip time is under 5 ms, and 16 otherwise."),
     Setting::new("net.mtu_max", Kind::Integer(1_200, 65_527), Value("1452"), "Largest UDP payload that path MTU discovery tries, in bytes."),
     Setting::new("gossip.preset", Kind::Choice(&["local", "lan", "wan"]), Value("lan"), "Gossip timing for one machine, one site, or several continents. The other gossip settings override individual values."),
     Setting::new("gossip.interval_ms", Kind::Millis(50, 60_000), Absent, "Time between probes. Presets: 500 local, 1000 lan, 3000 wan."),
@@ -78,7 +78,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("gossip.suspicion_max_ms", Kind::Millis(100, 600_000), Absent, "Time before a suspect member is declared down, if only one member suspects it. Presets: 5000 local, 8000 lan, 30000 wan."),
     Setting::new("gossip.push_pull_ms", Kind::Millis(100, 3_600_000), Absent, "Minimum time between full state exchanges initiated by this node. Presets: 1000 local and lan, 3000 wan."),
     Setting::new("log.level", Kind::Text(log_level, "level or filters"), Value("info"), "error, warn, info, debug, trace, or filters such as info,dynamomini::net=debug."),
-    Setting::new("log.slow_ms", Kind::Millis(0, 600_000), Value("500"), "Slower requests are logged with the duration of each stage, up to ten per second. 0 disables this log."),
+    Setting::new("log.slow_ms", Kind::Millis(0, 600_000), Value("500"), "Requests that take longer than this are logged with the duration of each stage, up to ten per second. 0 disables the slow request log."),
     Setting::new("log.format", Kind::Choice(&["text", "json"]), Value("text"), "Format of the log lines written to standard error."),
     Setting::new("runtime.threads", Kind::Integer(0, 1_024), Value("0"), "Number of network threads; 0 means one per core."),
 ];
@@ -111,9 +111,9 @@ pub(crate) fn databases(text: &str) -> Result<Vec<Namespace>, Invalid> {
 /// Fails if a mapping is malformed or its namespace name is invalid.
 pub(crate) fn prefixes(text: &str) -> Result<Vec<(String, Namespace)>, Invalid> {
     let pair = |pair: &str| {
-        let form = || Invalid::new("prefix", pair, "PREFIX=NAMESPACE, separated by commas, such as cart:=carts");
+        let invalid = || Invalid::new("prefix", pair, "PREFIX=NAMESPACE, separated by commas, such as cart:=carts");
         let (prefix, namespace) =
-            pair.trim().rsplit_once('=').filter(|(prefix, _)| !prefix.is_empty()).ok_or_else(form)?;
+            pair.trim().rsplit_once('=').filter(|(prefix, _)| !prefix.is_empty()).ok_or_else(invalid)?;
         Ok((prefix.to_owned(), Namespace::new(namespace)?))
     };
     text.split(',').map(pair).collect()
