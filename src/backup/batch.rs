@@ -79,39 +79,43 @@ type Outcomes = Vec<Result<Written, ClientError>>;
 
 impl WriteMode {
     /// Writes a chunk, and returns the results of each entry in order.
-    async fn write(&self, client: &Client, lines: &[&KeyWrites]) -> Vec<Outcomes> {
+    async fn write(&self, client: &Client, entries: &[&KeyWrites]) -> Vec<Outcomes> {
         let put = |entry: &KeyWrites, context: CausalContext, value: &TimedValue| {
             let (key, value, ttl) = (entry.key.clone(), Some(value.value.clone()), value.ttl);
             BatchPut { key, value, context, ttl, condition: None }
         };
         match self {
             Self::Put(options) => {
-                let puts = lines
-                    .iter()
-                    .flat_map(|line| line.values.iter().map(|sibling| put(line, line.context.clone(), sibling)));
+                let puts = entries.iter().flat_map(|key_writes| {
+                    key_writes.values.iter().map(|sibling| put(key_writes, key_writes.context.clone(), sibling))
+                });
                 let mut outcomes = client.multi_put(puts.collect(), options.clone()).await.into_iter();
-                lines.iter().map(|line| outcomes.by_ref().take(line.values.len()).collect()).collect()
+                entries.iter().map(|key_writes| outcomes.by_ref().take(key_writes.values.len()).collect()).collect()
             }
             Self::Set(options) => {
                 // Set the first value, and then add the remaining values as siblings. If a key occurs several times in
                 // the chunk, its last entry wins.
                 let last: BTreeMap<&Bytes, usize> =
-                    lines.iter().enumerate().map(|(index, line)| (&line.key, index)).collect();
-                let firsts = lines.iter().filter_map(|line| {
-                    let first = line.values.first()?;
-                    Some(BatchSet::new(line.key.clone(), first.value.clone()).ttl(first.ttl))
+                    entries.iter().enumerate().map(|(index, key_writes)| (&key_writes.key, index)).collect();
+                let firsts = entries.iter().filter_map(|key_writes| {
+                    let first = key_writes.values.first()?;
+                    Some(BatchSet::new(key_writes.key.clone(), first.value.clone()).ttl(first.ttl))
                 });
                 let mut firsts = client.multi_set_with(firsts, options.clone()).await.into_iter();
-                let mut outcomes: Vec<Outcomes> =
-                    lines.iter().map(|line| firsts.by_ref().take(line.values.len().min(1)).collect()).collect();
+                let mut outcomes: Vec<Outcomes> = entries
+                    .iter()
+                    .map(|key_writes| firsts.by_ref().take(key_writes.values.len().min(1)).collect())
+                    .collect();
 
                 let mut indexes = Vec::new();
                 let mut puts = Vec::new();
-                for (index, line) in lines.iter().enumerate().filter(|(index, line)| last.get(&line.key) == Some(index))
+                for (index, key_writes) in
+                    entries.iter().enumerate().filter(|(index, key_writes)| last.get(&key_writes.key) == Some(index))
                 {
-                    for value in line.values.iter().skip(1).filter(|_| outcomes[index].iter().all(Result::is_ok)) {
+                    for value in key_writes.values.iter().skip(1).filter(|_| outcomes[index].iter().all(Result::is_ok))
+                    {
                         indexes.push(index);
-                        puts.push(put(line, CausalContext::default(), value));
+                        puts.push(put(key_writes, CausalContext::default(), value));
                     }
                 }
                 let sibling_outcomes = client.multi_put(puts, options.clone().into()).await;
@@ -139,11 +143,11 @@ pub(crate) async fn write_chunk(
 }
 
 /// Reads as many entries as fit into one batch request.
-pub(crate) fn next_chunk(lines: &mut dyn EntrySource) -> anyhow::Result<Vec<BatchEntry>> {
+pub(crate) fn next_chunk(source: &mut dyn EntrySource) -> anyhow::Result<Vec<BatchEntry>> {
     let mut chunk = Vec::new();
     let mut bytes = 0;
     while chunk.len() < limits::BATCH_KEYS_MAX && bytes < limits::BATCH_BYTES_MAX {
-        let Some(entry) = lines.next()? else { break };
+        let Some(entry) = source.next()? else { break };
         if let Ok(writes) = &entry.writes {
             bytes += writes.values.iter().map(|sibling| writes.key.len() + sibling.value.len()).sum::<usize>();
         }

@@ -117,8 +117,8 @@ impl<'a> BackupJob<'a> {
         mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
     ) -> anyhow::Result<BackupReport> {
         let mut interrupt = std::pin::pin!(interrupt);
-        // Rotates the coordinator from page to page.
-        let mut turn = 0;
+        // Selects the coordinator, which changes from page to page.
+        let mut node_index = 0;
         for namespace in &self.metadata.namespaces {
             let mut position = match &self.resume {
                 Some(resume) if resume.namespace > *namespace => continue,
@@ -126,7 +126,7 @@ impl<'a> BackupJob<'a> {
                 _ => ResumePoint::new(namespace, None),
             };
             loop {
-                turn += 1;
+                node_index += 1;
                 let request = BackupRequest::Page(RecordsPageRequest {
                     namespace: namespace.clone(),
                     cursor: Some(position.cursor()),
@@ -136,7 +136,7 @@ impl<'a> BackupJob<'a> {
                 let reply = tokio::select! {
                     biased;
                     _ = &mut interrupt => Err(anyhow!("interrupted; a backup to a directory resumes when you repeat the command")),
-                    reply = self.client.backup(turn, &request) => reply.map_err(Into::into),
+                    reply = self.client.backup(node_index, &request) => reply.map_err(Into::into),
                 };
                 let (items, next) = match reply {
                     Ok(BackupReply::Page { items, next }) => (items, next),
@@ -152,7 +152,7 @@ impl<'a> BackupJob<'a> {
 
                 let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
                 if let Some(diff) = &mut self.diff {
-                    let fetcher = RecordFetcher { client: self.client, namespace, r, turn };
+                    let fetcher = RecordFetcher { client: self.client, namespace, r, node_index };
                     diff.compare(&fetcher, items, page_end.as_ref(), &mut self.writer).await?;
                 } else {
                     for (key, fetched) in items {
@@ -179,10 +179,10 @@ impl<'a> BackupJob<'a> {
 async fn describe_cluster(env: &Env, client: &Client, scope: &Scope) -> anyhow::Result<BackupMetadata> {
     let lineages = lineage::get_or_assign(env, client).await?;
     let view = client.view();
-    let all: Vec<Namespace> = view.namespaces().map(|(name, _)| name.clone()).collect();
+    let existing: Vec<Namespace> = view.namespaces().map(|(name, _)| name.clone()).collect();
     let namespaces = match scope {
-        Scope::All => all,
-        Scope::Namespace(name) if all.contains(name) => vec![name.clone()],
+        Scope::All => existing,
+        Scope::Namespace(name) if existing.contains(name) => vec![name.clone()],
         Scope::Namespace(name) => bail!("unknown namespace {name}"),
     };
     let cluster = view.info().cluster.clone();

@@ -186,7 +186,7 @@ impl EntrySource for DumpEntries {
                 DumpValue::Value(value) => value.encode().map_err(|error| format!("cannot be stored: {error}")),
                 DumpValue::Unsupported(kind) => Err(format!("is a {kind}, which is not supported")),
             };
-            let ttl = expires_at.map(|at| Duration::from_millis(at.saturating_sub(self.now_ms)));
+            let ttl = expires_at.map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms)));
             return Ok(Some(BatchEntry::key(self.count, key, value, ttl)));
         }
         Ok(None)

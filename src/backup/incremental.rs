@@ -53,11 +53,12 @@ impl Diff {
     ) -> anyhow::Result<()> {
         let name = fetcher.namespace.as_str();
         for (key, fetched) in items {
-            let stored = record::namespaced_key(fetcher.namespace, &key);
-            let position_now = KeyPosition::new(&self.previous.hash, self.previous.metadata.partitions, &stored);
+            let storage_key = record::namespaced_key(fetcher.namespace, &key);
+            let current_position =
+                KeyPosition::new(&self.previous.hash, self.previous.metadata.partitions, &storage_key);
             let mut previous_digest = None;
             // Advance the previous backups up to this key. Any earlier key is missing from the cluster.
-            while let (Some(next), Some(current)) = (self.previous.peek()?, &position_now) {
+            while let (Some(next), Some(current)) = (self.previous.peek()?, &current_position) {
                 if next > current {
                     break;
                 }
@@ -68,9 +69,9 @@ impl Diff {
                     self.push(fetcher, Difference { key: position.key, removed: true }, writer).await?;
                 }
             }
-            let digest_now = if let Fetched::Digest(digest) = fetched { Some(digest) } else { None };
-            if digest_now != previous_digest {
-                self.push(fetcher, Difference { key: key.0, removed: digest_now.is_none() }, writer).await?;
+            let current_digest = if let Fetched::Digest(digest) = fetched { Some(digest) } else { None };
+            if current_digest != previous_digest {
+                self.push(fetcher, Difference { key: key.0, removed: current_digest.is_none() }, writer).await?;
             }
         }
         // Keys between the last item and the end of the page are missing from the cluster too.
@@ -99,7 +100,11 @@ impl Diff {
     /// Fetches the current records of the pending keys, and writes them.
     async fn flush(&mut self, fetcher: &RecordFetcher<'_>, writer: &mut BackupWriter) -> anyhow::Result<()> {
         let pending = std::mem::take(&mut self.pending);
-        let changed = pending.iter().filter(|diff| !diff.removed).map(|diff| Blob(diff.key.clone())).collect();
+        let changed = pending
+            .iter()
+            .filter(|difference| !difference.removed)
+            .map(|difference| Blob(difference.key.clone()))
+            .collect();
         let mut records = fetcher.read(changed).await?.into_iter();
         for Difference { key, removed } in pending {
             let record = if removed { None } else { records.next().flatten() };
@@ -115,7 +120,7 @@ pub(super) struct RecordFetcher<'a> {
     pub(super) namespace: &'a Namespace,
     pub(super) r: Option<Consistency>,
     /// Selects the node that is tried first.
-    pub(super) turn: usize,
+    pub(super) node_index: usize,
 }
 
 impl RecordFetcher<'_> {
@@ -126,7 +131,7 @@ impl RecordFetcher<'_> {
             let namespace = self.namespace.clone();
             let r = self.r;
             let request = BackupRequest::Read(ReadRequest { namespace, keys: keys.clone(), r });
-            let fetched = match self.client.backup(self.turn, &request).await? {
+            let fetched = match self.client.backup(self.node_index, &request).await? {
                 BackupReply::Read(fetched) if !fetched.is_empty() && fetched.len() <= keys.len() => fetched,
                 _ => anyhow::bail!("a node responded for different keys; upgrade the node or this program"),
             };

@@ -178,7 +178,7 @@ impl Line {
         let context = self.context.as_deref().map(str::parse).transpose();
         let context = context.map_err(|invalid| format!("has an invalid context: {invalid}"))?;
         let values = match self.siblings {
-            None => vec![TimedValue { value: bytes("value", self.value, self.value_base64)?, ttl: line_ttl }],
+            None => vec![TimedValue { value: decode_field("value", self.value, self.value_base64)?, ttl: line_ttl }],
             Some(_) if self.value.is_some() || self.value_base64.is_some() => {
                 return Err("has both value and siblings; give only one".to_owned());
             }
@@ -190,21 +190,25 @@ impl Line {
                 values.filter_map(Result::transpose).collect::<Result<_, _>>()?
             }
         };
-        Ok(KeyWrites { key: bytes("key", self.key, self.key_base64)?, context: context.unwrap_or_default(), values })
+        Ok(KeyWrites {
+            key: decode_field("key", self.key, self.key_base64)?,
+            context: context.unwrap_or_default(),
+            values,
+        })
     }
 }
 
 impl ExportedSibling {
     /// Returns the value with its remaining TTL, or `None` if it has expired.
     fn value(self, default: Option<Duration>, now_ms: u64) -> Result<Option<TimedValue>, String> {
-        let remaining = self.expires_at.map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
-        let value = bytes("value", self.value, self.value_base64)?;
+        let remaining = self.expires_at.map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(now_ms)));
+        let value = decode_field("value", self.value, self.value_base64)?;
         Ok((remaining != Some(Duration::ZERO)).then_some(TimedValue { value, ttl: remaining.or(default) }))
     }
 }
 
 /// Decodes a field that is given as text, as base64, or consistently as both.
-fn bytes(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
+fn decode_field(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     let decode = |text: &str| from_base64(text).ok_or_else(|| format!("{field}_base64 is not base64"));
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),

@@ -87,12 +87,13 @@ impl ResumePoint {
         Self { namespace: namespace.clone(), bucket, after }
     }
 
-    /// Returns whether the key at `position` precedes the resume position.
+    /// Returns whether the key at `position` was already saved, that is, whether it is at or before the resume
+    /// position.
     pub fn includes(&self, position: &KeyPosition) -> bool {
         let key_bucket = (&*position.namespace, position.bucket.0);
-        let own_bucket = (self.namespace.as_str(), self.bucket);
-        key_bucket < own_bucket
-            || key_bucket == own_bucket && self.after.as_ref().is_some_and(|after| position.key <= *after)
+        let resume_bucket = (self.namespace.as_str(), self.bucket);
+        key_bucket < resume_bucket
+            || key_bucket == resume_bucket && self.after.as_ref().is_some_and(|after| position.key <= *after)
     }
 
     /// Returns the scan cursor that resumes from this position.

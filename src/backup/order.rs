@@ -18,8 +18,8 @@ pub struct KeyPosition {
 
 impl KeyPosition {
     /// Computes the position of a namespaced storage key. Returns `None` if the key is malformed.
-    pub fn new(hash: &ClusterHash, partitions: Partitions, stored: &Bytes) -> Option<Self> {
-        let (namespace, key) = record::split_namespaced_key(stored)?;
+    pub fn new(hash: &ClusterHash, partitions: Partitions, storage_key: &Bytes) -> Option<Self> {
+        let (namespace, key) = record::split_namespaced_key(storage_key)?;
         let bucket = partitions.bucket_of(hash.position(&namespace, &key));
         Some(Self { namespace: namespace.to_string(), bucket, key })
     }

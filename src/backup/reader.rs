@@ -47,7 +47,7 @@ impl BlockReader {
     }
 
     /// Reads exactly `count` bytes. Returns `None` if the file ends first.
-    fn take(&mut self, count: usize) -> anyhow::Result<Option<Vec<u8>>> {
+    fn read_exact(&mut self, count: usize) -> anyhow::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::new();
         let limit = u64::try_from(count)?;
         let read = self.input.by_ref().take(limit).read_to_end(&mut bytes);
@@ -60,17 +60,17 @@ impl BlockReader {
     /// Reads the next block. The outer error is an I/O error, and the inner error is corruption.
     pub(super) fn next(&mut self) -> anyhow::Result<Result<(BlockKind, Bytes), FormatError>> {
         if !std::mem::replace(&mut self.has_header, true) {
-            let header = self.take(FILE_HEADER_LEN)?.and_then(|header| header.try_into().ok());
+            let header = self.read_exact(FILE_HEADER_LEN)?.and_then(|header| header.try_into().ok());
             if let Err(error) = header.ok_or(FormatError::Truncated).and_then(|header| check_file_header(&header)) {
                 return Ok(Err(error));
             }
         }
-        let header = self.take(BLOCK_HEADER_LEN)?.and_then(|header| header.try_into().ok());
+        let header = self.read_exact(BLOCK_HEADER_LEN)?.and_then(|header| header.try_into().ok());
         let header = match header.ok_or(FormatError::Truncated).and_then(|header| BlockHeader::decode(&header)) {
             Ok(header) => header,
             Err(error) => return Ok(Err(error)),
         };
-        let Some(body) = self.take(header.stored_len)? else { return Ok(Err(FormatError::Truncated)) };
+        let Some(body) = self.read_exact(header.stored_len)? else { return Ok(Err(FormatError::Truncated)) };
         Ok(header.decode_body(body.into()).map(|body| (header.kind, body)))
     }
 
@@ -110,7 +110,7 @@ pub(crate) struct Corruption {
 pub(crate) struct SavedRecord {
     pub(crate) position: KeyPosition,
     /// The key including its namespace, as storage engines store it.
-    pub(crate) stored: Bytes,
+    pub(crate) storage_key: Bytes,
     /// The encoded record, with the checksums of the source cluster.
     pub(crate) record: Bytes,
     /// The decoded record.
@@ -120,7 +120,7 @@ pub(crate) struct SavedRecord {
 /// The keys of one backup in the chain, in order.
 struct Layer {
     files: VecDeque<PathBuf>,
-    open: Option<BlockReader>,
+    current: Option<BlockReader>,
     buffered: VecDeque<(KeyPosition, Entry)>,
 }
 
@@ -153,7 +153,7 @@ impl BackupReader {
             false => BlockReader::open(path)?,
         };
         let metadata = blocks.read_metadata()?;
-        let layer = Layer { files: VecDeque::new(), open: Some(blocks), buffered: VecDeque::new() };
+        let layer = Layer { files: VecDeque::new(), current: Some(blocks), buffered: VecDeque::new() };
         Ok(Self::new(metadata, vec![layer], force))
     }
 
@@ -161,7 +161,7 @@ impl BackupReader {
     pub(super) fn from_chain(backups: &[Backup], force: bool) -> Self {
         let layer = |backup: &Backup| Layer {
             files: backup.manifest.files.iter().map(|file| backup.path.join(&file.name)).collect(),
-            open: None,
+            current: None,
             buffered: VecDeque::new(),
         };
         Self::new(backups[0].manifest.metadata.clone(), backups.iter().map(layer).collect(), force)
@@ -183,7 +183,7 @@ impl BackupReader {
     /// Reads the next block of a layer. Returns false once the layer is exhausted.
     fn read_block(&mut self, index: usize) -> anyhow::Result<bool> {
         let layer = &mut self.layers[index];
-        let mut blocks = match layer.open.take() {
+        let mut blocks = match layer.current.take() {
             Some(blocks) => blocks,
             None => {
                 let Some(path) = layer.files.pop_front() else { return Ok(false) };
@@ -215,7 +215,7 @@ impl BackupReader {
         };
         // After a corrupt body the next header can still be found. Any other error abandons the rest of the file.
         if corruption.as_ref().is_none_or(|corruption| *corruption == FormatError::CorruptBlock) {
-            layer.open = Some(blocks);
+            layer.current = Some(blocks);
         }
         match corruption {
             None => Ok(true),
@@ -243,7 +243,9 @@ impl BackupReader {
         while let Some((position, entry)) = self.next()? {
             let Some(record) = entry.record.filter(|_| filter(&position)) else { continue };
             match record::decode(&self.hash, &entry.key, &record.0) {
-                Ok(state) => return Ok(Some(SavedRecord { position, stored: entry.key.0, record: record.0, state })),
+                Ok(state) => {
+                    return Ok(Some(SavedRecord { position, storage_key: entry.key.0, record: record.0, state }));
+                }
                 Err(error) => {
                     let key = format!("key {} in namespace {}", escape(&position.key), position.namespace);
                     self.skip_corrupt(key, error.to_string())?;

@@ -91,13 +91,14 @@ pub(crate) async fn restore(
         }
     }
 
-    let mut batcher = Batcher { reader, selection, target_hash: *client.view().hash(), same_cluster, carried: None };
+    let mut batcher =
+        Batcher { reader, selection, target_hash: *client.view().hash(), same_cluster, carried_over: None };
     let batches = std::iter::from_fn(|| batcher.next().transpose());
-    let requests = stream::iter(batches.enumerate()).map(|(turn, batch)| async move {
+    let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
         let Batch { namespace, items, last, bytes } = batch?;
         let (sent, bytes) = (u64::try_from(items.len())?, u64::try_from(bytes)?);
         let request = BackupRequest::Merge(MergeRequest { namespace, items, w, returns: same_cluster });
-        let BackupReply::Merged { left_out } = client.backup(turn, &request).await? else {
+        let BackupReply::Merged { left_out } = client.backup(node_index, &request).await? else {
             bail!("a node sent an unexpected response type; upgrade the node or this program");
         };
         let deleted_since = u64::from(left_out);
@@ -218,7 +219,7 @@ struct Batcher<'a> {
     target_hash: ClusterHash,
     same_cluster: bool,
     /// The record that did not fit into the previous batch.
-    carried: Option<(KeyPosition, Bytes)>,
+    carried_over: Option<(KeyPosition, Bytes)>,
 }
 
 impl Batcher<'_> {
@@ -231,7 +232,7 @@ impl Batcher<'_> {
                     && batch.bytes < limits::RESTORED_BYTES
             });
             if !fits {
-                self.carried = Some((position, record));
+                self.carried_over = Some((position, record));
                 break;
             }
             let namespace = Namespace::new(&position.namespace)?;
@@ -245,23 +246,23 @@ impl Batcher<'_> {
     }
 
     fn next_record(&mut self) -> anyhow::Result<Option<(KeyPosition, Bytes)>> {
-        if let Some(carried) = self.carried.take() {
-            return Ok(Some(carried));
+        if let Some(carried_over) = self.carried_over.take() {
+            return Ok(Some(carried_over));
         }
         let Some(saved) = self.reader.next_record(|position| self.selection.contains(position))? else {
             return Ok(None);
         };
-        let SavedRecord { position, stored, record, state } = saved;
+        let SavedRecord { position, storage_key, record, state } = saved;
         let record = if !self.same_cluster && state.ballot() > Ballot::NONE {
             // Ballots order overwrites only within the cluster that issued them, so they cannot be carried over.
             let lineage = self.reader.metadata.lineages.first().map_or("", String::as_str);
             let origin = self.reader.hash.checksum(lineage.as_bytes(), &[]);
-            record::encode(&self.target_hash, &stored, &state.imported_from(origin))
+            record::encode(&self.target_hash, &storage_key, &state.imported_from(origin))
         } else if self.reader.hash == self.target_hash {
             record
         } else {
             // Record checksums depend on the cluster's name.
-            record::encode(&self.target_hash, &stored, &state)
+            record::encode(&self.target_hash, &storage_key, &state)
         };
         Ok(Some((position, record)))
     }

@@ -23,10 +23,10 @@ pub(super) fn metadata() -> BackupMetadata {
     }
 }
 
-fn open(block: &[u8]) -> Result<(BlockKind, Bytes), FormatError> {
+fn decode_block(block: &[u8]) -> Result<(BlockKind, Bytes), FormatError> {
     let header: &[u8; BLOCK_HEADER_LEN] = block.first_chunk().ok_or(FormatError::Truncated)?;
     let header = BlockHeader::decode(header)?;
-    header.decode_body(Bytes::copy_from_slice(&block[BLOCK_HEADER_LEN..])).map(|plain| (header.kind, plain))
+    header.decode_body(Bytes::copy_from_slice(&block[BLOCK_HEADER_LEN..])).map(|raw| (header.kind, raw))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -36,11 +36,11 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn format_is_pinned() {
     assert_eq!(hex(&file_header()), "444d4241434b555001000000");
-    let plain = postcard::to_stdvec(&vec![entry("a\0k", Some(b"r")), entry("a\0l", None)]).unwrap();
-    assert_eq!(hex(&plain), "020361006b0101720361006c00");
-    let block = encode_block(BlockKind::Records, &plain);
+    let raw = postcard::to_stdvec(&vec![entry("a\0k", Some(b"r")), entry("a\0l", None)]).unwrap();
+    assert_eq!(hex(&raw), "020361006b0101720361006c00");
+    let block = encode_block(BlockKind::Records, &raw);
     assert_eq!(hex(&block[..12]), "020000000d0000000d000000");
-    assert_eq!(hex(&block[BLOCK_HEADER_LEN..]), hex(&plain), "incompressible data is stored uncompressed");
+    assert_eq!(hex(&block[BLOCK_HEADER_LEN..]), hex(&raw), "incompressible data is stored uncompressed");
     let manifest = Manifest::new(metadata(), Scope::All, Some(3));
     let text = String::from_utf8(manifest.encode()).unwrap();
     let compact: String = text.split_whitespace().collect();
@@ -64,25 +64,26 @@ fn rejects_newer_format_versions() {
 
 #[test]
 fn compresses_and_distinguishes_header_from_body_corruption() {
-    let plain = vec![7; 100_000];
-    let block = encode_block(BlockKind::Records, &plain);
+    let raw = vec![7; 100_000];
+    let block = encode_block(BlockKind::Records, &raw);
     assert!(block.len() < 1_000, "{} bytes", block.len());
-    assert_eq!(open(&block).unwrap(), (BlockKind::Records, plain.into()));
-    for at in 0..block.len() {
+    assert_eq!(decode_block(&block).unwrap(), (BlockKind::Records, raw.into()));
+    for offset in 0..block.len() {
         let mut corrupt = block.clone();
-        corrupt[at] ^= 1;
+        corrupt[offset] ^= 1;
         assert_eq!(
-            open(&corrupt),
-            Err(if at < BLOCK_HEADER_LEN { FormatError::CorruptHeader } else { FormatError::CorruptBlock }),
-            "byte {at}"
+            decode_block(&corrupt),
+            Err(if offset < BLOCK_HEADER_LEN { FormatError::CorruptHeader } else { FormatError::CorruptBlock }),
+            "byte {offset}"
         );
     }
 }
 
 #[test]
 fn merge_step_returns_all_backups_with_the_smallest_key() {
-    let at = |bucket, key: &'static str| KeyPosition { namespace: "a".into(), bucket: Bucket(bucket), key: key.into() };
-    let (first, second) = (at(1, "z"), at(2, "a"));
+    let position =
+        |bucket, key: &'static str| KeyPosition { namespace: "a".into(), bucket: Bucket(bucket), key: key.into() };
+    let (first, second) = (position(1, "z"), position(2, "a"));
     assert_eq!(merge_step(&[Some(&second), Some(&first), None, Some(&first)]), [1, 3]);
     assert_eq!(merge_step(&[Some(&second), None]), [0]);
     assert!(merge_step(&[None, None]).is_empty() && merge_step(&[]).is_empty());
@@ -118,23 +119,23 @@ fn resume_point_includes_earlier_keys() {
 proptest! {
     #[test]
     fn records_survive_a_round_trip(
-        all in prop::collection::vec((prop::collection::vec(any::<u8>(), 1..40), prop::option::of(prop::collection::vec(any::<u8>(), 0..200))), 0..40)
+        entries in prop::collection::vec((prop::collection::vec(any::<u8>(), 1..40), prop::option::of(prop::collection::vec(any::<u8>(), 0..200))), 0..40)
     ) {
-        let all: Vec<Entry> =
-            all.iter().map(|(key, record)| Entry { key: Blob::copy(key), record: record.as_deref().map(Blob::copy) }).collect();
-        let block = encode_block(BlockKind::Records, &postcard::to_stdvec(&all).unwrap());
-        let (kind, plain) = open(&block).unwrap();
-        prop_assert_eq!((kind, decode_entries(&plain).unwrap()), (BlockKind::Records, all));
+        let entries: Vec<Entry> =
+            entries.iter().map(|(key, record)| Entry { key: Blob::copy(key), record: record.as_deref().map(Blob::copy) }).collect();
+        let block = encode_block(BlockKind::Records, &postcard::to_stdvec(&entries).unwrap());
+        let (kind, raw) = decode_block(&block).unwrap();
+        prop_assert_eq!((kind, decode_entries(&raw).unwrap()), (BlockKind::Records, entries));
     }
 
     #[test]
     fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), text in "\\PC{0,200}") {
-        drop(open(&bytes));
+        drop(decode_block(&bytes));
         drop(decode_entries(&bytes.clone().into()));
         drop(Manifest::decode(&bytes));
         drop(Manifest::decode(text.as_bytes()));
         // Also decode arbitrary bytes inside a block with valid checksums.
         let block = encode_block(BlockKind::Records, &bytes);
-        drop(open(&block).map(|(_, plain)| decode_entries(&plain)));
+        drop(decode_block(&block).map(|(_, raw)| decode_entries(&raw)));
     }
 }

@@ -110,7 +110,7 @@ pub(crate) struct BackupSize {
 pub(super) struct DirWriter {
     dir: PathBuf,
     pub(super) manifest: Manifest,
-    open: Option<BlockWriter<BufWriter<File>>>,
+    current: Option<BlockWriter<BufWriter<File>>>,
 }
 
 impl BackupWriter {
@@ -139,11 +139,11 @@ impl BackupWriter {
     pub(super) fn size(&self) -> BackupSize {
         match self {
             Self::Files(files) => {
-                let open = files.open.as_ref().map(BlockWriter::size).unwrap_or_default();
+                let current = files.current.as_ref().map(BlockWriter::size).unwrap_or_default();
                 BackupSize {
-                    keys: files.manifest.keys() + open.keys,
-                    removed: files.manifest.removed() + open.removed,
-                    bytes: files.manifest.bytes() + open.bytes,
+                    keys: files.manifest.keys() + current.keys,
+                    removed: files.manifest.removed() + current.removed,
+                    bytes: files.manifest.bytes() + current.bytes,
                 }
             }
             Self::Stream(Stream(blocks)) => blocks.size(),
@@ -167,7 +167,7 @@ impl BackupWriter {
 impl DirWriter {
     /// Starts or resumes a backup. A data file that was left unfinished is overwritten.
     pub(super) fn new(dir: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
-        let files = Self { dir, manifest, open: None };
+        let files = Self { dir, manifest, current: None };
         files.save()?;
         Ok(files)
     }
@@ -176,7 +176,7 @@ impl DirWriter {
         self.dir.display().to_string()
     }
 
-    fn name(&self) -> String {
+    fn next_file_name(&self) -> String {
         format!("{:06}.dmb", self.manifest.files.len() + 1)
     }
 
@@ -185,16 +185,16 @@ impl DirWriter {
     }
 
     fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
-        if self.open.is_none() {
+        if self.current.is_none() {
             let mut options = OpenOptions::new();
             let file = options.write(true).create(true).truncate(true).mode(0o600).open(self.temp_path())?;
-            self.open = Some(BlockWriter::begin(BufWriter::new(file), &self.manifest.metadata)?);
+            self.current = Some(BlockWriter::begin(BufWriter::new(file), &self.manifest.metadata)?);
         }
-        self.open.as_mut().map_or(Ok(()), |open| open.push(entry))
+        self.current.as_mut().map_or(Ok(()), |current| current.push(entry))
     }
 
     fn is_full(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.bytes >= limits::BACKUP_FILE_BYTES)
+        self.current.as_ref().is_some_and(|current| current.bytes >= limits::BACKUP_FILE_BYTES)
     }
 
     /// Finishes the current data file, and saves `resume` as the point from which to resume.
@@ -205,18 +205,24 @@ impl DirWriter {
     }
 
     fn close(&mut self) -> anyhow::Result<()> {
-        let Some(mut open) = self.open.take() else { return Ok(()) };
-        let name = self.name();
+        let Some(mut current) = self.current.take() else { return Ok(()) };
+        let name = self.next_file_name();
         let path = self.dir.join(&name);
         let mut write = || {
-            open.finish()?;
-            open.output.get_ref().sync_all()?;
+            current.finish()?;
+            current.output.get_ref().sync_all()?;
             fs::rename(self.temp_path(), &path)?;
             Ok::<_, anyhow::Error>(())
         };
         write().with_context(|| format!("failed to write {}", path.display()))?;
-        let EntryCounts { keys, gone } = open.counts;
-        self.manifest.files.push(DataFile { name, bytes: open.bytes, sha256: open.digest.into_hex(), keys, gone });
+        let EntryCounts { keys, gone } = current.counts;
+        self.manifest.files.push(DataFile {
+            name,
+            bytes: current.bytes,
+            sha256: current.digest.into_hex(),
+            keys,
+            gone,
+        });
         Ok(())
     }
 

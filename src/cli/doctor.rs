@@ -73,7 +73,7 @@ async fn examine_all(
         }
         Ok(QueryResult {
             node: member.name.clone(),
-            checkup: result,
+            report: result,
             at_ms: sent_ms.saturating_add(half_rtt_ms),
             uncertainty_ms: half_rtt_ms,
         })
@@ -89,7 +89,7 @@ async fn examine_node(client: &Client, node: &NodeName) -> Result<NodeReport, Cl
 }
 
 fn object(reports: &[QueryResult], findings: &[Finding]) -> Value {
-    let node = |report: &QueryResult| json!({"id": report.node.as_str(), "error": report.checkup.as_ref().err()});
+    let node = |query: &QueryResult| json!({"id": query.node.as_str(), "error": query.report.as_ref().err()});
     json!({
         "healthy": findings.is_empty(),
         "findings": admin::findings(findings),

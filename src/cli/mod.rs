@@ -59,7 +59,7 @@ pub use output::Output;
 
 use crate::common::env::Env;
 use crate::config::node::LogConfig;
-use crate::daemon::{logging, raise_open_files};
+use crate::daemon::{logging, raise_open_file_limit};
 
 /// A leaderless, replicated key-value store with tunable quorums, modelled on Amazon's Dynamo.
 #[derive(Debug, Parser)]
@@ -208,7 +208,7 @@ impl Cli {
     /// Returns a [`Failure`] with the message to print and the exit status.
     pub fn run(self) -> Result<(), Failure> {
         let json = self.json;
-        raise_open_files();
+        raise_open_file_limit();
         let context = Context { env: Env::real(), output: Output::new(json), verbose: self.verbose };
         let result = match self.command {
             Command::Node(args) => args.run(&context),

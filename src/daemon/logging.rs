@@ -51,7 +51,7 @@ pub(crate) fn start_blocking(log: &LogConfig) -> anyhow::Result<()> {
     subscriber.try_init().map_err(|error| anyhow!("failed to start logging: {error}"))
 }
 
-/// Log targets are module paths. These are the paths in earlier releases and the modules that they name now.
+/// Log targets are module paths. Each pair maps a module path of earlier releases to the current path of that module.
 const MOVED_TARGETS: &[(&str, &str)] = &[
     ("admin", "node::admin"),
     ("certs", "net::certs"),

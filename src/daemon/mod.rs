@@ -62,7 +62,7 @@ pub(crate) fn open_file_limit() -> u64 {
 
 /// Raises the soft open file limit towards the hard limit, which is often much higher. The command line calls this once
 /// at startup, and the limit covers both storage files and Redis connections.
-pub(crate) fn raise_open_files() {
+pub(crate) fn raise_open_file_limit() {
     const _: () = assert!(limits::OPEN_FILES >= 2 * limits::REDIS_CONNECTIONS_MAX as u64);
 
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -82,15 +82,15 @@ pub(crate) async fn serve(
     config: &NodeConfig,
     pending_inputs: Option<&Inputs>,
     host: ThisProcess,
-    with_parent: bool,
+    stop_with_parent: bool,
 ) -> anyhow::Result<()> {
     // From here on, a signal shuts the node down gracefully, even during startup.
-    let mut startup = Startup::new(Signals::new(with_parent)?, env);
+    let mut startup = Startup::new(Signals::new(stop_with_parent)?, env);
     let mut hangup = signal(SignalKind::hangup())?;
     // The admin listener has its own task group because it must outlive the node.
     let admin_tasks = env.child();
     let started = start(env, config, pending_inputs, host, &mut startup, &admin_tasks).await;
-    let Started { config, node, renewal, redis_tasks, lock: _lock } = match started {
+    let Started { config, node, cert_reloader, redis_tasks, lock: _lock } = match started {
         Err(error) if error.is::<ShutdownRequested>() => {
             tracing::info!("{error}");
             return Ok(());
@@ -100,12 +100,12 @@ pub(crate) async fn serve(
     notify_systemd(&[NotifyState::Ready, NotifyState::Status(STATUS_READY)]);
 
     let observer = node.observer();
-    let mut conflict = false;
+    let mut name_conflict = false;
     tokio::select! {
         biased;
         reason = startup.signals.shutdown_requested() => tracing::info!("{reason}"),
-        () = node.yielded() => conflict = true,
-        () = renewal.run(&node, &mut hangup, env) => {}
+        () = node.yielded() => name_conflict = true,
+        () = cert_reloader.run(&node, &mut hangup, env) => {}
         () = update_systemd_status(&observer, env) => {}
     }
     let stop_timeout_us =
@@ -117,7 +117,7 @@ pub(crate) async fn serve(
     admin_tasks.shutdown(Duration::ZERO).await;
     closed.context("failed to close the storage engine cleanly")?;
     tracing::info!("node stopped");
-    if conflict {
+    if name_conflict {
         bail!(
             "another process is running as node {} with the same certificate; give this node a unique name",
             config.name
@@ -131,7 +131,7 @@ struct Started {
     /// The configuration that was in effect when startup completed.
     config: NodeConfig,
     node: Node,
-    renewal: CertificateReloader,
+    cert_reloader: CertificateReloader,
     /// The task group of the Redis listener and its connections.
     redis_tasks: Env,
     /// The lock on the data directory. Two processes that shared a node's name and keys would be mistaken for one node.
@@ -162,7 +162,7 @@ async fn start(
     };
 
     let lock = startup.step(async || lock_data_dir(&config.data_dir)).await?;
-    let renewal = CertificateReloader::new(&config.tls);
+    let cert_reloader = CertificateReloader::new(&config.tls);
     let endpoint = startup.step(async || bind(env, config)).await?;
     let redis = startup.step(async || redis::bind(config).await).await?;
     let cluster = discover_cluster(env, config, &endpoint, startup).await?;
@@ -181,7 +181,7 @@ async fn start(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
         version = env!("CARGO_PKG_VERSION"), "node started"
     );
-    Ok(Started { config: config.clone(), node, renewal, redis_tasks, lock })
+    Ok(Started { config: config.clone(), node, cert_reloader, redis_tasks, lock })
 }
 
 /// Reloads the configuration and checks it against the host. Ports are skipped, since this node already holds one.
@@ -245,15 +245,15 @@ async fn discover_cluster(
     endpoint: &Endpoint,
     startup: &mut Startup,
 ) -> anyhow::Result<ClusterInfo> {
-    let founding = Bootstrap::new(&config.data_dir, &config.cluster, &config.name);
+    let bootstrap = Bootstrap::new(&config.data_dir, &config.cluster, &config.name);
     if !config.members.is_empty() {
         let listed = parts::configured_cluster(config);
-        startup.step(async || Ok(founding.save(&listed)?)).await?;
+        startup.step(async || Ok(bootstrap.save(&listed)?)).await?;
         return Ok(listed);
     }
     let seeds: Vec<String> = config.seeds.iter().map(ToString::to_string).collect();
     let (reasons, mut wait_reasons) = tokio::sync::mpsc::channel(1);
-    let discovery = founding.fetch(endpoint, &seeds, env, reasons);
+    let discovery = bootstrap.fetch(endpoint, &seeds, env, reasons);
     tokio::pin!(discovery);
     loop {
         tokio::select! {

@@ -24,13 +24,13 @@ type FileStamp = Option<(u64, SystemTime, u64)>;
 /// Watches a node's TLS files for changes.
 pub(crate) struct CertificateReloader {
     files: TlsFiles,
-    seen: [FileStamp; 3],
+    stamps: [FileStamp; 3],
 }
 
 impl CertificateReloader {
     /// Records the current state of the files. Call this before loading them, so that no change is missed.
     pub(crate) fn new(files: &TlsFiles) -> Self {
-        Self { files: files.clone(), seen: file_stamps(files) }
+        Self { files: files.clone(), stamps: file_stamps(files) }
     }
 
     /// Reloads the certificates whenever they change or SIGHUP arrives. Never returns.
@@ -50,8 +50,8 @@ impl CertificateReloader {
     /// Returns whether a reload was requested or a file has changed since the last check.
     async fn is_due(&mut self, requested: bool, env: &Env) -> bool {
         let files = self.files.clone();
-        let Some(seen) = env.blocking(move || file_stamps(&files)).await else { return false };
-        std::mem::replace(&mut self.seen, seen) != seen || requested
+        let Some(stamps) = env.blocking(move || file_stamps(&files)).await else { return false };
+        std::mem::replace(&mut self.stamps, stamps) != stamps || requested
     }
 
     async fn reload(&mut self, node: &Node, env: &Env) {
@@ -71,7 +71,7 @@ impl CertificateReloader {
             Err(error) => {
                 if matches!(error, RenewError::Busy) {
                     // Forget the recorded state, so that the next check retries the reload.
-                    self.seen = [None; 3];
+                    self.stamps = [None; 3];
                 }
                 tracing::error!(file, %error, "failed to reload certificates; keeping the current ones");
             }
@@ -115,11 +115,11 @@ mod tests {
         });
 
         let env = Env::real();
-        let mut renewal = CertificateReloader::new(&TlsFiles { ca, cert, key });
-        assert!(!renewal.is_due(false, &env).await);
-        assert!(renewal.is_due(true, &env).await, "an explicit request always reloads");
+        let mut reloader = CertificateReloader::new(&TlsFiles { ca, cert, key });
+        assert!(!reloader.is_due(false, &env).await);
+        assert!(reloader.is_due(true, &env).await, "an explicit request always reloads");
         install("..2");
-        assert!(renewal.is_due(false, &env).await);
-        assert!(!renewal.is_due(false, &env).await);
+        assert!(reloader.is_due(false, &env).await);
+        assert!(!reloader.is_due(false, &env).await);
     }
 }

@@ -13,11 +13,11 @@ pub(super) struct Signals {
 
 impl Signals {
     /// Installs the signal handlers. Requires a Tokio runtime.
-    pub(super) fn new(with_parent: bool) -> anyhow::Result<Self> {
+    pub(super) fn new(stop_with_parent: bool) -> anyhow::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            parent: if with_parent { Some(Parent::on_stdin()?) } else { None },
+            parent: if stop_with_parent { Some(Parent::on_stdin()?) } else { None },
         })
     }
 

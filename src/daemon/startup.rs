@@ -115,8 +115,10 @@ fn is_transient(error: &anyhow::Error) -> bool {
         Some(OpenError::File { error, .. }) => return is_transient_io(error),
         _ => {}
     }
-    let keys = error.downcast_ref::<KeysError>().is_some_and(|error| is_transient_io(error.cause()));
-    keys || error.is::<TransientError>() || error.chain().filter_map(|cause| cause.downcast_ref()).any(is_transient_io)
+    let is_transient_keys_error = error.downcast_ref::<KeysError>().is_some_and(|error| is_transient_io(error.cause()));
+    is_transient_keys_error
+        || error.is::<TransientError>()
+        || error.chain().filter_map(|cause| cause.downcast_ref()).any(is_transient_io)
 }
 
 /// Mirrors `/health/ready` in the systemd status after startup. Never returns.
@@ -157,14 +159,14 @@ mod tests {
     async fn only_transient_errors_are_retried() {
         let mut startup = Startup::new(Signals::new(false).unwrap(), &Env::real());
         let mut attempts = 0;
-        let later = startup.step(async || {
+        let transient = startup.step(async || {
             attempts += 1;
             if attempts < 5 { Err(io::Error::from(io::ErrorKind::StorageFull).into()) } else { Ok(attempts) }
         });
-        assert_eq!(later.await.unwrap(), 5);
+        assert_eq!(transient.await.unwrap(), 5);
         assert_eq!(startup.wait_reason, None);
-        let refused = startup.step(async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied).into()));
-        assert!(refused.await.is_err());
+        let denied = startup.step(async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied).into()));
+        assert!(denied.await.is_err());
     }
 
     #[test]

@@ -7,10 +7,10 @@ use crate::doctor::{Finding, Kind, QueryResult, Severity, clocks, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::CertificateExpiry;
 
-/// The earliest that an upcoming expiry is reported, in seconds before it.
+/// An upcoming expiry is reported at most this many seconds in advance.
 const EXPIRES_SOON_S: i64 = 14 * 86_400;
 /// The remaining validity below which the finding is critical, in seconds.
-const URGENT_S: i64 = 2 * 86_400;
+const CRITICAL_S: i64 = 2 * 86_400;
 
 /// Returns the time by which a certificate should have been renewed. All times are in seconds since the Unix epoch.
 ///
@@ -21,17 +21,17 @@ pub fn renewal_deadline(not_before_s: i64, not_after_s: i64) -> i64 {
     not_after_s.saturating_sub((validity_s / 4).clamp(0, EXPIRES_SOON_S))
 }
 
-pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
+pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     // The caller's clock may be wrong, so correct it by the median offset of the nodes.
-    let median_offset = clocks::median(&clocks::offsets(reports));
+    let median_offset = clocks::median(&clocks::offsets(queries));
     let mut expiring: BTreeMap<&CertificateExpiry, (Vec<&NodeName>, i64)> = BTreeMap::new();
-    for (report, checkup) in responders(reports) {
-        let now_s = i64::try_from(report.at_ms).unwrap_or(i64::MAX).saturating_add(median_offset) / 1_000;
-        for certificate in &checkup.certificates {
+    for (query, report) in responders(queries) {
+        let now_s = i64::try_from(query.at_ms).unwrap_or(i64::MAX).saturating_add(median_offset) / 1_000;
+        for certificate in &report.certificates {
             let remaining_s = certificate.ends_s.saturating_sub(now_s);
             // The node selected these certificates by its own clock, so check them against the corrected time.
             if remaining_s < EXPIRES_SOON_S {
-                expiring.entry(certificate).or_insert((Vec::new(), remaining_s)).0.push(&report.node);
+                expiring.entry(certificate).or_insert((Vec::new(), remaining_s)).0.push(&query.node);
             }
         }
     }
@@ -56,7 +56,7 @@ fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], remaining_s: i6
     };
     Finding {
         kind: Kind::CertificateExpiry,
-        severity: if remaining_s < URGENT_S { Severity::Critical } else { Severity::Warning },
+        severity: if remaining_s < CRITICAL_S { Severity::Critical } else { Severity::Warning },
         nodes: nodes.iter().map(|node| (*node).clone()).collect(),
         summary,
         evidence: match remaining_s < 0 {

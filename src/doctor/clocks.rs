@@ -20,12 +20,12 @@ fn describe_offset(offset_ms: i64) -> String {
 }
 
 /// Returns each node's clock offset from the caller's clock and the uncertainty of that offset, in milliseconds.
-pub(super) fn offsets(reports: &[QueryResult]) -> Vec<(&NodeName, i64, i64)> {
+pub(super) fn offsets(queries: &[QueryResult]) -> Vec<(&NodeName, i64, i64)> {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-    let offset = |(report, checkup): (&'_ QueryResult, &'_ crate::wire::examine::NodeReport)| {
-        signed(checkup.wall_ms).saturating_sub(signed(report.at_ms))
+    let offset = |(query, report): (&'_ QueryResult, &'_ crate::wire::examine::NodeReport)| {
+        signed(report.wall_ms).saturating_sub(signed(query.at_ms))
     };
-    responders(reports).map(|pair| (&pair.0.node, offset(pair), signed(pair.0.uncertainty_ms))).collect()
+    responders(queries).map(|pair| (&pair.0.node, offset(pair), signed(pair.0.uncertainty_ms))).collect()
 }
 
 /// Returns the median offset from the caller's clock, which serves as the cluster's reference time.
@@ -35,8 +35,8 @@ pub(super) fn median(offsets: &[(&NodeName, i64, i64)]) -> i64 {
     sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0)
 }
 
-pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
-    let offsets = offsets(reports);
+pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
+    let offsets = offsets(queries);
     let remedy = |clocks: &str| format!("synchronize {clocks} with an NTP service such as chrony");
     if let [(first_node, first, uncertainty), (other, second, other_uncertainty)] = offsets[..] {
         let skew = first.saturating_sub(second);
@@ -56,13 +56,17 @@ pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
     }
     let median_offset = median(&offsets);
     let wrong = |(node, offset, uncertainty): &(&NodeName, i64, i64)| {
-        let off = offset.saturating_sub(median_offset);
-        (off.abs() > SKEW_WARNING_MS + uncertainty).then(|| Finding {
+        let deviation = offset.saturating_sub(median_offset);
+        (deviation.abs() > SKEW_WARNING_MS + uncertainty).then(|| Finding {
             kind: Kind::ClockSkew,
-            severity: severity(off),
+            severity: severity(deviation),
             nodes: vec![(*node).clone()],
             summary: format!("the clock of {node} is wrong"),
-            evidence: format!("it is {} the majority ({})", describe_offset(off), agreeing(&offsets, median_offset)),
+            evidence: format!(
+                "it is {} the majority ({})",
+                describe_offset(deviation),
+                agreeing(&offsets, median_offset)
+            ),
             remedy: remedy("the clock"),
         })
     };

@@ -15,15 +15,15 @@ pub(super) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeName>) -> String
 
 /// Like `names`, for arbitrary strings.
 pub(super) fn list(items: impl IntoIterator<Item = String>) -> String {
-    let mut all: Vec<String> = items.into_iter().collect();
-    if all.len() > NAMES_MAX + 1 {
-        let more = all.len() - NAMES_MAX;
-        all.truncate(NAMES_MAX);
-        all.push(format!("{more} more"));
+    let mut items_shown: Vec<String> = items.into_iter().collect();
+    if items_shown.len() > NAMES_MAX + 1 {
+        let more = items_shown.len() - NAMES_MAX;
+        items_shown.truncate(NAMES_MAX);
+        items_shown.push(format!("{more} more"));
     }
-    match all.pop() {
-        Some(last) if all.is_empty() => last,
-        Some(last) => format!("{} and {last}", all.join(", ")),
+    match items_shown.pop() {
+        Some(last) if items_shown.is_empty() => last,
+        Some(last) => format!("{} and {last}", items_shown.join(", ")),
         None => String::new(),
     }
 }

@@ -6,7 +6,7 @@ use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
 
-/// The number of recent losses at which a member counts as flapping.
+/// The number of times in the last 30 minutes that a peer must lose contact with a member for it to count as flapping.
 const FLAP_THRESHOLD: u32 = 3;
 /// The time a peer must be unreachable before it is reported. Reconnecting after a restart takes a moment.
 pub(super) const UNREACHABLE_MS: u64 = 10_000;
@@ -20,20 +20,21 @@ struct Observations<'a> {
 }
 
 impl<'a> Observations<'a> {
-    fn new(node: &NodeName, reports: &'a [QueryResult]) -> Self {
-        let others = || responders(reports).filter(|(report, _)| report.node != *node);
-        let observation = |(report, checkup): (&'a QueryResult, &'a NodeReport)| {
-            Some((&report.node, checkup.peers.iter().find(|peer| peer.name == *node)?))
+    fn new(node: &NodeName, queries: &'a [QueryResult]) -> Self {
+        let others = || responders(queries).filter(|(query, _)| query.node != *node);
+        let observation = |(query, report): (&'a QueryResult, &'a NodeReport)| {
+            Some((&query.node, report.peers.iter().find(|peer| peer.name == *node)?))
         };
         Self { others: others().count(), observers: others().filter_map(observation).collect() }
     }
 
-    fn gone(&self) -> Vec<(&'a NodeName, &'a PeerReport)> {
-        let gone = |observation: &PeerReport| matches!(observation.state, MemberState::Failed | MemberState::Left);
-        self.observers.iter().copied().filter(|(_, observation)| gone(observation)).collect()
+    fn down_or_left(&self) -> Vec<(&'a NodeName, &'a PeerReport)> {
+        let down_or_left =
+            |observation: &PeerReport| matches!(observation.state, MemberState::Failed | MemberState::Left);
+        self.observers.iter().copied().filter(|(_, observation)| down_or_left(observation)).collect()
     }
 
-    fn unreached(&self) -> Vec<(&'a NodeName, &'a ConnectFailure)> {
+    fn connect_failures(&self) -> Vec<(&'a NodeName, &'a ConnectFailure)> {
         self.observers
             .iter()
             .filter_map(|(observer, observation)| Some((*observer, observation.unreached.as_ref()?)))
@@ -54,25 +55,25 @@ impl<'a> Observations<'a> {
 }
 
 /// Finds members that are down, that no peer can reach, or that only the caller failed to query.
-pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
-    reports.iter().filter_map(|report| diagnose_member(report, reports)).collect()
+pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
+    queries.iter().filter_map(|query| diagnose_member(query, queries)).collect()
 }
 
-fn diagnose_member(report: &QueryResult, reports: &[QueryResult]) -> Option<Finding> {
-    let node = &report.node;
-    let observations = Observations::new(&report.node, reports);
-    let gone = observations.gone();
-    let unreached = observations.unreached();
+fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Finding> {
+    let node = &query.node;
+    let observations = Observations::new(&query.node, queries);
+    let down_or_left = observations.down_or_left();
+    let connect_failures = observations.connect_failures();
     // Require a strict majority: if only half of the others see a failure, they may be the partitioned side.
-    if report.checkup.is_err() && 2 * gone.len() > observations.others {
-        return Some(down(node, &gone, &unreached));
+    if query.report.is_err() && 2 * down_or_left.len() > observations.others {
+        return Some(down(node, &down_or_left, &connect_failures));
     }
     // If only two nodes responded, either of them could be the one that is cut off.
-    if observations.is_cut_off() && (observations.others > 1 || report.checkup.is_err()) {
-        return Some(address_unreachable(node, &unreached));
+    if observations.is_cut_off() && (observations.others > 1 || query.report.is_err()) {
+        return Some(address_unreachable(node, &connect_failures));
     }
-    let reason = report.checkup.as_ref().err()?;
-    let evidence = match observations.others - unreached.len() {
+    let reason = query.report.as_ref().err()?;
+    let evidence = match observations.others - connect_failures.len() {
         0 => reason.clone(),
         others => format!("{reason}; {others} of the other members {} connected to it", verb(others, "is", "are")),
     };
@@ -89,15 +90,19 @@ fn diagnose_member(report: &QueryResult, reports: &[QueryResult]) -> Option<Find
     })
 }
 
-fn down(node: &NodeName, gone: &[(&NodeName, &PeerReport)], unreached: &[(&NodeName, &ConnectFailure)]) -> Finding {
-    let since = duration(gone.iter().map(|(_, observation)| observation.since_ms).max().unwrap_or(0));
-    let observers = names(gone.iter().map(|(observers, _)| *observers));
-    let graceful = gone.iter().all(|(_, observation)| observation.state == MemberState::Left);
+fn down(
+    node: &NodeName,
+    down_or_left: &[(&NodeName, &PeerReport)],
+    connect_failures: &[(&NodeName, &ConnectFailure)],
+) -> Finding {
+    let since = duration(down_or_left.iter().map(|(_, observation)| observation.since_ms).max().unwrap_or(0));
+    let observers = names(down_or_left.iter().map(|(observers, _)| *observers));
+    let graceful = down_or_left.iter().all(|(_, observation)| observation.state == MemberState::Left);
     let mut evidence = match graceful {
         true => format!("it notified {observers} of its shutdown {since} ago"),
-        false => format!("{observers} {} considered it down for {since}", verb(gone.len(), "has", "have")),
+        false => format!("{observers} {} considered it down for {since}", verb(down_or_left.len(), "has", "have")),
     };
-    if let Some((_, unreached)) = unreached.first() {
+    if let Some((_, unreached)) = connect_failures.first() {
         evidence.push_str(&format!("; connections to its address {} fail ({})", unreached.address, unreached.why));
     }
     Finding {
@@ -113,10 +118,10 @@ fn down(node: &NodeName, gone: &[(&NodeName, &PeerReport)], unreached: &[(&NodeN
     }
 }
 
-fn address_unreachable(node: &NodeName, unreached: &[(&NodeName, &ConnectFailure)]) -> Finding {
-    let (_, first) = unreached[0];
-    let observers = names(unreached.iter().map(|(observers, _)| *observers));
-    let longest = unreached.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
+fn address_unreachable(node: &NodeName, connect_failures: &[(&NodeName, &ConnectFailure)]) -> Finding {
+    let (_, first) = connect_failures[0];
+    let observers = names(connect_failures.iter().map(|(observers, _)| *observers));
+    let longest = connect_failures.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
     Finding {
         kind: Kind::AddressUnreachable,
         severity: Severity::Critical,
@@ -127,20 +132,21 @@ fn address_unreachable(node: &NodeName, unreached: &[(&NodeName, &ConnectFailure
     }
 }
 
-/// Finds flapping members. Members in `diagnose_member` are skipped because they already have a finding.
-pub(super) fn flapping(reports: &[QueryResult], lost: &[NodeName]) -> Vec<Finding> {
-    let flaps = |report: &QueryResult| {
-        let node = &report.node;
-        let observations = Observations::new(&report.node, reports);
-        let (by, observation) = observations.observers.iter().max_by_key(|(_, observation)| observation.losses)?;
-        let uptime = report.checkup.as_ref().map_or(0, |checkup| checkup.uptime_s);
-        (observation.losses >= FLAP_THRESHOLD && !lost.contains(node)).then(|| Finding {
+/// Finds flapping members. Members in `diagnosed` are skipped because they already have a finding.
+pub(super) fn flapping(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Finding> {
+    let flaps = |query: &QueryResult| {
+        let node = &query.node;
+        let observations = Observations::new(&query.node, queries);
+        let (observer, observation) =
+            observations.observers.iter().max_by_key(|(_, observation)| observation.losses)?;
+        let uptime = query.report.as_ref().map_or(0, |report| report.uptime_s);
+        (observation.losses >= FLAP_THRESHOLD && !diagnosed.contains(node)).then(|| Finding {
             kind: Kind::MemberFlaps,
             severity: Severity::Warning,
             nodes: vec![node.clone()],
             summary: format!("{node} is flapping"),
             evidence: format!(
-                "{by} lost contact with it {} times in the last 30 minutes; its uptime is {}",
+                "{observer} lost contact with it {} times in the last 30 minutes; its uptime is {}",
                 observation.losses,
                 duration(uptime * 1_000)
             ),
@@ -149,19 +155,19 @@ pub(super) fn flapping(reports: &[QueryResult], lost: &[NodeName]) -> Vec<Findin
                 .to_owned(),
         })
     };
-    reports.iter().filter_map(flaps).collect()
+    queries.iter().filter_map(flaps).collect()
 }
 
 /// Finds members that are not ready, except those in `explained`, which already have a critical finding.
-pub(super) fn not_ready(reports: &[QueryResult], explained: &[NodeName]) -> Vec<Finding> {
-    let unready = responders(reports)
-        .filter(|(report, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&report.node));
-    let finding = |(report, checkup): (&QueryResult, &NodeReport)| Finding {
+pub(super) fn not_ready(queries: &[QueryResult], explained: &[NodeName]) -> Vec<Finding> {
+    let unready =
+        responders(queries).filter(|(query, report)| !report.not_ready.is_empty() && !explained.contains(&query.node));
+    let finding = |(query, report): (&QueryResult, &NodeReport)| Finding {
         kind: Kind::NotReady,
         severity: Severity::Critical,
-        nodes: vec![report.node.clone()],
-        summary: format!("{} is not ready", report.node),
-        evidence: checkup.not_ready.join("; "),
+        nodes: vec![query.node.clone()],
+        summary: format!("{} is not ready", query.node),
+        evidence: report.not_ready.join("; "),
         remedy: "the node recovers automatically once the cause is resolved; restart any nodes that it is waiting for"
             .to_owned(),
     };

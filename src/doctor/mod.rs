@@ -28,26 +28,26 @@ pub struct QueryResult {
     /// The node that was queried.
     pub node: NodeName,
     /// The node's report, or the reason why the request failed.
-    pub checkup: Result<NodeReport, String>,
+    pub report: Result<NodeReport, String>,
     /// The caller's wall-clock time when the report was made, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The uncertainty of `at_ms`, in milliseconds.
     pub uncertainty_ms: u64,
 }
 
-/// Returns all findings, worst first. `reports` must hold exactly one entry per member.
-pub fn examine(reports: &[QueryResult]) -> Vec<Finding> {
-    let mut findings = members::find(reports);
-    let lost: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
-    findings.extend(members::flapping(reports, &lost));
-    findings.extend(paths::find(reports, &lost));
-    findings.extend(clocks::find(reports));
-    findings.extend(certificates::find(reports));
-    findings.extend(storage::find(reports));
-    findings.extend(settings::find(reports));
-    findings.extend(replicas::find(reports));
+/// Returns all findings, worst first. `queries` must hold exactly one entry per member.
+pub fn examine(queries: &[QueryResult]) -> Vec<Finding> {
+    let mut findings = members::find(queries);
+    let diagnosed: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
+    findings.extend(members::flapping(queries, &diagnosed));
+    findings.extend(paths::find(queries, &diagnosed));
+    findings.extend(clocks::find(queries));
+    findings.extend(certificates::find(queries));
+    findings.extend(storage::find(queries));
+    findings.extend(settings::find(queries));
+    findings.extend(replicas::find(queries));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
-    findings.extend(members::not_ready(reports, &explained));
+    findings.extend(members::not_ready(queries, &explained));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
     findings
 }
@@ -57,6 +57,6 @@ fn critical(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
 }
 
 /// Iterates over the nodes that responded, with their reports.
-fn responders(reports: &[QueryResult]) -> impl Iterator<Item = (&QueryResult, &NodeReport)> {
-    reports.iter().filter_map(|report| Some((report, report.checkup.as_ref().ok()?)))
+fn responders(queries: &[QueryResult]) -> impl Iterator<Item = (&QueryResult, &NodeReport)> {
+    queries.iter().filter_map(|query| Some((query, query.report.as_ref().ok()?)))
 }

@@ -12,16 +12,16 @@ use crate::wire::gossip::MemberState;
 const INDIRECT_PROBES: u32 = 3;
 const SILENT_MS: u64 = 30_000;
 
-/// Finds blocked paths. Members in `lost` are skipped because they already have a finding.
-pub(super) fn find(reports: &[QueryResult], lost: &[NodeName]) -> Vec<Finding> {
-    let usable: Vec<(&NodeName, &NodeReport)> = responders(reports)
-        .map(|(report, checkup)| (&report.node, checkup))
-        .filter(|(node, _)| !lost.contains(node))
+/// Finds blocked paths. Members in `diagnosed` are skipped because they already have a finding.
+pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Finding> {
+    let usable: Vec<(&NodeName, &NodeReport)> = responders(queries)
+        .map(|(query, report)| (&query.node, report))
+        .filter(|(node, _)| !diagnosed.contains(node))
         .collect();
     let mut findings = Vec::new();
-    for (node, checkup) in &usable {
+    for (node, report) in &usable {
         let unreachable: Vec<(&PeerReport, &ConnectFailure)> =
-            checkup.peers.iter().filter(|peer| !lost.contains(&peer.name)).filter_map(unreached).collect();
+            report.peers.iter().filter(|peer| !diagnosed.contains(&peer.name)).filter_map(persistent_failure).collect();
         let can_reach_node = |peer: &NodeName| {
             let peer_report = usable.iter().find(|(name, _)| *name == peer);
             peer_report.is_some_and(|(_, peer_report)| {
@@ -37,15 +37,16 @@ pub(super) fn find(reports: &[QueryResult], lost: &[NodeName]) -> Vec<Finding> {
         // Both ends observe a two-way block, so report it only for the node with the lower name.
         let two_way: Vec<_> = two_way.into_iter().filter(|(peer, _)| **node < peer.name).collect();
         findings.extend(blocked(node, &two_way, false));
-        findings.extend(gossip_blocked(node, checkup, lost));
+        findings.extend(gossip_blocked(node, report, diagnosed));
     }
     findings
 }
 
-fn unreached(peer: &PeerReport) -> Option<(&PeerReport, &ConnectFailure)> {
-    let unreached = peer.unreached.as_ref().filter(|unreached| unreached.for_ms >= UNREACHABLE_MS)?;
+fn persistent_failure(peer: &PeerReport) -> Option<(&PeerReport, &ConnectFailure)> {
+    let persistent_failure =
+        peer.unreached.as_ref().filter(|persistent_failure| persistent_failure.for_ms >= UNREACHABLE_MS)?;
     let is_alive = matches!(peer.state, MemberState::Alive | MemberState::Suspect);
-    is_alive.then_some((peer, unreached))
+    is_alive.then_some((peer, persistent_failure))
 }
 
 fn blocked(node: &NodeName, unreachable: &[(&PeerReport, &ConnectFailure)], one_way: bool) -> Option<Finding> {
@@ -72,24 +73,24 @@ fn blocked(node: &NodeName, unreachable: &[(&PeerReport, &ConnectFailure)], one_
 }
 
 /// Reports the members whose gossip datagrams do not reach `node`.
-fn gossip_blocked(node: &NodeName, checkup: &NodeReport, lost: &[NodeName]) -> Option<Finding> {
-    let unheard = |peer: &&PeerReport| {
-        let alive = peer.state == MemberState::Alive && !lost.contains(&peer.name);
+fn gossip_blocked(node: &NodeName, report: &NodeReport, diagnosed: &[NodeName]) -> Option<Finding> {
+    let is_silent = |peer: &&PeerReport| {
+        let alive = peer.state == MemberState::Alive && !diagnosed.contains(&peer.name);
         alive && peer.detours >= INDIRECT_PROBES && peer.silent_ms >= SILENT_MS
     };
-    let unheard: Vec<&PeerReport> = checkup.peers.iter().filter(unheard).collect();
-    let longest = unheard.iter().map(|peer| peer.silent_ms).max()?;
-    let peers = names(unheard.iter().map(|peer| &peer.name));
+    let silent_peers: Vec<&PeerReport> = report.peers.iter().filter(is_silent).collect();
+    let longest = silent_peers.iter().map(|peer| peer.silent_ms).max()?;
+    let peers = names(silent_peers.iter().map(|peer| &peer.name));
     Some(Finding {
         kind: Kind::PortBlocked,
         severity: Severity::Warning,
-        nodes: std::iter::once(node).chain(unheard.iter().map(|peer| &peer.name)).cloned().collect(),
+        nodes: std::iter::once(node).chain(silent_peers.iter().map(|peer| &peer.name)).cloned().collect(),
         summary: format!("gossip from {peers} does not reach {node}"),
         evidence: format!(
             "no datagram from them has arrived at {} for {}; only indirect probes from {node} succeed",
-            checkup.gossip,
+            report.gossip,
             duration(longest)
         ),
-        remedy: format!("open the UDP port of {} for {peers} in all firewalls between them", checkup.gossip),
+        remedy: format!("open the UDP port of {} for {peers} in all firewalls between them", report.gossip),
     })
 }

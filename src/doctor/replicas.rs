@@ -6,27 +6,27 @@ use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{NodeReport, SiblingWarning};
 
-pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
+pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (_, checkup) in responders(reports) {
-        findings.extend(rejected_records(checkup));
-        findings.extend(stuck(checkup));
-        findings.extend(checkup.siblings.as_ref().map(|crowd| too_many_siblings(&checkup.node, crowd)));
+    for (_, report) in responders(queries) {
+        findings.extend(rejected_records(report));
+        findings.extend(failing_repairs(report));
+        findings.extend(report.siblings.as_ref().map(|warning| too_many_siblings(&report.node, warning)));
     }
-    findings.extend(blocked_tombstones(reports));
+    findings.extend(blocked_tombstones(queries));
     findings
 }
 
 /// Returns one finding for all nodes, because garbage collection stops for the whole cluster at once.
-fn blocked_tombstones(reports: &[QueryResult]) -> Option<Finding> {
+fn blocked_tombstones(queries: &[QueryResult]) -> Option<Finding> {
     let blocked: Vec<&NodeReport> =
-        responders(reports).map(|(_, checkup)| checkup).filter(|checkup| checkup.gc.blocked.is_some()).collect();
+        responders(queries).map(|(_, report)| report).filter(|report| report.gc.blocked.is_some()).collect();
     let reason = blocked.first()?.gc.blocked.as_ref()?;
-    let counts = list(blocked.iter().map(|checkup| format!("{} on {}", checkup.gc.tombstones, checkup.node)));
+    let counts = list(blocked.iter().map(|report| format!("{} on {}", report.gc.tombstones, report.node)));
     Some(Finding {
         kind: Kind::TombstonesBlocked,
         severity: Severity::Warning,
-        nodes: blocked.iter().map(|checkup| checkup.node.clone()).collect(),
+        nodes: blocked.iter().map(|report| report.node.clone()).collect(),
         summary: format!("tombstones cannot be removed: {reason}"),
         evidence: format!("deleted and expired keys that still use memory and disk space: {counts}"),
         remedy: "garbage collection needs every member: start, upgrade or remove the member that blocks it, or run \
@@ -39,8 +39,8 @@ fn partitions(counts: &[(NodeName, u64)]) -> String {
     list(counts.iter().map(|(peer, count)| format!("{count} with {peer}")))
 }
 
-fn divergence(checkup: &NodeReport, counts: &[(NodeName, u64)], evidence: String, remedy: &str) -> Option<Finding> {
-    let node = &checkup.node;
+fn divergence(report: &NodeReport, counts: &[(NodeName, u64)], evidence: String, remedy: &str) -> Option<Finding> {
+    let node = &report.node;
     let peers = counts.iter().map(|(peer, _)| peer);
     (!counts.is_empty()).then(|| Finding {
         kind: Kind::ReplicasDiffer,
@@ -52,27 +52,27 @@ fn divergence(checkup: &NodeReport, counts: &[(NodeName, u64)], evidence: String
     })
 }
 
-fn rejected_records(checkup: &NodeReport) -> Option<Finding> {
-    let counts = &checkup.repair.refused;
+fn rejected_records(report: &NodeReport) -> Option<Finding> {
+    let counts = &report.repair.refused;
     let evidence = format!("partitions in which one replica rejects the other's records: {}", partitions(counts));
     let remedy =
         "search the first node's log for `replicas differ`; an older release may not support the record format";
-    divergence(checkup, counts, evidence, remedy)
+    divergence(report, counts, evidence, remedy)
 }
 
-fn stuck(checkup: &NodeReport) -> Option<Finding> {
+fn failing_repairs(report: &NodeReport) -> Option<Finding> {
     // Skip peers with rejected records: `rejected_records` already reports them with a more specific cause.
-    let refused = &checkup.repair.refused;
-    let is_new = |(peer, _): &&(NodeName, u64)| !refused.iter().any(|(name, _)| name == peer);
-    let counts: Vec<(NodeName, u64)> = checkup.repair.stuck.iter().filter(is_new).cloned().collect();
+    let rejected = &report.repair.refused;
+    let is_new = |(peer, _): &&(NodeName, u64)| !rejected.iter().any(|(name, _)| name == peer);
+    let counts: Vec<(NodeName, u64)> = report.repair.stuck.iter().filter(is_new).cloned().collect();
     let evidence = format!("partitions in which anti-entropy fails repeatedly: {}", partitions(&counts));
     let remedy =
         "run `dynamomini repair` to compare them now and see the error; under full load, anti-entropy is postponed";
-    divergence(checkup, &counts, evidence, remedy)
+    divergence(report, &counts, evidence, remedy)
 }
 
-fn too_many_siblings(node: &NodeName, crowd: &SiblingWarning) -> Finding {
-    let SiblingWarning { namespace, siblings, ago_ms } = crowd;
+fn too_many_siblings(node: &NodeName, warning: &SiblingWarning) -> Finding {
+    let SiblingWarning { namespace, siblings, ago_ms } = warning;
     Finding {
         kind: Kind::TooManySiblings,
         severity: Severity::Warning,

@@ -9,28 +9,28 @@ use crate::model::types::NodeName;
 /// The value shown for a node that does not have a setting.
 const MISSING: &str = "not set";
 
-pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
+pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     let all_names: BTreeSet<&str> =
-        responders(reports).flat_map(|(_, checkup)| checkup.settings.iter().map(|(name, _)| name.as_str())).collect();
-    let mut findings: Vec<Finding> = all_names.into_iter().filter_map(|name| differs(name, reports)).collect();
-    findings.extend(responders(reports).filter(|(_, checkup)| !checkup.overruled.is_empty()).map(
-        |(report, checkup)| Finding {
+        responders(queries).flat_map(|(_, report)| report.settings.iter().map(|(name, _)| name.as_str())).collect();
+    let mut findings: Vec<Finding> = all_names.into_iter().filter_map(|name| differs(name, queries)).collect();
+    findings.extend(responders(queries).filter(|(_, report)| !report.overruled.is_empty()).map(|(query, report)| {
+        Finding {
             kind: Kind::SettingsDiffer,
             severity: Severity::Warning,
-            nodes: vec![report.node.clone()],
-            summary: format!("the configuration of {} differs from the cluster's settings", report.node),
-            evidence: checkup.overruled.join("; "),
+            nodes: vec![query.node.clone()],
+            summary: format!("the configuration of {} differs from the cluster's settings", query.node),
+            evidence: report.overruled.join("; "),
             remedy: "update the configuration to match the cluster".to_owned(),
-        },
-    ));
+        }
+    }));
     findings
 }
 
-fn differs(name: &str, reports: &[QueryResult]) -> Option<Finding> {
+fn differs(name: &str, queries: &[QueryResult]) -> Option<Finding> {
     let mut values: BTreeMap<&str, Vec<&NodeName>> = BTreeMap::new();
-    for (report, checkup) in responders(reports) {
-        let own = checkup.settings.iter().find(|(own, _)| own == name).map_or(MISSING, |(_, value)| value);
-        values.entry(own).or_default().push(&report.node);
+    for (query, report) in responders(queries) {
+        let own = report.settings.iter().find(|(own, _)| own == name).map_or(MISSING, |(_, value)| value);
+        values.entry(own).or_default().push(&query.node);
     }
     let majority = *values.iter().max_by_key(|(_, nodes)| nodes.len())?.0;
     let others: Vec<&NodeName> =

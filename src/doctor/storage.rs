@@ -6,17 +6,17 @@ use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.
-const FREE_LOW: u64 = 10;
-const FREE_URGENT: u64 = 3;
+const FREE_PERCENT_WARNING: u64 = 10;
+const FREE_PERCENT_CRITICAL: u64 = 3;
 /// The percentage of the open file limit above which usage is reported.
-const FILES_HIGH: u64 = 80;
+const OPEN_FILES_PERCENT_WARNING: u64 = 80;
 
-pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
-    responders(reports).flat_map(|(_, checkup)| check_node(checkup)).collect()
+pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
+    responders(queries).flat_map(|(_, report)| check_node(report)).collect()
 }
 
-fn check_node(checkup: &NodeReport) -> Vec<Finding> {
-    let node = &checkup.node;
+fn check_node(report: &NodeReport) -> Vec<Finding> {
+    let node = &report.node;
     let finding = |kind, severity, summary: String, evidence: String, remedy: String| Finding {
         kind,
         severity,
@@ -25,7 +25,7 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
         evidence,
         remedy,
     };
-    let StorageState { health, why: reason, damaged, risks, .. } = &checkup.storage;
+    let StorageState { health, why: reason, damaged, risks, .. } = &report.storage;
     let mut findings = Vec::new();
     if let Some((kind, severity, condition, remedy)) = classify_health(health) {
         findings.push(finding(
@@ -58,7 +58,7 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
         };
         findings.push(finding(kind, severity, summary, evidence.unwrap_or(risk).to_owned(), remedy.clone()));
     }
-    if let Some((severity, space)) = checkup.disk.and_then(low_space) {
+    if let Some((severity, space)) = report.disk.and_then(low_space) {
         let evidence =
             format!("{} of {} are free on the data directory's file system", bytes(space.free), bytes(space.total));
         let remedy =
@@ -71,7 +71,7 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
             remedy.to_owned(),
         ));
     }
-    if let Some(files) = checkup.files.filter(is_near_limit) {
+    if let Some(files) = report.files.filter(is_near_limit) {
         let evidence = format!("{} files are open, and the limit is {}", files.open, files.most);
         let remedy = format!(
             "raise the limit to {} with LimitNOFILE in systemd, or with `ulimit -Hn` before starting the node",
@@ -86,20 +86,20 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
 /// Maps a storage health state to a finding's kind, severity, description and remedy. `None` means no finding.
 fn classify_health(health: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
     let kind = Kind::StorageUnhealthy;
-    let urgent = Severity::Critical;
+    let critical = Severity::Critical;
     match health {
         "down" => {
-            Some((kind, urgent, "is down", "check the node's log; fallback nodes take its writes until it recovers"))
+            Some((kind, critical, "is down", "check the node's log; fallback nodes take its writes until it recovers"))
         }
         "read-only" => Some((
             kind,
-            urgent,
+            critical,
             "rejects writes",
             "free up space on its disk or in its Redis server; writes resume automatically",
         )),
         "losing-data" => Some((
             Kind::RedisLosesData,
-            urgent,
+            critical,
             "is losing data",
             "correct the setting shown above; no restart is needed",
         )),
@@ -114,8 +114,8 @@ fn classify_health(health: &str) -> Option<(Kind, Severity, &'static str, &'stat
 }
 
 fn low_space(space: DiskSpace) -> Option<(Severity, DiskSpace)> {
-    let free = |percent: u64| u128::from(space.free) * 100 < u128::from(space.total) * u128::from(percent);
-    match (free(FREE_URGENT), free(FREE_LOW)) {
+    let is_below = |percent: u64| u128::from(space.free) * 100 < u128::from(space.total) * u128::from(percent);
+    match (is_below(FREE_PERCENT_CRITICAL), is_below(FREE_PERCENT_WARNING)) {
         (true, _) => Some((Severity::Critical, space)),
         (false, true) => Some((Severity::Warning, space)),
         (false, false) => None,
@@ -124,5 +124,5 @@ fn low_space(space: DiskSpace) -> Option<(Severity, DiskSpace)> {
 
 fn is_near_limit(files: &OpenFiles) -> bool {
     files.most < limits::OPEN_FILES_MIN
-        || u128::from(files.open) * 100 > u128::from(files.most) * u128::from(FILES_HIGH)
+        || u128::from(files.open) * 100 > u128::from(files.most) * u128::from(OPEN_FILES_PERCENT_WARNING)
 }

@@ -23,7 +23,7 @@ fn certificate(subject: &str, own: bool, days: i64) -> CertificateExpiry {
 
 fn healthy(node: &str) -> QueryResult {
     let storage = StorageState { engine: "embedded".to_owned(), health: "ok".to_owned(), ..StorageState::default() };
-    let checkup = NodeReport {
+    let report = NodeReport {
         node: name(node),
         version: "0.1.0".to_owned(),
         quic: format!("{node}:7400"),
@@ -44,23 +44,23 @@ fn healthy(node: &str) -> QueryResult {
         tasks: Vec::new(),
         gc: GcReport::default(),
     };
-    QueryResult { node: name(node), checkup: Ok(checkup), at_ms: NOW_MS, uncertainty_ms: 3 }
+    QueryResult { node: name(node), report: Ok(report), at_ms: NOW_MS, uncertainty_ms: 3 }
 }
 
 /// Examines a healthy three-node cluster after applying `change` to its reports.
 fn examine_with(change: impl FnOnce(&mut [QueryResult])) -> Vec<Finding> {
-    let mut reports = ["n1", "n2", "n3"].map(healthy);
-    change(&mut reports);
-    examine(&reports)
+    let mut queries = ["n1", "n2", "n3"].map(healthy);
+    change(&mut queries);
+    examine(&queries)
 }
 
 /// Like `examine_with`, but changes only the first node's report and expects exactly one finding.
 fn single_finding(change: impl FnOnce(&mut NodeReport)) -> Finding {
-    only(examine_with(|reports| change(checkup(&mut reports[0]))))
+    only(examine_with(|queries| change(report(&mut queries[0]))))
 }
 
-fn checkup(report: &mut QueryResult) -> &mut NodeReport {
-    report.checkup.as_mut().unwrap()
+fn report(query: &mut QueryResult) -> &mut NodeReport {
+    query.report.as_mut().unwrap()
 }
 
 fn only(mut findings: Vec<Finding>) -> Finding {
@@ -107,9 +107,9 @@ fn a_healthy_cluster_has_no_findings() {
 
 #[test]
 fn down_member() {
-    let finding = only(examine_with(|reports| {
-        reports[2].checkup = Err("no response".to_owned());
-        (0..2).for_each(|at| checkup(&mut reports[at]).peers.push(unreached("n3", MemberState::Failed)));
+    let finding = only(examine_with(|queries| {
+        queries[2].report = Err("no response".to_owned());
+        (0..2).for_each(|index| report(&mut queries[index]).peers.push(unreached("n3", MemberState::Failed)));
     }));
     let fragments = ["n1 and n2 have considered it down for 1m 0s", "n3:7400 fail (timed out)", "cluster replace n3"];
     assert_finding(&finding, Kind::MemberDown, Severity::Critical, &["n3"], &fragments);
@@ -117,9 +117,9 @@ fn down_member() {
 
 #[test]
 fn stopped_member() {
-    let finding = only(examine_with(|reports| {
-        reports[2].checkup = Err("no response".to_owned());
-        (0..2).for_each(|at| checkup(&mut reports[at]).peers.push(unreached("n3", MemberState::Left)));
+    let finding = only(examine_with(|queries| {
+        queries[2].report = Err("no response".to_owned());
+        (0..2).for_each(|index| report(&mut queries[index]).peers.push(unreached("n3", MemberState::Left)));
     }));
     assert_finding(
         &finding,
@@ -134,11 +134,11 @@ fn stopped_member() {
 fn alive_member_with_unreachable_address() {
     // The finding is the same whether or not the caller could query the node.
     for failure in [None, Some("no response".to_owned())] {
-        let finding = only(examine_with(|reports| {
+        let finding = only(examine_with(|queries| {
             if let Some(error) = failure {
-                reports[2].checkup = Err(error);
+                queries[2].report = Err(error);
             }
-            (0..2).for_each(|at| checkup(&mut reports[at]).peers.push(unreached("n3", MemberState::Alive)));
+            (0..2).for_each(|index| report(&mut queries[index]).peers.push(unreached("n3", MemberState::Alive)));
         }));
         assert_finding(
             &finding,
@@ -153,9 +153,9 @@ fn alive_member_with_unreachable_address() {
 #[test]
 fn recent_crash_is_not_an_address_problem() {
     for state in [MemberState::Alive, MemberState::Suspect] {
-        let finding = only(examine_with(|reports| {
-            reports[2].checkup = Err("no response".to_owned());
-            (0..2).for_each(|at| checkup(&mut reports[at]).peers.push(recently(unreached("n3", state))));
+        let finding = only(examine_with(|queries| {
+            queries[2].report = Err("no response".to_owned());
+            (0..2).for_each(|index| report(&mut queries[index]).peers.push(recently(unreached("n3", state))));
         }));
         assert_finding(&finding, Kind::QueryFailed, Severity::Warning, &["n3"], &["no response"]);
     }
@@ -163,7 +163,7 @@ fn recent_crash_is_not_an_address_problem() {
 
 #[test]
 fn failed_query_does_not_mean_dead() {
-    let finding = only(examine_with(|reports| reports[2].checkup = Err("no response within 5000 ms".to_owned())));
+    let finding = only(examine_with(|queries| queries[2].report = Err("no response within 5000 ms".to_owned())));
     assert_finding(
         &finding,
         Kind::QueryFailed,
@@ -171,14 +171,14 @@ fn failed_query_does_not_mean_dead() {
         &["n3"],
         &["2 of the other members are connected to it"],
     );
-    let alone = only(examine(&[QueryResult { checkup: Err("closed".to_owned()), ..healthy("n1") }]));
+    let alone = only(examine(&[QueryResult { report: Err("closed".to_owned()), ..healthy("n1") }]));
     assert_finding(&alone, Kind::QueryFailed, Severity::Warning, &["n1"], &["closed"]);
 }
 
 #[test]
 fn flapping_member() {
     let flapping = |node| PeerReport { losses: 4, ..observation(node) };
-    let finding = single_finding(|checkup| checkup.peers.push(flapping("n2")));
+    let finding = single_finding(|report| report.peers.push(flapping("n2")));
     assert_finding(
         &finding,
         Kind::MemberFlaps,
@@ -187,34 +187,34 @@ fn flapping_member() {
         &["n1 lost contact with it 4 times", "its uptime is 1h 23m"],
     );
     assert_eq!(
-        examine_with(|reports| checkup(&mut reports[0]).peers.push(PeerReport { losses: 2, ..observation("n2") })),
+        examine_with(|queries| report(&mut queries[0]).peers.push(PeerReport { losses: 2, ..observation("n2") })),
         []
     );
 }
 
 #[test]
 fn blocked_paths() {
-    let finding = single_finding(|checkup| checkup.peers.push(unreached("n3", MemberState::Alive)));
+    let finding = single_finding(|report| report.peers.push(unreached("n3", MemberState::Alive)));
     let fragments = ["n1 cannot reach n3, which can reach n1", "in one direction", "3m 0s"];
     assert_finding(&finding, Kind::PortBlocked, Severity::Warning, &["n1", "n3"], &fragments);
-    let both = only(examine_with(|reports| {
-        checkup(&mut reports[0]).peers.push(unreached("n3", MemberState::Alive));
-        checkup(&mut reports[2]).peers.push(unreached("n1", MemberState::Alive));
+    let both = only(examine_with(|queries| {
+        report(&mut queries[0]).peers.push(unreached("n3", MemberState::Alive));
+        report(&mut queries[2]).peers.push(unreached("n1", MemberState::Alive));
     }));
     assert_finding(&both, Kind::PortBlocked, Severity::Warning, &["n1", "n3"], &["n1 and n3 cannot reach each other"]);
     let mut two = ["n1", "n2"].map(healthy);
-    checkup(&mut two[0]).peers.push(unreached("n2", MemberState::Alive));
-    checkup(&mut two[1]).peers.push(unreached("n1", MemberState::Alive));
+    report(&mut two[0]).peers.push(unreached("n2", MemberState::Alive));
+    report(&mut two[1]).peers.push(unreached("n1", MemberState::Alive));
     assert_finding(&only(examine(&two)), Kind::PortBlocked, Severity::Warning, &["n1", "n2"], &["in both directions"]);
     let restart =
-        examine_with(|reports| checkup(&mut reports[0]).peers.push(recently(unreached("n3", MemberState::Alive))));
+        examine_with(|queries| report(&mut queries[0]).peers.push(recently(unreached("n3", MemberState::Alive))));
     assert_eq!(restart, [], "reconnecting after a restart takes a moment");
 }
 
 #[test]
 fn blocked_gossip() {
     let finding =
-        single_finding(|checkup| checkup.peers.push(PeerReport { detours: 5, silent_ms: 90_000, ..observation("n2") }));
+        single_finding(|report| report.peers.push(PeerReport { detours: 5, silent_ms: 90_000, ..observation("n2") }));
     assert_finding(
         &finding,
         Kind::PortBlocked,
@@ -224,21 +224,21 @@ fn blocked_gossip() {
     );
     // Some datagrams arrived recently, so the network is merely slow or the machine is busy.
     assert_eq!(
-        examine_with(|reports| checkup(&mut reports[0]).peers.push(PeerReport { detours: 5, ..observation("n2") })),
+        examine_with(|queries| report(&mut queries[0]).peers.push(PeerReport { detours: 5, ..observation("n2") })),
         []
     );
 }
 
 #[test]
 fn clock_skew() {
-    let finding = single_finding(|checkup| checkup.wall_ms += 90_000);
+    let finding = single_finding(|report| report.wall_ms += 90_000);
     let fragments = ["the clock of n1 is wrong", "90 s ahead of", "n2 and n3 agree"];
     assert_finding(&finding, Kind::ClockSkew, Severity::Critical, &["n1"], &fragments);
-    assert_eq!(single_finding(|checkup| checkup.wall_ms -= 5_000).severity, Severity::Warning);
+    assert_eq!(single_finding(|report| report.wall_ms -= 5_000).severity, Severity::Warning);
     // The caller's own clock is not used as the reference.
-    assert_eq!(examine_with(|reports| reports.iter_mut().for_each(|report| report.at_ms += 3_600_000)), []);
+    assert_eq!(examine_with(|queries| queries.iter_mut().for_each(|query| query.at_ms += 3_600_000)), []);
     let mut two = ["n1", "n2"].map(healthy);
-    checkup(&mut two[1]).wall_ms += 5_000;
+    report(&mut two[1]).wall_ms += 5_000;
     assert_finding(
         &only(examine(&two)),
         Kind::ClockSkew,
@@ -248,8 +248,8 @@ fn clock_skew() {
     );
     // A slow response makes the measured offset too uncertain to report.
     assert_eq!(
-        examine_with(|reports| {
-            (reports[0].uncertainty_ms, checkup(&mut reports[0]).wall_ms) = (4_000, NOW_MS + 4_500)
+        examine_with(|queries| {
+            (queries[0].uncertainty_ms, report(&mut queries[0]).wall_ms) = (4_000, NOW_MS + 4_500)
         }),
         []
     );
@@ -257,14 +257,14 @@ fn clock_skew() {
 
 #[test]
 fn certificate_expiry_anywhere_in_chain() {
-    let finding = single_finding(|checkup| checkup.certificates[0] = certificate("CN=n1", true, 10));
+    let finding = single_finding(|report| report.certificates[0] = certificate("CN=n1", true, 10));
     assert_finding(&finding, Kind::CertificateExpiry, Severity::Warning, &["n1"], &["expires in 10d", "certs renew"]);
-    let finding = single_finding(|checkup| checkup.certificates[0] = certificate("CN=n1", true, -1));
+    let finding = single_finding(|report| report.certificates[0] = certificate("CN=n1", true, -1));
     assert_finding(&finding, Kind::CertificateExpiry, Severity::Critical, &["n1"], &["has expired"]);
-    let finding = single_finding(|checkup| checkup.certificates[0] = certificate("", true, 10));
+    let finding = single_finding(|report| report.certificates[0] = certificate("", true, 10));
     assert_finding(&finding, Kind::CertificateExpiry, Severity::Warning, &["n1"], &["the certificate expires in 10d"]);
-    let authority = only(examine_with(|reports| {
-        reports.iter_mut().for_each(|report| checkup(report).certificates[1] = certificate("CN=authority", false, 1));
+    let authority = only(examine_with(|queries| {
+        queries.iter_mut().for_each(|query| report(query).certificates[1] = certificate("CN=authority", false, 1));
     }));
     let fragments = ["in the chain of n1, n2 and n3", "CN=authority", "new CA"];
     assert_finding(&authority, Kind::CertificateExpiry, Severity::Critical, &["n1", "n2", "n3"], &fragments);
@@ -273,10 +273,10 @@ fn certificate_expiry_anywhere_in_chain() {
 #[test]
 fn unhealthy_storage() {
     let state = |health: &'static str, reason: &'static str| {
-        move |checkup: &mut NodeReport| {
-            (checkup.storage.health, checkup.storage.why) = (health.to_owned(), reason.to_owned());
+        move |report: &mut NodeReport| {
+            (report.storage.health, report.storage.why) = (health.to_owned(), reason.to_owned());
             // The node is not ready as a consequence, which must not produce a second finding.
-            checkup.not_ready.push(format!("storage takes no writes: {reason}"));
+            report.not_ready.push(format!("storage takes no writes: {reason}"));
         }
     };
     let full = single_finding(state("read-only", "No space left on device"));
@@ -295,22 +295,22 @@ fn unhealthy_storage() {
         &["n1"],
         &["evicts"],
     );
-    let damaged = single_finding(|checkup| checkup.storage.damaged = 3);
-    assert_finding(&damaged, Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["3 records failed their checksum"]);
+    let corrupt = single_finding(|report| report.storage.damaged = 3);
+    assert_finding(&corrupt, Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["3 records failed their checksum"]);
     let risk = ("persistence is off".to_owned(), "set appendonly yes".to_owned());
-    let redis = single_finding(|checkup| checkup.storage.risks.push(risk));
+    let redis = single_finding(|report| report.storage.risks.push(risk));
     assert_finding(&redis, Kind::RedisLosesData, Severity::Warning, &["n1"], &["persistence is off", "appendonly yes"]);
-    let filling = single_finding(|checkup| checkup.disk = Some(DiskSpace { free: 9 << 30, total: 100 << 30 }));
+    let filling = single_finding(|report| report.disk = Some(DiskSpace { free: 9 << 30, total: 100 << 30 }));
     assert_finding(&filling, Kind::DiskAlmostFull, Severity::Warning, &["n1"], &["9.0 GiB of 100.0 GiB are free"]);
     assert_eq!(
-        single_finding(|checkup| checkup.disk = Some(DiskSpace { free: 1, total: 100 })).severity,
+        single_finding(|report| report.disk = Some(DiskSpace { free: 1, total: 100 })).severity,
         Severity::Critical
     );
 }
 
 #[test]
 fn low_open_file_limit() {
-    let few = single_finding(|checkup| checkup.files = Some(OpenFiles { open: 50, most: 1_024 }));
+    let few = single_finding(|report| report.files = Some(OpenFiles { open: 50, most: 1_024 }));
     assert_finding(
         &few,
         Kind::OpenFileLimit,
@@ -318,31 +318,31 @@ fn low_open_file_limit() {
         &["n1"],
         &["50 files are open, and the limit is 1024", "LimitNOFILE"],
     );
-    let used = single_finding(|checkup| checkup.files = Some(OpenFiles { open: 60_000, most: 65_536 }));
+    let used = single_finding(|report| report.files = Some(OpenFiles { open: 60_000, most: 65_536 }));
     assert_eq!(used.kind, Kind::OpenFileLimit);
 }
 
 #[test]
 fn differing_settings_name_the_minority() {
     let r = |value: &str| ("namespaces.default.r".to_owned(), value.to_owned());
-    let finding = only(examine_with(|reports| {
-        for (report, value) in reports.iter_mut().zip(["quorum", "one", "quorum"]) {
-            checkup(report).settings.push(r(value));
+    let finding = only(examine_with(|queries| {
+        for (query, value) in queries.iter_mut().zip(["quorum", "one", "quorum"]) {
+            report(query).settings.push(r(value));
         }
     }));
     let fragments = ["namespaces.default.r differs", "one on n2, and quorum on n1 and n3"];
     assert_finding(&finding, Kind::SettingsDiffer, Severity::Warning, &["n2"], &fragments);
-    let more = single_finding(|checkup| checkup.settings.push(r("one")));
+    let more = single_finding(|report| report.settings.push(r("one")));
     assert_finding(&more, Kind::SettingsDiffer, Severity::Warning, &["n1"], &["not set on n2 and n3"]);
-    let overruled = single_finding(|checkup| checkup.overruled.push("says n = 2; the cluster goes by 3".to_owned()));
+    let overruled = single_finding(|report| report.overruled.push("says n = 2; the cluster goes by 3".to_owned()));
     assert_finding(&overruled, Kind::SettingsDiffer, Severity::Warning, &["n1"], &["goes by 3"]);
 }
 
 #[test]
 fn diverged_replicas_are_reported_once() {
-    let finding = single_finding(|checkup| {
-        checkup.repair.refused = vec![(name("n2"), 3)];
-        checkup.repair.stuck = vec![(name("n2"), 3)];
+    let finding = single_finding(|report| {
+        report.repair.refused = vec![(name("n2"), 3)];
+        report.repair.stuck = vec![(name("n2"), 3)];
     });
     assert_finding(
         &finding,
@@ -351,14 +351,14 @@ fn diverged_replicas_are_reported_once() {
         &["n1", "n2"],
         &["3 with n2", "rejects the other's records"],
     );
-    let stuck = single_finding(|checkup| checkup.repair.stuck = vec![(name("n3"), 2)]);
+    let stuck = single_finding(|report| report.repair.stuck = vec![(name("n3"), 2)]);
     assert_finding(&stuck, Kind::ReplicasDiffer, Severity::Warning, &["n1", "n3"], &["2 with n3", "dynamomini repair"]);
 }
 
 #[test]
 fn too_many_siblings() {
-    let crowd = SiblingWarning { namespace: "carts".to_owned(), siblings: 20, ago_ms: 5_000 };
-    let finding = single_finding(|checkup| checkup.siblings = Some(crowd));
+    let warning = SiblingWarning { namespace: "carts".to_owned(), siblings: 20, ago_ms: 5_000 };
+    let finding = single_finding(|report| report.siblings = Some(warning));
     assert_finding(
         &finding,
         Kind::TooManySiblings,
@@ -371,16 +371,16 @@ fn too_many_siblings() {
 #[test]
 fn unready_node_reports_reason() {
     let finding =
-        single_finding(|checkup| checkup.not_ready.push("the node answers no reads until it has caught up".to_owned()));
+        single_finding(|report| report.not_ready.push("the node answers no reads until it has caught up".to_owned()));
     assert_finding(&finding, Kind::NotReady, Severity::Critical, &["n1"], &["caught up"]);
 }
 
 #[test]
 fn findings_are_sorted_by_severity() {
-    let findings = examine_with(|reports| {
-        checkup(&mut reports[0]).files = Some(OpenFiles { open: 1, most: 100 });
-        checkup(&mut reports[1]).disk = Some(DiskSpace { free: 0, total: 100 });
-        checkup(&mut reports[2]).storage.health = "slow".to_owned();
+    let findings = examine_with(|queries| {
+        report(&mut queries[0]).files = Some(OpenFiles { open: 1, most: 100 });
+        report(&mut queries[1]).disk = Some(DiskSpace { free: 0, total: 100 });
+        report(&mut queries[2]).storage.health = "slow".to_owned();
     });
     let kinds: Vec<Kind> = findings.iter().map(|finding| finding.kind).collect();
     assert_eq!(kinds, [Kind::DiskAlmostFull, Kind::StorageUnhealthy, Kind::OpenFileLimit]);
@@ -389,20 +389,20 @@ fn findings_are_sorted_by_severity() {
 #[test]
 fn long_node_lists_are_truncated() {
     let names: Vec<String> = (1..=100).map(|number| format!("n{number}")).collect();
-    let mut reports: Vec<QueryResult> = names.iter().map(|name| healthy(name)).collect();
-    reports[99].checkup = Err("gone".to_owned());
-    reports[..99].iter_mut().for_each(|answer| checkup(answer).peers.push(unreached("n100", MemberState::Failed)));
-    let finding = only(examine(&reports));
+    let mut queries: Vec<QueryResult> = names.iter().map(|name| healthy(name)).collect();
+    queries[99].report = Err("gone".to_owned());
+    queries[..99].iter_mut().for_each(|query| report(query).peers.push(unreached("n100", MemberState::Failed)));
+    let finding = only(examine(&queries));
     assert!(finding.evidence.contains("n1, n2, n3, n4, n5, n6 and 93 more"), "{}", finding.evidence);
 }
 
 #[test]
 fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
-    let finding = only(examine_with(|answers| {
-        for (answer, tombstones) in answers.iter_mut().zip([70, 80]) {
-            checkup(answer).gc = GcReport { tombstones, blocked: Some("n3 is down".to_owned()) };
+    let finding = only(examine_with(|queries| {
+        for (query, tombstones) in queries.iter_mut().zip([70, 80]) {
+            report(query).gc = GcReport { tombstones, blocked: Some("n3 is down".to_owned()) };
         }
-        checkup(&mut answers[2]).gc = GcReport { tombstones: 90, blocked: None };
+        report(&mut queries[2]).gc = GcReport { tombstones: 90, blocked: None };
     }));
     assert_eq!((finding.kind, finding.nodes), (Kind::TombstonesBlocked, vec![name("n1"), name("n2")]));
     assert_eq!(finding.summary, "tombstones cannot be removed: n3 is down");
@@ -418,7 +418,7 @@ fn storage_alerts_have_their_own_findings() {
         (StorageAlert::OutOfMemory, (Kind::MemoryLow, Severity::Critical)),
         (StorageAlert::RecordsLost, (Kind::RecordsLost, Severity::Critical)),
     ] {
-        let finding = single_finding(|checkup| checkup.storage.risks.push((alert.encode("details"), "fix".to_owned())));
+        let finding = single_finding(|report| report.storage.risks.push((alert.encode("details"), "fix".to_owned())));
         assert_eq!(((finding.kind, finding.severity), finding.evidence.as_str()), (expected, "details"));
     }
 }

@@ -20,22 +20,22 @@ const VALKEY_MAGIC: &[u8; 6] = b"VALKEY";
 const HEADER_LEN: usize = 9;
 
 /// Opcodes, which introduce file metadata or attributes of the next key.
-mod code {
+mod opcode {
     pub(super) const SLOT_INFO: u8 = 0xf4;
     pub(super) const FUNCTION: u8 = 0xf5;
     pub(super) const MODULE: u8 = 0xf7;
     pub(super) const IDLE: u8 = 0xf8;
     pub(super) const FREQUENCY: u8 = 0xf9;
     pub(super) const AUX: u8 = 0xfa;
-    pub(super) const SIZES: u8 = 0xfb;
+    pub(super) const RESIZE_DB: u8 = 0xfb;
     pub(super) const EXPIRES_MS: u8 = 0xfc;
     pub(super) const EXPIRES: u8 = 0xfd;
-    pub(super) const DATABASE: u8 = 0xfe;
+    pub(super) const SELECT_DB: u8 = 0xfe;
     pub(super) const END: u8 = 0xff;
 }
 
 /// Value type bytes, which also determine the encoding.
-mod form {
+mod value_type {
     pub(super) const STRING: u8 = 0;
     pub(super) const LIST: u8 = 1;
     pub(super) const SET: u8 = 2;
@@ -43,21 +43,21 @@ mod form {
     pub(super) const HASH: u8 = 4;
     pub(super) const SORTED_SET: u8 = 5;
     pub(super) const MODULE: u8 = 7;
-    pub(super) const LIST_ZIP: u8 = 10;
-    pub(super) const SET_INTEGERS: u8 = 11;
-    pub(super) const SORTED_SET_ZIP: u8 = 12;
-    pub(super) const HASH_ZIP: u8 = 13;
-    pub(super) const LIST_QUICK: u8 = 14;
+    pub(super) const LIST_ZIPLIST: u8 = 10;
+    pub(super) const SET_INTSET: u8 = 11;
+    pub(super) const SORTED_SET_ZIPLIST: u8 = 12;
+    pub(super) const HASH_ZIPLIST: u8 = 13;
+    pub(super) const LIST_QUICKLIST: u8 = 14;
     pub(super) const STREAM: u8 = 15;
-    pub(super) const HASH_PACK: u8 = 16;
-    pub(super) const SORTED_SET_PACK: u8 = 17;
-    pub(super) const LIST_QUICK_2: u8 = 18;
+    pub(super) const HASH_LISTPACK: u8 = 16;
+    pub(super) const SORTED_SET_LISTPACK: u8 = 17;
+    pub(super) const LIST_QUICKLIST_2: u8 = 18;
     pub(super) const STREAM_2: u8 = 19;
-    pub(super) const SET_PACK: u8 = 20;
+    pub(super) const SET_LISTPACK: u8 = 20;
     pub(super) const STREAM_3: u8 = 21;
     pub(super) const VALKEY_HASH_EXPIRING: u8 = 22;
     pub(super) const HASH_EXPIRING: u8 = 24;
-    pub(super) const HASH_PACK_EXPIRING: u8 = 25;
+    pub(super) const HASH_LISTPACK_EXPIRING: u8 = 25;
 }
 
 /// The Redis variant of CRC-64, used for the checksum at the end of a file.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::backup::rdb::packed::{Cursor, decompress_lzf, intset, listpack, ziplist};
-use crate::backup::rdb::{HEADER_LEN, MAGIC, VALKEY_MAGIC, code, form};
+use crate::backup::rdb::{HEADER_LEN, MAGIC, VALKEY_MAGIC, opcode, value_type};
 use crate::model::collection::{Value, by_score};
 
 /// An error from parsing a dump.
@@ -87,23 +87,23 @@ impl Parser {
 
     fn item(&mut self, reader: &mut Reader<'_>) -> Result<Item, RdbError> {
         match reader.byte()? {
-            code::END => return Ok(Item::End(reader.number(8)?)),
-            code::DATABASE => self.database = reader.length()?,
-            code::EXPIRES_MS => self.expires_at = Some(reader.number(8)?),
-            code::EXPIRES => self.expires_at = Some(reader.number(4)?.saturating_mul(1_000)),
-            code::SIZES => drop((reader.length()?, reader.length()?)),
-            code::SLOT_INFO => drop((reader.length()?, reader.length()?, reader.length()?)),
-            code::AUX => drop((reader.string()?, reader.string()?)),
-            code::FUNCTION => drop(reader.string()?),
-            code::IDLE => drop(reader.length()?),
-            code::FREQUENCY => drop(reader.byte()?),
-            code::MODULE => reader.module()?,
-            form => {
+            opcode::END => return Ok(Item::End(reader.number(8)?)),
+            opcode::SELECT_DB => self.database = reader.length()?,
+            opcode::EXPIRES_MS => self.expires_at = Some(reader.number(8)?),
+            opcode::EXPIRES => self.expires_at = Some(reader.number(4)?.saturating_mul(1_000)),
+            opcode::RESIZE_DB => drop((reader.length()?, reader.length()?)),
+            opcode::SLOT_INFO => drop((reader.length()?, reader.length()?, reader.length()?)),
+            opcode::AUX => drop((reader.string()?, reader.string()?)),
+            opcode::FUNCTION => drop(reader.string()?),
+            opcode::IDLE => drop(reader.length()?),
+            opcode::FREQUENCY => drop(reader.byte()?),
+            opcode::MODULE => reader.module()?,
+            type_byte => {
                 let key = reader.string()?;
-                let value = if self.valkey && form > form::STREAM_3 {
-                    reader.valkey_value(form)?
+                let value = if self.valkey && type_byte > value_type::STREAM_3 {
+                    reader.valkey_value(type_byte)?
                 } else {
-                    reader.value(form)?
+                    reader.value(type_byte)?
                 };
                 let expires_at = self.expires_at.take();
                 return Ok(Item::Key { database: self.database, key, value, expires_at });
@@ -129,7 +129,7 @@ impl Reader<'_> {
     }
 
     /// Reads a length. An inner `Err` is not a failure: it holds the special encoding of the string that follows.
-    fn length_or_kind(&mut self) -> Result<Result<u64, u8>, RdbError> {
+    fn length_or_encoding(&mut self) -> Result<Result<u64, u8>, RdbError> {
         let first = self.byte()?;
         let big_endian = |bytes: Bytes| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
         Ok(match (first >> 6, first & 0x3f) {
@@ -143,7 +143,7 @@ impl Reader<'_> {
     }
 
     fn length(&mut self) -> Result<u64, RdbError> {
-        self.length_or_kind()?.map_err(|_| RdbError::Corrupt)
+        self.length_or_encoding()?.map_err(|_| RdbError::Corrupt)
     }
 
     fn count(&mut self) -> Result<usize, RdbError> {
@@ -152,7 +152,7 @@ impl Reader<'_> {
 
     fn string(&mut self) -> Result<Bytes, RdbError> {
         let signed = |number: u64, width: u32| ((number << (64 - width)) as i64 >> (64 - width)).to_string().into();
-        match self.length_or_kind()? {
+        match self.length_or_encoding()? {
             Ok(length) => self.bytes(usize::try_from(length).map_err(|_| RdbError::Corrupt)?),
             Err(0) => Ok(signed(self.number(1)?, 8)),
             Err(1) => Ok(signed(self.number(2)?, 16)),
@@ -166,7 +166,7 @@ impl Reader<'_> {
     }
 
     /// Reads a count followed by that many elements.
-    fn many<T>(&mut self, mut element: impl FnMut(&mut Self) -> Result<T, RdbError>) -> Result<Vec<T>, RdbError> {
+    fn read_list<T>(&mut self, mut element: impl FnMut(&mut Self) -> Result<T, RdbError>) -> Result<Vec<T>, RdbError> {
         let count = self.count()?;
         // The count is untrusted, so do not preallocate.
         let mut elements = Vec::new();
@@ -180,66 +180,66 @@ impl Reader<'_> {
         decode(&self.string()?).ok_or(RdbError::Corrupt)
     }
 
-    fn value(&mut self, form: u8) -> Result<DumpValue, RdbError> {
-        Ok(DumpValue::Value(match form {
-            form::STRING => Value::String(self.string()?),
-            form::LIST => Value::List(self.many(Self::string)?),
-            form::SET => Value::Set(self.many(Self::string)?),
-            form::HASH => Value::Hash(self.many(|reader| Ok((reader.string()?, reader.string()?)))?),
-            form::SORTED_SET => sorted(self.many(|reader| {
+    fn value(&mut self, type_byte: u8) -> Result<DumpValue, RdbError> {
+        Ok(DumpValue::Value(match type_byte {
+            value_type::STRING => Value::String(self.string()?),
+            value_type::LIST => Value::List(self.read_list(Self::string)?),
+            value_type::SET => Value::Set(self.read_list(Self::string)?),
+            value_type::HASH => Value::Hash(self.read_list(|reader| Ok((reader.string()?, reader.string()?)))?),
+            value_type::SORTED_SET => sorted(self.read_list(|reader| {
                 let member = reader.string()?;
                 Ok((f64::from_bits(reader.number(8)?), member))
             })?),
-            form::SORTED_SET_OLD => sorted(self.many(|reader| {
+            value_type::SORTED_SET_OLD => sorted(self.read_list(|reader| {
                 let member = reader.string()?;
-                Ok((reader.old_score()?, member))
+                Ok((reader.text_score()?, member))
             })?),
-            form::LIST_ZIP => Value::List(self.packed(ziplist)?),
-            form::LIST_QUICK => Value::List(self.many(|reader| reader.packed(ziplist))?.concat()),
-            form::LIST_QUICK_2 => Value::List(self.many(Self::quicklist_node)?.concat()),
-            form::SET_INTEGERS => Value::Set(self.packed(intset)?),
-            form::SET_PACK => Value::Set(self.packed(listpack)?),
-            form::HASH_ZIP => Value::Hash(pairs(self.packed(ziplist)?)?),
-            form::HASH_PACK => Value::Hash(pairs(self.packed(listpack)?)?),
-            form::SORTED_SET_ZIP => scored(self.packed(ziplist)?)?,
-            form::SORTED_SET_PACK => scored(self.packed(listpack)?)?,
+            value_type::LIST_ZIPLIST => Value::List(self.packed(ziplist)?),
+            value_type::LIST_QUICKLIST => Value::List(self.read_list(|reader| reader.packed(ziplist))?.concat()),
+            value_type::LIST_QUICKLIST_2 => Value::List(self.read_list(Self::quicklist_node)?.concat()),
+            value_type::SET_INTSET => Value::Set(self.packed(intset)?),
+            value_type::SET_LISTPACK => Value::Set(self.packed(listpack)?),
+            value_type::HASH_ZIPLIST => Value::Hash(pairs(self.packed(ziplist)?)?),
+            value_type::HASH_LISTPACK => Value::Hash(pairs(self.packed(listpack)?)?),
+            value_type::SORTED_SET_ZIPLIST => scored(self.packed(ziplist)?)?,
+            value_type::SORTED_SET_LISTPACK => scored(self.packed(listpack)?)?,
             // Per-field expiry is not supported. All fields are kept and their expiry times are discarded.
-            form::HASH_EXPIRING => {
+            value_type::HASH_EXPIRING => {
                 self.bytes(8)?;
-                Value::Hash(self.many(|reader| {
+                Value::Hash(self.read_list(|reader| {
                     reader.length()?;
                     Ok((reader.string()?, reader.string()?))
                 })?)
             }
-            form::HASH_PACK_EXPIRING => {
+            value_type::HASH_LISTPACK_EXPIRING => {
                 self.bytes(8)?;
                 let members = self.packed(listpack)?;
                 let field = |triple: &[Bytes]| (triple[0].clone(), triple[1].clone());
                 Value::Hash(members.chunks_exact(3).map(field).collect())
             }
-            form::STREAM | form::STREAM_2 | form::STREAM_3 => {
-                self.stream(form)?;
+            value_type::STREAM | value_type::STREAM_2 | value_type::STREAM_3 => {
+                self.stream(type_byte)?;
                 return Ok(DumpValue::Unsupported("stream"));
             }
-            form::MODULE => {
+            value_type::MODULE => {
                 self.module()?;
                 return Ok(DumpValue::Unsupported("module value"));
             }
-            form => return Err(RdbError::UnknownType(form)),
+            type_byte => return Err(RdbError::UnknownType(type_byte)),
         }))
     }
 
     /// Reads a value of a Valkey-specific type.
-    fn valkey_value(&mut self, form: u8) -> Result<DumpValue, RdbError> {
-        if form != form::VALKEY_HASH_EXPIRING {
-            return Err(RdbError::UnknownType(form));
+    fn valkey_value(&mut self, type_byte: u8) -> Result<DumpValue, RdbError> {
+        if type_byte != value_type::VALKEY_HASH_EXPIRING {
+            return Err(RdbError::UnknownType(type_byte));
         }
         let field = |reader: &mut Self| {
             let pair = (reader.string()?, reader.string()?);
             reader.bytes(8)?;
             Ok(pair)
         };
-        Ok(DumpValue::Value(Value::Hash(self.many(field)?)))
+        Ok(DumpValue::Value(Value::Hash(self.read_list(field)?)))
     }
 
     /// Reads a quicklist node, which is either a single element or a listpack.
@@ -252,7 +252,7 @@ impl Reader<'_> {
     }
 
     /// Reads a score in the old encoding: length-prefixed text, with special lengths for NaN and the infinities.
-    fn old_score(&mut self) -> Result<f64, RdbError> {
+    fn text_score(&mut self) -> Result<f64, RdbError> {
         match self.byte()? {
             253 => Err(RdbError::Corrupt),
             254 => Ok(f64::INFINITY),
@@ -277,24 +277,24 @@ impl Reader<'_> {
     }
 
     /// Skips a stream: its entries, its metadata, and its consumer groups with their pending entries.
-    fn stream(&mut self, form: u8) -> Result<(), RdbError> {
+    fn stream(&mut self, type_byte: u8) -> Result<(), RdbError> {
         let numbers = |reader: &mut Self, count: usize| (0..count).try_for_each(|_| reader.length().map(drop));
-        self.many(|reader| {
+        self.read_list(|reader| {
             reader.string()?;
             reader.string().map(drop)
         })?;
-        numbers(self, if form == form::STREAM { 3 } else { 8 })?;
-        self.many(|reader| {
+        numbers(self, if type_byte == value_type::STREAM { 3 } else { 8 })?;
+        self.read_list(|reader| {
             reader.string()?;
-            numbers(reader, if form == form::STREAM { 2 } else { 3 })?;
-            reader.many(|reader| {
+            numbers(reader, if type_byte == value_type::STREAM { 2 } else { 3 })?;
+            reader.read_list(|reader| {
                 reader.bytes(16 + 8)?;
                 reader.length()
             })?;
-            reader.many(|reader| {
+            reader.read_list(|reader| {
                 reader.string()?;
-                reader.bytes(if form == form::STREAM_3 { 16 } else { 8 })?;
-                reader.many(|reader| reader.bytes(16))
+                reader.bytes(if type_byte == value_type::STREAM_3 { 16 } else { 8 })?;
+                reader.read_list(|reader| reader.bytes(16))
             })
         })?;
         Ok(())

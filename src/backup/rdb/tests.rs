@@ -7,12 +7,12 @@ use super::packed::{decompress_lzf, intset, listpack, ziplist};
 use super::*;
 use crate::model::collection::{Value, by_score};
 
-/// Parses all keys and the end marker of a dump, supplying the input in chunks of `piece` bytes.
-fn read(dump: &[u8], piece: usize) -> Result<Vec<Item>, RdbError> {
+/// Parses all keys and the end marker of a dump, supplying the input in chunks of `chunk_len` bytes.
+fn read(dump: &[u8], chunk_len: usize) -> Result<Vec<Item>, RdbError> {
     let mut reader = Parser::default();
     let mut items = Vec::new();
     let mut from = 0;
-    let mut available = piece;
+    let mut available = chunk_len;
     loop {
         match reader.next(&Bytes::copy_from_slice(&dump[from..dump.len().min(available)])) {
             Ok((item @ Item::End(_), _)) => {
@@ -23,7 +23,7 @@ fn read(dump: &[u8], piece: usize) -> Result<Vec<Item>, RdbError> {
                 from += consumed;
                 items.extend(Some(item).filter(|item| *item != Item::Metadata));
             }
-            Err(RdbError::Truncated) if available < dump.len() => available += piece,
+            Err(RdbError::Truncated) if available < dump.len() => available += chunk_len,
             Err(error) => return Err(error),
         }
     }
@@ -98,10 +98,10 @@ fn value() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn dumps_round_trip(all in prop::collection::vec((bytes(), value(), any::<Option<u64>>()), 0..8), piece in 1..500_usize) {
+    fn dumps_round_trip(keys in prop::collection::vec((bytes(), value(), any::<Option<u64>>()), 0..8), chunk_len in 1..500_usize) {
         let mut writer = Writer::default();
         let mut dump = Vec::new();
-        for (key, value, expires_at) in &all {
+        for (key, value, expires_at) in &keys {
             writer.key(key, value, *expires_at);
             dump.extend(writer.take());
         }
@@ -109,14 +109,14 @@ proptest! {
         let mut crc = Crc::default();
         crc.add(&dump[..dump.len() - 8]);
         let key = |(key, value, expires_at)| Item::Key { database: 0, key, value: DumpValue::Value(value), expires_at };
-        let mut expected: Vec<Item> = all.into_iter().map(key).collect();
+        let mut expected: Vec<Item> = keys.into_iter().map(key).collect();
         expected.push(Item::End(crc.value()));
-        prop_assert_eq!(read(&dump, piece).unwrap(), expected);
+        prop_assert_eq!(read(&dump, chunk_len).unwrap(), expected);
     }
 
     #[test]
-    fn arbitrary_input_does_not_panic(form in any::<u8>(), rest in prop::collection::vec(any::<u8>(), 0..300)) {
-        let dump = [&b"REDIS0009"[..], &[form, 1, b'k'], &rest].concat();
+    fn arbitrary_input_does_not_panic(type_byte in any::<u8>(), rest in prop::collection::vec(any::<u8>(), 0..300)) {
+        let dump = [&b"REDIS0009"[..], &[type_byte, 1, b'k'], &rest].concat();
         drop(read(&dump, 1_000));
         let packed = Bytes::from(rest);
         drop((ziplist(&packed), listpack(&packed), intset(&packed), decompress_lzf(&packed, 1_000)));

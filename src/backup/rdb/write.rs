@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use crate::backup::rdb::{Crc, MAGIC, code, form};
+use crate::backup::rdb::{Crc, MAGIC, opcode, value_type};
 use crate::model::collection::Value;
 
 /// The RDB version that is written, introduced by Redis 5.
@@ -18,7 +18,7 @@ pub struct Writer {
 impl Default for Writer {
     fn default() -> Self {
         let mut buffer = [&MAGIC[..], VERSION].concat();
-        buffer.extend([code::DATABASE, 0]);
+        buffer.extend([opcode::SELECT_DB, 0]);
         Self { buffer, crc: Crc::default() }
     }
 }
@@ -27,16 +27,16 @@ impl Writer {
     /// Appends a key. `expires_at` is in milliseconds since the Unix epoch.
     pub fn key(&mut self, key: &[u8], value: &Value, expires_at: Option<u64>) {
         let out = &mut self.buffer;
-        if let Some(at) = expires_at {
-            out.put_u8(code::EXPIRES_MS);
-            out.put_u64_le(at);
+        if let Some(expires_ms) = expires_at {
+            out.put_u8(opcode::EXPIRES_MS);
+            out.put_u64_le(expires_ms);
         }
         out.put_u8(match value {
-            Value::String(_) => form::STRING,
-            Value::Hash(_) => form::HASH,
-            Value::Set(_) => form::SET,
-            Value::List(_) => form::LIST,
-            Value::SortedSet(_) => form::SORTED_SET,
+            Value::String(_) => value_type::STRING,
+            Value::Hash(_) => value_type::HASH,
+            Value::Set(_) => value_type::SET,
+            Value::List(_) => value_type::LIST,
+            Value::SortedSet(_) => value_type::SORTED_SET,
         });
         string(out, key);
         match value {
@@ -70,7 +70,7 @@ impl Writer {
 
     /// Finishes the dump and returns the remaining output, including the end marker and checksum.
     pub fn end(mut self) -> Vec<u8> {
-        self.buffer.push(code::END);
+        self.buffer.push(opcode::END);
         let mut last = self.take();
         last.put_u64_le(self.crc.value());
         last

@@ -48,7 +48,7 @@ fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Optio
         "partitions": share.map(|share| share.partitions),
         "share": share.map(|share| share.ratio),
     });
-    let checkup_result = node_report.and_then(|node_report| node_report.checkup.as_ref().ok());
+    let checkup_result = node_report.and_then(|node_report| node_report.report.as_ref().ok());
     if let (Some(checkup), Some(fields)) = (checkup_result, object.as_object_mut()) {
         fields.extend(checkup_fields(checkup));
     }
@@ -74,7 +74,7 @@ fn checkup_fields(checkup: &NodeReport) -> [(String, Value); 8] {
 fn tasks(reports: &[QueryResult]) -> Vec<Value> {
     let mut merged: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
     let all =
-        reports.iter().filter_map(|node_report| node_report.checkup.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
+        reports.iter().filter_map(|node_report| node_report.report.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
     // Copy tasks are skipped because they show up as the progress of their ownership change.
     for task in all.filter(|task| task.kind != TaskKind::Copy) {
         match merged.get_mut(task.id.as_str()) {

@@ -64,11 +64,11 @@ async fn examine(core: &Core) -> Examination {
         {
             checkup.gc = report;
         }
-        QueryResult { node: name, checkup: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
+        QueryResult { node: name, report: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
     });
 
     let (mut reports, own) = tokio::join!(join_all(requests), checkup::checkup(core));
-    reports.push(QueryResult { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, checkup: Ok(own) });
+    reports.push(QueryResult { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, report: Ok(own) });
     reports.sort_by(|one, other| one.node.cmp(&other.node));
     let findings = doctor::examine(&reports);
     Examination { reports, findings }
