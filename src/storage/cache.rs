@@ -80,7 +80,7 @@ impl Cache {
 
     pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<StoredValue> {
         let hash = self.hasher.hash_one((bucket.0, key));
-        let entry = self.tables[table(hash)].get(&hash)?;
+        let entry = self.tables[table_index(hash)].get(&hash)?;
         if !entry.is_valid || entry.bucket != bucket || entry.bytes[..entry.key_end as usize] != *key {
             return None;
         }
@@ -106,7 +106,7 @@ impl Cache {
         };
 
         let hash = self.hasher.hash_one((bucket.0, key));
-        let table = &mut self.tables[table(hash)];
+        let table = &mut self.tables[table_index(hash)];
         let previous = table.remove(&hash).map(|previous| previous.bytes);
         match &previous {
             Some(previous) => self.bytes -= previous.len() + OVERHEAD,
@@ -129,7 +129,7 @@ impl Cache {
 
     pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8]) {
         let hash = self.hasher.hash_one((bucket.0, key));
-        if let Some(entry) = self.tables[table(hash)].get_mut(&hash) {
+        if let Some(entry) = self.tables[table_index(hash)].get_mut(&hash) {
             entry.is_valid = false;
         }
     }
@@ -147,7 +147,7 @@ impl Cache {
             && self.queue.len() > usize::from(latest.is_some())
             && let Some(hash) = self.queue.pop_front()
         {
-            let table = &mut self.tables[table(hash)];
+            let table = &mut self.tables[table_index(hash)];
             let is_hot = |entry: &mut Entry| entry.is_valid && std::mem::take(entry.was_read.get_mut());
             if Some(hash) == latest || (second_chances < SECOND_CHANCES_MAX && table.get_mut(&hash).is_some_and(is_hot))
             {
@@ -164,7 +164,7 @@ impl Cache {
 }
 
 /// Selects a table by the middle bits of the hash, because the tables use the bits at both ends.
-fn table(hash: u64) -> usize {
+fn table_index(hash: u64) -> usize {
     (hash >> 32) as usize % TABLES
 }
 
@@ -185,9 +185,9 @@ mod tests {
             let mut latest = BTreeMap::new();
             let mut returned = Vec::new();
             for (bucket, key, value) in steps {
-                if let Some(held) = cache.get(Bucket(bucket), &[key]) {
-                    prop_assert_eq!(Some(&held), latest.get(&(bucket, key)));
-                    returned.extend((key % 2 == 0).then(|| (held, latest[&(bucket, key)].clone())));
+                if let Some(cached) = cache.get(Bucket(bucket), &[key]) {
+                    prop_assert_eq!(Some(&cached), latest.get(&(bucket, key)));
+                    returned.extend((key % 2 == 0).then(|| (cached, latest[&(bucket, key)].clone())));
                 }
 
                 if let Some((byte, length)) = value {
@@ -200,9 +200,9 @@ mod tests {
                 }
                 prop_assert_eq!(cache.get(Bucket(bucket), &[key]), latest.get(&(bucket, key)).cloned());
 
-                let entrys = cache.tables.iter().flat_map(HashMap::values);
-                let bytes: usize = entrys.clone().map(|entry| entry.bytes.len() + OVERHEAD).sum();
-                prop_assert!(cache.bytes == bytes && bytes <= 1_500 && cache.queue.len() == entrys.count());
+                let entries = cache.tables.iter().flat_map(HashMap::values);
+                let bytes: usize = entries.clone().map(|entry| entry.bytes.len() + OVERHEAD).sum();
+                prop_assert!(cache.bytes == bytes && bytes <= 1_500 && cache.queue.len() == entries.count());
             }
             prop_assert!(returned.iter().all(|(now, then)| now == then));
         }

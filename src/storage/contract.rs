@@ -52,7 +52,7 @@ pub(crate) async fn eventually(condition: &str, mut holds: impl AsyncFnMut() -> 
 }
 
 /// Copies a directory recursively. Starts over if files are created or removed during the copy.
-pub(crate) fn copy_all(from: &Path, to: &Path) {
+pub(crate) fn copy_directory(from: &Path, to: &Path) {
     while !try_copy(from, to).unwrap() {
         fs::remove_dir_all(to).unwrap();
     }
@@ -66,7 +66,7 @@ fn try_copy(from: &Path, to: &Path) -> io::Result<bool> {
         let file = from.join(name);
         let copy = to.join(name);
         if file.is_dir() {
-            copy_all(&file, &copy);
+            copy_directory(&file, &copy);
         } else if let Err(error) = fs::copy(file, copy) {
             return if error.kind() == io::ErrorKind::NotFound { Ok(false) } else { Err(error) };
         }
@@ -127,9 +127,9 @@ async fn gets_preserve_request_order(engine: &Engine) {
 }
 
 async fn keys_and_values_are_binary_safe(engine: &Engine) {
-    let every: Vec<u8> = (0..=255).collect();
+    let all_bytes: Vec<u8> = (0..=255).collect();
     let long = vec![0xff; limits::STORE_KEY_MAX];
-    let keys: [&[u8]; 6] = [b"\x00", b"\x00\x00", b"\xff", b"\xff\xff", &every, &long];
+    let keys: [&[u8]; 6] = [b"\x00", b"\x00\x00", b"\xff", b"\xff\xff", &all_bytes, &long];
     let batch = keys.iter().map(|key| put(4, key, [key, &b"\r\n\x00"[..]].concat())).collect();
     engine.write(engine.epoch(), batch).await.unwrap();
     for key in keys {
@@ -166,8 +166,8 @@ async fn last_mutation_of_a_key_wins(engine: &Engine) {
 async fn unchecked_values_are_not_marked_checked(engine: &Engine) {
     let storage_keys = [storage_key(42, "a"), storage_key(42, "b")];
     let checked = async || {
-        let (held, _) = engine.get_for_update(&storage_keys, |_| false).await.unwrap();
-        held.iter().map(|held| held.is_checked).collect::<Vec<_>>()
+        let (stored, _) = engine.get_for_update(&storage_keys, |_| false).await.unwrap();
+        stored.iter().map(|stored| stored.is_checked).collect::<Vec<_>>()
     };
     engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true).await.unwrap();
     // An engine without a cache has already lost the flag.
@@ -212,9 +212,10 @@ async fn scans_are_ordered_and_paged(engine: &Engine) {
         }
     }
     let page = engine.scan(Bucket(10), b"p/", None, 1000, 900).await.unwrap();
-    let held = |items: &[(Bytes, Bytes)]| items.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-    assert!(page.more && held(&page.items) >= 900, "the page ended before it was full");
-    assert!(held(&page.items[..page.items.len() - 1]) < 900, "the page continued after it was full");
+    let total_bytes =
+        |items: &[(Bytes, Bytes)]| items.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+    assert!(page.more && total_bytes(&page.items) >= 900, "the page ended before it was full");
+    assert!(total_bytes(&page.items[..page.items.len() - 1]) < 900, "the page continued after it was full");
     let page = engine.scan(Bucket(10), b"p/", Some(b"a"), 1, usize::MAX).await.unwrap();
     assert_eq!(page.items[0].0, key(0), "a cursor before the prefix");
     let page = engine.scan(Bucket(10), b"p/", Some(b"q"), 10, usize::MAX).await.unwrap();
@@ -344,13 +345,13 @@ pub(crate) async fn scan_all(
 
 /// Returns all records outside the system bucket.
 pub(crate) async fn contents(engine: &Engine) -> BTreeMap<(u32, Bytes), Bytes> {
-    let mut all = BTreeMap::new();
+    let mut records = BTreeMap::new();
     for bucket in 0..64 {
         for (key, value) in scan_all(engine, bucket, b"", 1000, usize::MAX).await {
-            all.insert((bucket, key), value);
+            records.insert((bucket, key), value);
         }
     }
-    all
+    records
 }
 
 #[tokio::test]

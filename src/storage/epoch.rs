@@ -91,15 +91,22 @@ pub(crate) fn next_position(
     is_complete: bool,
 ) -> (StoragePosition, EpochDecision) {
     let decision = decide(position.as_ref(), saved, is_complete);
-    let known = [position, saved.map(|saved| saved.position)];
+    let known_positions = [position, saved.map(|saved| saved.position)];
     let epoch = match decision {
         EpochDecision::Keep(epoch) => epoch,
-        EpochDecision::Renew(_) => generate(env, &known.map(|position| position.map(|position| position.epoch))),
+        EpochDecision::Renew(_) => {
+            generate(env, &known_positions.map(|position| position.map(|position| position.epoch)))
+        }
     };
 
-    let above = |part: fn(StoragePosition) -> u64| known.into_iter().flatten().map(part).max().unwrap_or(0) + 1;
+    let next_value =
+        |part: fn(StoragePosition) -> u64| known_positions.into_iter().flatten().map(part).max().unwrap_or(0) + 1;
     (
-        StoragePosition { epoch, opens: above(|position| position.opens), commits: above(|position| position.commits) },
+        StoragePosition {
+            epoch,
+            opens: next_value(|position| position.opens),
+            commits: next_value(|position| position.commits),
+        },
         decision,
     )
 }
@@ -134,8 +141,8 @@ impl EpochDecision {
 pub(crate) fn generate(env: &Env, known: &[Option<Epoch>]) -> Epoch {
     let random: u16 = env.rng("store.epoch").random();
     let by_clock = (env.wall_ms() << 16) | u64::from(random);
-    let above = known.iter().flatten().map(|epoch| epoch.0.saturating_add(1)).max().unwrap_or(1);
-    Epoch(by_clock.max(above))
+    let minimum = known.iter().flatten().map(|epoch| epoch.0.saturating_add(1)).max().unwrap_or(1);
+    Epoch(by_clock.max(minimum))
 }
 
 #[cfg(test)]

@@ -102,7 +102,7 @@ impl HealthMonitor {
         let state = self.lock();
         match &state.fault {
             Some(Fault::Down(reason)) => return Health::Down { reason: reason.clone() },
-            _ if state.stalled() => {
+            _ if state.is_stalled() => {
                 let reason = format!("no storage operation has completed for {} s", limits::STORE_STALLED.as_secs());
                 return Health::Down { reason };
             }
@@ -121,7 +121,7 @@ impl HealthMonitor {
 }
 
 impl State {
-    fn stalled(&self) -> bool {
+    fn is_stalled(&self) -> bool {
         self.in_flight > 0 && self.last_progress.is_some_and(|at| at.elapsed() > limits::STORE_STALLED)
     }
 }

@@ -23,7 +23,7 @@ const HYSTERESIS_PERCENT: u64 = 2;
 /// The most memory that counts as available because the index has freed it. The allocator may keep freed memory
 /// resident for reuse, in which case deleting keys does not lower the measured usage.
 const REUSABLE_PERCENT: u64 = 5;
-/// The index may grow by this fraction of the limit between two measurements.
+/// The index may grow by the limit divided by this number between two measurements.
 const SAMPLES_PER_LIMIT: u64 = 200;
 
 /// One measurement of the process's memory, in bytes.

@@ -369,9 +369,9 @@ impl Engine {
         }
         #[cfg(feature = "redis")]
         if let Self::Redis(engine) = self
-            && let Some(known) = engine.get_cached(storage_keys)
+            && let Some(cached) = engine.get_cached(storage_keys)
         {
-            return Ok((known, true));
+            return Ok((cached, true));
         }
         Ok((self.read(storage_keys).await?, false))
     }

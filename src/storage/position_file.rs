@@ -25,7 +25,7 @@ pub(crate) enum PositionFileState {
 }
 
 impl PositionFile {
-    pub(crate) fn at(path: impl Into<PathBuf>) -> Self {
+    pub(crate) fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
     }
 
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn round_trips_and_detects_corruption() {
         let dir = tempfile::tempdir().unwrap();
-        let file = PositionFile::at(dir.path().join("deep/memo"));
+        let file = PositionFile::new(dir.path().join("deep/memo"));
         assert_eq!(file.load(&hash("a")).unwrap(), PositionFileState::Missing);
         file.save(&saved(), &hash("a")).unwrap();
         file.save(&saved(), &hash("a")).unwrap();
@@ -109,13 +109,13 @@ mod tests {
         );
 
         let intact = fs::read(file.path()).unwrap();
-        for at in 0..intact.len() {
+        for offset in 0..intact.len() {
             let mut corrupted = intact.clone();
-            corrupted[at] ^= 1;
+            corrupted[offset] ^= 1;
             fs::write(file.path(), &corrupted).unwrap();
-            assert_eq!(file.load(&hash("a")).unwrap(), PositionFileState::Corrupt, "byte {at}");
-            fs::write(file.path(), &intact[..at]).unwrap();
-            assert_ne!(file.load(&hash("a")).unwrap(), PositionFileState::Valid(saved()), "truncated at {at}");
+            assert_eq!(file.load(&hash("a")).unwrap(), PositionFileState::Corrupt, "byte {offset}");
+            fs::write(file.path(), &intact[..offset]).unwrap();
+            assert_ne!(file.load(&hash("a")).unwrap(), PositionFileState::Valid(saved()), "truncated at {offset}");
         }
     }
 }

@@ -72,8 +72,8 @@ impl Records {
 
     /// Returns the keys of a bucket, in order.
     pub(crate) fn keys(&self, bucket: Bucket) -> Vec<Bytes> {
-        let from = self.records.range((bucket, Bytes::new())..).map(|(key, _)| key);
-        from.take_while(|(at, _)| *at == bucket).map(|(_, key)| key.clone()).collect()
+        let keys = self.records.range((bucket, Bytes::new())..).map(|(key, _)| key);
+        keys.take_while(|(key_bucket, _)| *key_bucket == bucket).map(|(_, key)| key.clone()).collect()
     }
 
     /// Returns the number of records and the total size of their keys and values.

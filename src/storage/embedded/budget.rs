@@ -10,9 +10,9 @@ use crate::storage::embedded::log::SharedIndex;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryUsage};
 
 /// Keeps an open store within the memory limit.
-pub(super) struct Budget {
+pub(super) struct MemoryLimiter {
     probe: Option<MemoryProbe>,
-    /// The configured capacity of the cache. Memory pressure can lower the actual one.
+    /// The configured capacity of the cache. Memory pressure can lower the effective capacity.
     cache_bytes: usize,
     state: Mutex<State>,
 }
@@ -27,7 +27,7 @@ struct State {
     next_sample: u64,
 }
 
-impl Budget {
+impl MemoryLimiter {
     pub(super) fn new(probe: Option<MemoryProbe>, cache_bytes: usize) -> Self {
         Self { probe, cache_bytes, state: Mutex::default() }
     }

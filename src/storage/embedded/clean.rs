@@ -11,14 +11,14 @@ use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{DiskFile, is_media_error};
 use crate::storage::embedded::format;
-use crate::storage::embedded::format::{Content, Entries, Entry, FrameHead, Framing, HEAD, HeaderLength};
+use crate::storage::embedded::format::{Content, Entry, EntryCursor, FRAME_HEAD_LEN, FrameHead, Framing, HeaderLength};
 use crate::storage::embedded::index::Lookup;
-use crate::storage::embedded::log::{Cleaner, Current, Log, SharedIndex};
+use crate::storage::embedded::log::{Cleaner, CurrentFile, Log, SharedIndex};
 use crate::storage::embedded::table::Key;
 
 /// The size of the first read of a frame. It covers the head and usually all entries.
 const READ_AHEAD: u64 = 4096;
-/// The index rows that one step visits in search of records that the frames did not reveal.
+/// The number of index rows that one step visits when searching for live records that the pass over the frames missed.
 const SEARCH_ROWS: usize = 16_384;
 
 /// A live record to be copied forward. Its value is `None` if it is unreadable.
@@ -39,15 +39,16 @@ impl Relocated {
 /// The records that the cleaner has collected for one frame.
 struct CleanBatch {
     relocated: Vec<Relocated>,
-    /// Bytes that the frame can still take.
+    /// The remaining capacity of the frame, in bytes.
     space: u64,
     /// Whether a record has been left for the next frame.
     is_full: bool,
 }
 
 impl CleanBatch {
-    /// Claims space for a record. The first record always fits, because it can start a new file.
-    fn claim(&mut self, bytes: u64) -> bool {
+    /// Reserves space for a record and returns whether it fits. The first record always fits, because it can start a
+    /// new file.
+    fn try_reserve(&mut self, bytes: u64) -> bool {
         self.is_full = bytes > self.space && !self.relocated.is_empty();
         self.space = self.space.saturating_sub(bytes);
         !self.is_full
@@ -56,28 +57,28 @@ impl CleanBatch {
 
 impl Log {
     /// Scans the next `bytes` of the oldest file and returns its live records, as many as fit in `space`. The caller
-    /// writes them with the next frame. If that fails, they are found again at the end of the file.
+    /// writes them with the next frame. If that write fails, `collect_remaining` finds them again.
     pub(super) fn clean(&mut self, shared: &SharedIndex, bytes: u64, space: u64) -> Vec<Relocated> {
         let mut batch = CleanBatch { relocated: Vec::new(), space, is_full: false };
         let mut scanned = 0;
         while scanned < bytes && !batch.is_full {
             let index = shared.read();
-            let newest = self.current.as_ref().map_or(self.number, Current::number);
-            let Some((&file, log_file)) = index.files.range(self.cleaned + 1..newest).next() else { break };
+            let newest = self.current.as_ref().map_or(self.file_number, CurrentFile::number);
+            let Some((&file, log_file)) = index.files.range(self.cleaned_through + 1..newest).next() else { break };
 
-            if !log_file.is_needed() {
-                self.cleaned = file;
+            if !log_file.has_live_records() {
+                self.cleaned_through = file;
                 continue;
             }
             if self.cleaner.file != file {
-                self.cleaner = Cleaner { file, at: log_file.framing.first_frame(), ..Cleaner::default() };
+                self.cleaner = Cleaner { file, offset: log_file.framing.first_frame(), ..Cleaner::default() };
             }
 
             let (end, framing) = (log_file.end, log_file.framing);
-            let disk = log_file.file.clone();
+            let disk_file = log_file.file.clone();
             drop(index);
 
-            if self.cleaner.entries.is_none() && self.cleaner.at >= end {
+            if self.cleaner.entries.is_none() && self.cleaner.offset >= end {
                 if batch.relocated.is_empty() {
                     self.cleaner.collect_remaining(shared, bytes - scanned, &mut batch);
                 }
@@ -85,7 +86,7 @@ impl Log {
             }
 
             let read = match self.cleaner.entries {
-                None => self.cleaner.next_frame(&*disk, framing, end).map(|()| HEAD as u64),
+                None => self.cleaner.next_frame(&*disk_file, framing, end).map(|()| FRAME_HEAD_LEN as u64),
                 Some(_) => self.cleaner.next_record(shared, &mut batch),
             };
             match read {
@@ -115,7 +116,7 @@ impl Cleaner {
         while scanned < bytes
             && let Some((bucket, key)) = self.missed.pop()
         {
-            scanned += (format::ENTRY + key.len()) as u64;
+            scanned += (format::ENTRY_LEN + key.len()) as u64;
             let index = shared.read();
             let Some(location) = index.location(bucket, &key).filter(|location| location.file == self.file) else {
                 continue;
@@ -123,12 +124,12 @@ impl Cleaner {
             let header = HeaderLength::of(index.header_bytes(bucket, &key));
             drop(index);
 
-            if !batch.claim(location.size(&key)) {
+            if !batch.try_reserve(location.size(&key)) {
                 self.missed.push((bucket, key));
                 return;
             }
             scanned += location.bytes() as u64;
-            match read(shared, bucket, &key, &mut self.failures) {
+            match read_for_relocation(shared, bucket, &key, &mut self.failures) {
                 Ok(Some(value)) => batch.relocated.push(Relocated { bucket, key, value, header }),
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "failed to read a record for cleaning; will retry"),
@@ -136,30 +137,30 @@ impl Cleaner {
         }
     }
 
-    fn next_frame(&mut self, disk: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
-        self.frame.resize(usize::try_from(READ_AHEAD.min(end - self.at)).unwrap_or(HEAD), 0);
-        disk.read(self.at, &mut self.frame)?;
+    fn next_frame(&mut self, disk_file: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
+        self.frame.resize(usize::try_from(READ_AHEAD.min(end - self.offset)).unwrap_or(FRAME_HEAD_LEN), 0);
+        disk_file.read(self.offset, &mut self.frame)?;
         // Skip the rest of the file after a corrupt frame. `collect_remaining` finds its records through the index.
-        let head = framing.frame_head(&self.frame).filter(|head| self.at + head.length() <= end);
+        let head = framing.frame_head(&self.frame).filter(|head| self.offset + head.length() <= end);
         let Some(head) = head else {
-            self.at = end;
+            self.offset = end;
             return Ok(());
         };
 
         let scanned = self.frame.len();
-        let metadata_end = HEAD + head.entries as usize;
+        let metadata_end = FRAME_HEAD_LEN + head.entries_len as usize;
         self.frame.resize(metadata_end, 0);
         if metadata_end > scanned {
-            disk.read(self.at + scanned as u64, &mut self.frame[scanned..])?;
+            disk_file.read(self.offset + scanned as u64, &mut self.frame[scanned..])?;
         }
 
-        if framing.verify(self.at, &self.frame) {
-            self.entries = Some(Entries::new(&head));
+        if framing.verify(self.offset, &self.frame) {
+            self.entries = Some(EntryCursor::new(&head));
             self.failures = 0;
-            self.at += head.length();
+            self.offset += head.length();
         } else {
             // The length in a corrupt head cannot be trusted either.
-            self.at = end;
+            self.offset = end;
         }
         Ok(())
     }
@@ -169,7 +170,7 @@ impl Cleaner {
     fn on_read_error(&mut self, end: u64, error: &io::Error) {
         self.failures += 1;
         if is_media_error(error) || self.failures > limits::STORE_READ_TRIES {
-            self.at = end;
+            self.offset = end;
             self.failures = 0;
         }
     }
@@ -182,36 +183,41 @@ impl Cleaner {
             return Ok(0);
         };
 
-        let head = FrameHead::decode(&self.frame).map_or(0, |head| head.length());
-        let offset = self.at - head + entry.offset;
+        let frame_length = FrameHead::decode(&self.frame).map_or(0, |frame_length| frame_length.length());
+        let offset = self.offset - frame_length + entry.offset;
         let location = shared.read().location(entry.bucket, entry.key);
         if let Some(location) =
             location.filter(|location| (location.file, u64::from(location.offset)) == (self.file, offset))
         {
-            if !batch.claim(location.size(entry.key)) {
+            if !batch.try_reserve(location.size(entry.key)) {
                 return Ok(0);
             }
             let bucket = entry.bucket;
             let key = Key::from_slice(entry.key);
-            if let Some(value) = read(shared, bucket, &key, &mut self.failures)? {
+            if let Some(value) = read_for_relocation(shared, bucket, &key, &mut self.failures)? {
                 batch.relocated.push(Relocated { bucket, key, value, header: entry.header });
             }
         }
 
         self.entries = Some(entries);
-        Ok(format::ENTRY as u64 + entry.key.len() as u64 + u64::from(entry.length))
+        Ok(format::ENTRY_LEN as u64 + entry.key.len() as u64 + u64::from(entry.length))
     }
 }
 
 /// Reads a record for relocation. Returns `None` if it has been deleted, and `Some(None)` if its value is lost. A
 /// failed read is retried a limited number of times, so that a permanent error cannot block cleaning.
-fn read(shared: &SharedIndex, bucket: Bucket, key: &[u8], failures: &mut u32) -> io::Result<Option<Option<Bytes>>> {
-    let found = shared.read().find(bucket, key);
-    let read = match found {
+fn read_for_relocation(
+    shared: &SharedIndex,
+    bucket: Bucket,
+    key: &[u8],
+    failures: &mut u32,
+) -> io::Result<Option<Option<Bytes>>> {
+    let lookup = shared.read().find(bucket, key);
+    let read = match lookup {
         Lookup::Absent => return Ok(None),
         Lookup::InMemory(value, _) => Ok(Some(value)),
         Lookup::Lost => Ok(None),
-        // Giving up here is permanent, unlike in a read, so even a media error gets all its retries.
+        // Unlike a normal read, giving up here loses the value permanently, so even a media error gets all its retries.
         Lookup::OnDisk(location, file) => location.read_strictly(&*file),
     };
 

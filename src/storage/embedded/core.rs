@@ -17,7 +17,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Epoch, Partitions};
-use crate::storage::embedded::budget::Budget;
+use crate::storage::embedded::budget::MemoryLimiter;
 use crate::storage::embedded::clean::Relocated;
 use crate::storage::embedded::disk::Disk;
 use crate::storage::embedded::format::{Content, Entry, HeaderLength};
@@ -39,6 +39,7 @@ pub(crate) struct EngineCore {
     pub(super) buckets: Partitions,
     pub(super) env: Env,
     pub(super) monitor: HealthMonitor,
+    /// The number of times that the store has been opened.
     pub(super) opens: u64,
     /// A digest of the gaps that recovery found in the log, if there were any.
     pub(super) gaps: Option<u64>,
@@ -46,7 +47,7 @@ pub(crate) struct EngineCore {
     pub(super) was_left_open: bool,
     /// Whether the store has lost records that are neither repaired nor accepted. See [`super::loss`].
     pub(super) has_lost_records: AtomicBool,
-    pub(super) budget: Budget,
+    pub(super) budget: MemoryLimiter,
     /// The machine's boot ID. See [`epoch::next_position_on_disk`].
     pub(super) run_id: String,
     pub(super) epoch: AtomicU64,
@@ -54,8 +55,9 @@ pub(crate) struct EngineCore {
     pub(super) commits: AtomicU64,
     pub(super) closed: AtomicBool,
     /// The maintenance ticks to skip before the next attempt to recover from a fault.
-    pub(super) backoff: AtomicU32,
-    pub(super) attempts: AtomicU32,
+    pub(super) backoff_ticks: AtomicU32,
+    /// The number of consecutive attempts to recover from a fault.
+    pub(super) recovery_attempts: AtomicU32,
     /// Whether the last round of maintenance reclaimed space, so that there may be more to do even without new writes.
     pub(super) is_reclaiming: AtomicBool,
     /// Notified when a file has been started or released, so that the spare files are adjusted.
@@ -103,8 +105,8 @@ impl EngineCore {
         let _call = self.monitor.begin();
         self.check_open()?;
         let read = |storage_key: &StorageKey| {
-            let found = self.shared.read().find(storage_key.bucket, &storage_key.key);
-            self.fetch(storage_key.bucket, &storage_key.key, found, true).map(T::from)
+            let lookup = self.shared.read().find(storage_key.bucket, &storage_key.key);
+            self.fetch(storage_key.bucket, &storage_key.key, lookup, true).map(T::from)
         };
         storage_keys.iter().map(read).collect::<io::Result<_>>().map_err(|error| unavailable(&error))
     }
@@ -123,8 +125,8 @@ impl EngineCore {
             }
 
             // Look the key up again, because the cleaner may have moved the record.
-            let found = self.shared.read().find_stored(range.bucket, &key);
-            let value = self.fetch(range.bucket, &key, found, false).map_err(|error| unavailable(&error))?;
+            let lookup = self.shared.read().find_stored(range.bucket, &key);
+            let value = self.fetch(range.bucket, &key, lookup, false).map_err(|error| unavailable(&error))?;
             page.items.extend(value.value.map(|value| (key, value)));
         }
 
@@ -133,9 +135,9 @@ impl EngineCore {
     }
 
     /// Resolves an index lookup to a value, reading from disk if necessary.
-    fn fetch(&self, bucket: Bucket, key: &[u8], mut found: Lookup, should_cache: bool) -> io::Result<StoredValue> {
+    fn fetch(&self, bucket: Bucket, key: &[u8], mut lookup: Lookup, should_cache: bool) -> io::Result<StoredValue> {
         loop {
-            let (location, file) = match found {
+            let (location, file) = match lookup {
                 Lookup::Absent => return Ok(StoredValue::default()),
                 Lookup::InMemory(value, is_checked) => return Ok(StoredValue { is_checked, ..Some(value).into() }),
                 Lookup::Lost => return Ok(Some(UNREADABLE).into()),
@@ -156,7 +158,7 @@ impl EngineCore {
                 self.remove_key_file(location.file);
                 return Ok(Some(UNREADABLE).into());
             }
-            found = self.shared.read().find(bucket, key);
+            lookup = self.shared.read().find(bucket, key);
         }
     }
 
@@ -181,7 +183,7 @@ impl EngineCore {
         if self.epoch() != epoch {
             return Err(StoreError::EpochChanged);
         }
-        self.commit(&mut log, batch, WriteOptions { synced: options.synced && self.synced(), ..options })?;
+        self.commit(&mut log, batch, WriteOptions { synced: options.synced && self.syncs_every_batch(), ..options })?;
         drop(log);
         self.budget.check_if_due(&self.shared);
         Ok(())
@@ -201,7 +203,7 @@ impl EngineCore {
 
         if !deletions.is_empty() {
             let batch = Batch { mutations: &deletions, headers: &[] };
-            self.commit(&mut log, batch, WriteOptions { synced: self.synced(), is_checked: false })?;
+            self.commit(&mut log, batch, WriteOptions { synced: self.syncs_every_batch(), is_checked: false })?;
         }
         Ok(deletions.len() as u64)
     }
@@ -229,7 +231,7 @@ impl EngineCore {
         let _call = self.monitor.begin();
         let mut log = self.writer();
         self.check_open()?;
-        log.sync(&self.shared).map_err(|error| self.failed(&error))
+        log.sync(&self.shared).map_err(|error| self.report_write_error(&error))
     }
 
     pub(super) fn size(&self) -> Result<StoreSize, StoreError> {
@@ -246,8 +248,9 @@ impl EngineCore {
             Some(Fault::Full(reason)) => reason,
             _ => {
                 let needs_cleaning = log.needs_cleaning(&self.shared.read());
-                let share = limits::STORE_CLEAN_SHARE * format::length(batch.entries()) + limits::STORE_CLEAN_MIN;
-                let relocated = if needs_cleaning { log.clean(&self.shared, share, u64::MAX) } else { Vec::new() };
+                let clean_bytes = limits::STORE_CLEAN_SHARE * format::length(batch.entries()) + limits::STORE_CLEAN_MIN;
+                let relocated =
+                    if needs_cleaning { log.clean(&self.shared, clean_bytes, u64::MAX) } else { Vec::new() };
                 match self.append(log, &relocated, batch, options, Purpose::Records) {
                     Err(StoreError::Full(reason)) => reason,
                     result => return result,
@@ -276,15 +279,15 @@ impl EngineCore {
         purpose: Purpose,
     ) -> Result<(), StoreError> {
         let trailer = self.next_trailer(false);
-        let file_number = log.number;
+        let file_number = log.file_number;
         // The batch comes last, so that it overrides a relocated record with the same key.
         let entries = relocated.iter().map(Relocated::entry).chain(batch.entries());
         let written = log.append(&self.shared, &trailer, entries, (options, purpose));
 
-        if log.number != file_number {
+        if log.file_number != file_number {
             self.files_changed.notify_one();
         }
-        written.map_err(|error| self.failed(&error))?;
+        written.map_err(|error| self.report_write_error(&error))?;
         self.commits.store(trailer.position.commits, Ordering::Release);
         Ok(())
     }
@@ -297,17 +300,18 @@ impl EngineCore {
         let is_full = matches!(self.monitor.fault(), Some(Fault::Full(_)));
         let Some(step) = log.next_reclaim_step(&self.shared.read(), is_full) else { return Ok(false) };
         match step {
-            ReclaimStep::Clean => self.clean_piece(&mut log, is_full)?,
+            ReclaimStep::Clean => self.clean_step(&mut log, is_full)?,
             ReclaimStep::Rotate => {
-                log.start_file(&self.shared, 0, Purpose::Maintenance).map_err(|error| self.failed(&error))?;
+                log.start_file(&self.shared, 0, Purpose::Maintenance)
+                    .map_err(|error| self.report_write_error(&error))?;
                 self.files_changed.notify_one();
             }
             ReclaimStep::Release => {
-                log.release(&self.shared).map_err(|error| self.failed(&error))?;
+                log.release(&self.shared).map_err(|error| self.report_write_error(&error))?;
                 self.files_changed.notify_one();
                 // The released files may be enough to accept new records again.
-                self.attempts.store(0, Ordering::Release);
-                self.backoff.store(0, Ordering::Release);
+                self.recovery_attempts.store(0, Ordering::Release);
+                self.backoff_ticks.store(0, Ordering::Release);
             }
         }
         // The caller takes the next step at once, so hand the lock to a waiting writer first.
@@ -315,7 +319,7 @@ impl EngineCore {
         Ok(true)
     }
 
-    fn clean_piece(&self, log: &mut Log, is_full: bool) -> Result<(), StoreError> {
+    fn clean_step(&self, log: &mut Log, is_full: bool) -> Result<(), StoreError> {
         // Files are filled to the end; otherwise cleaning could use more space than it frees.
         let space = log.space_in_current();
         let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space);
@@ -325,27 +329,30 @@ impl EngineCore {
 
         if is_full {
             let names = log.take_spares_to_merge(format::length(relocated.iter().map(Relocated::entry)));
-            names.iter().try_for_each(|name| self.disk.remove(name)).map_err(|error| self.failed(&error))?;
+            names
+                .iter()
+                .try_for_each(|name| self.disk.remove(name))
+                .map_err(|error| self.report_write_error(&error))?;
         }
-        let options = WriteOptions { synced: self.synced(), is_checked: false };
+        let options = WriteOptions { synced: self.syncs_every_batch(), is_checked: false };
         self.append(log, &relocated, Batch::default(), options, Purpose::Maintenance)
     }
 
     /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once the spare files are complete and
     /// all unsynced frames have been rewritten and synced.
-    pub(super) fn recover(&self) {
+    pub(super) fn recover_from_fault(&self) {
         if self.monitor.fault().is_none() || self.closed.load(Ordering::Acquire) {
             return;
         }
-        if self.backoff.fetch_update(Ordering::AcqRel, Ordering::Acquire, |ticks| ticks.checked_sub(1)).is_ok() {
+        if self.backoff_ticks.fetch_update(Ordering::AcqRel, Ordering::Acquire, |ticks| ticks.checked_sub(1)).is_ok() {
             return;
         }
 
-        let attempts = self.attempts.fetch_add(1, Ordering::AcqRel);
+        let attempts = self.recovery_attempts.fetch_add(1, Ordering::AcqRel);
         let backoff = 1u32.checked_shl(attempts).map_or(limits::STORE_RECOVERY_PAUSE_MAX, |backoff| backoff - 1);
-        self.backoff.store(backoff.min(limits::STORE_RECOVERY_PAUSE_MAX), Ordering::Release);
+        self.backoff_ticks.store(backoff.min(limits::STORE_RECOVERY_PAUSE_MAX), Ordering::Release);
 
-        let recovered = self.prepare().and_then(|()| {
+        let recovered = self.prepare_spares().and_then(|()| {
             let mut log = self.writer();
             // If a write has failed, there is no current file, and this starts a new one.
             let trailer = self.next_trailer(false);
@@ -356,7 +363,7 @@ impl EngineCore {
 
         match recovered {
             Ok(()) => {
-                self.attempts.store(0, Ordering::Release);
+                self.recovery_attempts.store(0, Ordering::Release);
                 self.monitor.report(None);
                 self.files_changed.notify_one();
             }
@@ -398,8 +405,12 @@ impl EngineCore {
     /// Writes the current position to the position file.
     pub(super) fn save_position(&self, clean: bool) -> io::Result<()> {
         let _guard = self.position_lock.lock();
-        let saved =
-            SavedPosition { position: self.position(), clean, synced: self.synced(), run_id: self.run_id.clone() };
+        let saved = SavedPosition {
+            position: self.position(),
+            clean,
+            synced: self.syncs_every_batch(),
+            run_id: self.run_id.clone(),
+        };
         self.disk.write_position_file(&position_file::encode(&saved, &self.hash)?)
     }
 
@@ -428,7 +439,7 @@ impl EngineCore {
     }
 
     /// Reports a write error that switching files did not resolve, and converts it for the caller.
-    pub(super) fn failed(&self, error: &io::Error) -> StoreError {
+    pub(super) fn report_write_error(&self, error: &io::Error) -> StoreError {
         if error.kind() == ErrorKind::InvalidInput {
             return StoreError::Misuse(error.to_string());
         }
@@ -465,11 +476,11 @@ impl EngineCore {
         BatchTrailer {
             position: StoragePosition { commits: position.commits + 1, ..position },
             clean,
-            synced: self.synced(),
+            synced: self.syncs_every_batch(),
         }
     }
 
-    pub(super) fn synced(&self) -> bool {
+    pub(super) fn syncs_every_batch(&self) -> bool {
         self.durability == Durability::EveryBatch
     }
 
@@ -491,7 +502,7 @@ impl<'a> Batch<'a> {
     /// alone, and may come with bookkeeping in the system bucket.
     fn effect(self, index: &Index) -> BatchEffect {
         let (mut added, mut removed, mut deletes) = (0, 0, false);
-        for (at, mutation) in self.mutations.iter().enumerate() {
+        for (position, mutation) in self.mutations.iter().enumerate() {
             let StorageKey { bucket, key } = mutation.storage_key();
             let old = index.location(*bucket, key);
             removed += old.map_or(0, |location| location.size(key));
@@ -500,9 +511,9 @@ impl<'a> Batch<'a> {
                 continue;
             };
 
-            added += (format::ENTRY + key.len() + value.len()) as u64;
+            added += (format::ENTRY_LEN + key.len() + value.len()) as u64;
             if *bucket != Bucket::SYSTEM {
-                if self.headers.get(at) != Some(&value.len()) {
+                if self.headers.get(position) != Some(&value.len()) {
                     return BatchEffect::Stores;
                 }
                 deletes |= old.is_some();
@@ -517,13 +528,13 @@ impl<'a> Batch<'a> {
     }
 
     fn entries(self) -> impl Iterator<Item = Entry<'a>> + Clone {
-        self.mutations.iter().enumerate().map(move |(at, mutation)| {
+        self.mutations.iter().enumerate().map(move |(position, mutation)| {
             let StorageKey { bucket, key } = mutation.storage_key();
             let content = match mutation {
                 Mutation::Put { value, .. } => Content::Value(value),
                 Mutation::Delete { .. } => Content::Deleted,
             };
-            let header = self.headers.get(at).map_or(HeaderLength::NONE, |bytes| HeaderLength::of(*bytes));
+            let header = self.headers.get(position).map_or(HeaderLength::NONE, |bytes| HeaderLength::of(*bytes));
             Entry { bucket: *bucket, key, content, header }
         })
     }

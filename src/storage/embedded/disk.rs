@@ -41,15 +41,15 @@ pub(crate) trait Disk: Send + Sync + 'static {
 pub(crate) trait DiskFile: Send + Sync {
     /// Returns the length in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Returns the bytes that the disk has allocated to it, at most its length. A copy of a store may have holes in place
-    /// of the preallocated zeros, and a full disk cannot write to those.
+    /// Returns the bytes that the disk has allocated to the file, at most its length. A copy of a store may have holes
+    /// in place of the preallocated zeros, and writing to a hole fails on a full disk.
     fn allocated(&self) -> io::Result<u64> {
         self.length()
     }
-    /// Fills the buffer from offset `at`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too short.
-    fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()>;
-    /// Writes at offset `at`. The bytes are durable only after a successful sync.
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Fills the buffer, starting at `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too short.
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Writes at `offset`. The bytes are durable only after a successful sync.
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes earlier writes durable. After a failure their state is unknown, even if a later sync succeeds.
     fn sync(&self) -> io::Result<()>;
     /// Truncates the file to `length`.
@@ -63,37 +63,37 @@ pub(crate) fn is_media_error(error: &io::Error) -> bool {
 }
 
 /// Reads like [`DiskFile::read`], and retries a few times after a media error.
-pub(crate) fn read_with_retries(file: &dyn DiskFile, at: u64, into: &mut [u8]) -> io::Result<()> {
+pub(crate) fn read_with_retries(file: &dyn DiskFile, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     for _ in 0..limits::STORE_MEDIA_ERROR_RETRIES {
-        match file.read(at, into) {
+        match file.read(offset, buffer) {
             Err(error) if is_media_error(&error) => {}
             result => return result,
         }
     }
-    file.read(at, into)
+    file.read(offset, buffer)
 }
 
 /// Reads a range and fills unreadable blocks with zeros, so that only the checksums that cover those blocks fail.
 /// Returns the number of unreadable blocks.
-pub(crate) fn read_salvaging(file: &dyn DiskFile, mut at: u64, mut into: &mut [u8]) -> io::Result<usize> {
-    match file.read(at, into) {
+pub(crate) fn read_salvaging(file: &dyn DiskFile, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<usize> {
+    match file.read(offset, buffer) {
         Err(error) if is_media_error(&error) => {}
         result => return result.map(|()| 0),
     }
 
     let mut unreadable = 0;
-    while !into.is_empty() {
-        let rest_of_block = BLOCK - usize::try_from(at % BLOCK as u64).map_err(io::Error::other)?;
-        let (block, rest) = into.split_at_mut(rest_of_block.min(into.len()));
-        match read_with_retries(file, at, block) {
+    while !buffer.is_empty() {
+        let rest_of_block = BLOCK - usize::try_from(offset % BLOCK as u64).map_err(io::Error::other)?;
+        let (block, rest) = buffer.split_at_mut(rest_of_block.min(buffer.len()));
+        match read_with_retries(file, offset, block) {
             Err(error) if is_media_error(&error) => {
                 block.fill(0);
                 unreadable += 1;
             }
             result => result?,
         }
-        at += block.len() as u64;
-        into = rest;
+        offset += block.len() as u64;
+        buffer = rest;
     }
     Ok(unreadable)
 }
@@ -155,12 +155,12 @@ impl DiskFile for File {
         Ok(metadata.len().min(metadata.blocks().saturating_mul(512)))
     }
 
-    fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        self.read_exact_at(into, at)
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.write_all_at(bytes, at)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -9,16 +9,18 @@ use crate::model::types::{Bucket, Epoch};
 use crate::storage::epoch::{BatchTrailer, StoragePosition};
 
 /// Offset of the first frame in a file of the current format.
-pub(crate) const DATA: u64 = 2 * BLOCK as u64;
+/// The two blocks before it each hold a copy of the file head.
+///
+pub(crate) const FIRST_FRAME_OFFSET: u64 = 2 * BLOCK as u64;
 /// The unit in which disks and the page cache fail.
 pub(crate) const BLOCK: usize = 4096;
 /// The length of a frame's head.
-pub(crate) const HEAD: usize = 64;
+pub(crate) const FRAME_HEAD_LEN: usize = 64;
 /// The length of an entry, excluding its key and value.
-pub(crate) const ENTRY: usize = 20;
-/// Frames start at multiples of this offset, which speeds up the search for a frame.
-pub(crate) const ALIGNMENT: u64 = ALIGNED as u64;
-const ALIGNED: usize = 8;
+pub(crate) const ENTRY_LEN: usize = 20;
+/// Frames start at multiples of this value, which speeds up the search for a frame.
+pub(crate) const ALIGNMENT: u64 = ALIGNMENT_USIZE as u64;
+const ALIGNMENT_USIZE: usize = 8;
 /// Header lengths are rounded up to a multiple of this size. The length then fits in one byte, and an updated header
 /// usually fits in the same index row.
 const HEADER_STEP: usize = 16;
@@ -31,23 +33,23 @@ const UNSALTED_MARKER: [u8; 4] = *b"DMF2";
 /// Format 2 appends this text to the owner of a file.
 pub(crate) const UNSALTED_OWNER_SUFFIX: &str = ", storage format 2";
 /// Length of the fields that precede the salt, or in format 2 the owner.
-const FILE_HEAD: usize = 44;
-const SALT: usize = 16;
+const FILE_HEAD_LEN: usize = 44;
+const SALT_LEN: usize = 16;
 /// With these limits a file head fits into one sector, which a disk writes atomically.
 const GAPS_MAX: usize = 8;
-const OWNER_MAX: usize = 512 - FILE_HEAD - SALT - GAPS_MAX * GAP;
-const GAP: usize = 16;
-const CLEAN: u32 = 1;
-const SYNCED: u32 = 2;
+const OWNER_MAX: usize = 512 - FILE_HEAD_LEN - SALT_LEN - GAPS_MAX * GAP_LEN;
+const GAP_LEN: usize = 16;
+const FLAG_CLEAN: u32 = 1;
+const FLAG_SYNCED: u32 = 2;
 
 /// A range of missing frames: the numbers of the frames before and after it. Recording both lets recovery tell a known
 /// gap from one that has grown.
 pub(crate) type Gap = (u64, u64);
 
 /// A random secret, drawn each time a log file is started. It never leaves the node.
-pub(crate) type Salt = [u8; SALT];
+pub(crate) type Salt = [u8; SALT_LEN];
 
-/// The way in which a file tells its own frames from other bytes.
+/// The method that distinguishes a file's own frames from other bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Framing {
     /// Format 2: a plain checksum. A value can contain bytes that pass as a frame.
@@ -61,7 +63,7 @@ impl Framing {
     pub(crate) fn first_frame(self) -> u64 {
         match self {
             Self::Unsalted => BLOCK as u64,
-            Self::Salted(_) => DATA,
+            Self::Salted(_) => FIRST_FRAME_OFFSET,
         }
     }
 
@@ -73,11 +75,11 @@ impl Framing {
         }
     }
 
-    /// Binds an encoded frame to this file and to the offset `at`.
-    pub(crate) fn seal(self, frame: &mut [u8], at: u64) {
+    /// Binds an encoded frame to this file and to `offset`, by setting its marker and checksum.
+    pub(crate) fn seal(self, frame: &mut [u8], offset: u64) {
         let Some(head) = FrameHead::decode(frame) else { return };
         frame[8..12].copy_from_slice(&self.marker());
-        let checksum = self.checksum(at, &frame[8..HEAD + head.entries as usize]);
+        let checksum = self.checksum(offset, &frame[8..FRAME_HEAD_LEN + head.entries_len as usize]);
         frame[..8].copy_from_slice(&checksum.to_le_bytes());
     }
 
@@ -87,9 +89,9 @@ impl Framing {
     }
 
     /// Checks whether a frame's head and entries were sealed for this file and offset. Values have their own checksums.
-    pub(crate) fn verify(self, at: u64, head_and_entries: &[u8]) -> bool {
+    pub(crate) fn verify(self, offset: u64, head_and_entries: &[u8]) -> bool {
         let stored = array(head_and_entries, 0).map(u64::from_le_bytes);
-        head_and_entries.len() >= HEAD && stored == Some(self.checksum(at, &head_and_entries[8..]))
+        head_and_entries.len() >= FRAME_HEAD_LEN && stored == Some(self.checksum(offset, &head_and_entries[8..]))
     }
 
     /// A secret marker keeps fake frame heads in values from making recovery checksum the large ranges they claim.
@@ -100,13 +102,13 @@ impl Framing {
         }
     }
 
-    fn checksum(self, at: u64, bytes: &[u8]) -> u64 {
+    fn checksum(self, offset: u64, bytes: &[u8]) -> u64 {
         let digest = xxh3_64(bytes);
         match self {
             Self::Unsalted => digest,
             // XXH3 makes no promises against an adversary, even with a seed, so the salt keys SipHash instead.
             Self::Salted(salt) => {
-                SipHasher13::new_with_key(&salt).hash([at.to_le_bytes(), digest.to_le_bytes()].as_flattened())
+                SipHasher13::new_with_key(&salt).hash([offset.to_le_bytes(), digest.to_le_bytes()].as_flattened())
             }
         }
     }
@@ -173,17 +175,19 @@ impl FileHead {
 
         let offsets = self.framing.head_offsets();
         let mut block = vec![0; 2 * offsets[1]];
-        for at in offsets {
-            block[at..at + head.len()].copy_from_slice(&head);
+        for offset in offsets {
+            block[offset..offset + head.len()].copy_from_slice(&head);
         }
         block
     }
 }
 
 impl FileStart {
-    /// Decodes the first [`DATA`] bytes of a file.
+    /// Decodes the first [`FIRST_FRAME_OFFSET`] bytes of a file.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
-        let copy_at = |at: usize| file_head(bytes.get(at..)?).filter(|head| head.framing.head_offsets().contains(&at));
+        let copy_at = |offset: usize| {
+            file_head(bytes.get(offset..)?).filter(|head| head.framing.head_offsets().contains(&offset))
+        };
         if let Some(head) = [0, BLOCK, BLOCK / 2].into_iter().find_map(copy_at) {
             return Self::Head(head);
         }
@@ -199,13 +203,13 @@ impl FileStart {
 
 fn file_head(copy: &[u8]) -> Option<FileHead> {
     let (framing, owner_at, suffix) = match *copy.strip_prefix(FILE_MAGIC)?.first()? {
-        UNSALTED_VERSION => (Framing::Unsalted, FILE_HEAD, UNSALTED_OWNER_SUFFIX),
-        VERSION => (Framing::Salted(array(copy, FILE_HEAD)?), FILE_HEAD + SALT, ""),
+        UNSALTED_VERSION => (Framing::Unsalted, FILE_HEAD_LEN, UNSALTED_OWNER_SUFFIX),
+        VERSION => (Framing::Salted(array(copy, FILE_HEAD_LEN)?), FILE_HEAD_LEN + SALT_LEN, ""),
         _ => return None,
     };
 
     let owner = owner_at..owner_at + usize::from(u16::from_le_bytes(array(copy, 40)?));
-    let gaps = owner.end..owner.end + GAP * usize::from(u16::from_le_bytes(array(copy, 42)?));
+    let gaps = owner.end..owner.end + GAP_LEN * usize::from(u16::from_le_bytes(array(copy, 42)?));
     let head = copy.get(..gaps.end)?;
     if u64::from_le_bytes(array(copy, 8)?) != xxh3_64(&head[16..]) {
         return None;
@@ -215,7 +219,7 @@ fn file_head(copy: &[u8]) -> Option<FileHead> {
         number: u32::try_from(u64::from_le_bytes(array(head, 16)?)).ok()?,
         oldest: u32::try_from(u64::from_le_bytes(array(head, 24)?)).ok()?,
         follows: u64::from_le_bytes(array(head, 32)?),
-        gaps: head[gaps].chunks_exact(GAP).filter_map(gap).collect(),
+        gaps: head[gaps].chunks_exact(GAP_LEN).filter_map(gap).collect(),
         owner: str::from_utf8(&head[owner]).ok()?.strip_suffix(suffix)?.to_owned(),
         framing,
     })
@@ -235,9 +239,9 @@ pub(crate) struct FrameHead {
     /// The last frame that was known to be on disk when this frame was written.
     pub(crate) durable: u64,
     /// The total length of the entries.
-    pub(crate) entries: u32,
+    pub(crate) entries_len: u32,
     /// The total length of the values, which follow the entries.
-    pub(crate) values: u32,
+    pub(crate) values_len: u32,
 }
 
 impl FrameHead {
@@ -247,21 +251,21 @@ impl FrameHead {
 
     /// Returns the length of the frame, including padding.
     pub(crate) fn length(&self) -> u64 {
-        (HEAD as u64 + u64::from(self.entries) + u64::from(self.values)).next_multiple_of(ALIGNMENT)
+        (FRAME_HEAD_LEN as u64 + u64::from(self.entries_len) + u64::from(self.values_len)).next_multiple_of(ALIGNMENT)
     }
 
     /// Decodes the head of a frame without checking it. For bytes from disk, use [`Framing::frame_head`].
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let number = |at| Some(u64::from_le_bytes(array(bytes, at)?));
+        let number = |offset| Some(u64::from_le_bytes(array(bytes, offset)?));
         let flags = u32::from_le_bytes(array(bytes, 60)?);
         let position = StoragePosition { epoch: Epoch(number(40)?), opens: number(48)?, commits: number(16)? };
 
         Some(Self {
-            trailer: BatchTrailer { position, clean: flags & CLEAN != 0, synced: flags & SYNCED != 0 },
+            trailer: BatchTrailer { position, clean: flags & FLAG_CLEAN != 0, synced: flags & FLAG_SYNCED != 0 },
             previous: number(24)?,
             durable: number(32)?,
-            entries: u32::from_le_bytes(array(bytes, 12)?),
-            values: u32::from_le_bytes(array(bytes, 56)?),
+            entries_len: u32::from_le_bytes(array(bytes, 12)?),
+            values_len: u32::from_le_bytes(array(bytes, 56)?),
         })
     }
 }
@@ -304,7 +308,7 @@ impl HeaderLength {
 pub(crate) struct DecodedEntry<'a> {
     pub(crate) bucket: Bucket,
     pub(crate) key: &'a [u8],
-    pub(crate) kind: Kind,
+    pub(crate) kind: EntryKind,
     /// The offset of the value from the start of the frame.
     pub(crate) offset: u64,
     pub(crate) length: u32,
@@ -326,7 +330,7 @@ impl DecodedEntry<'_> {
 
 /// The encoded type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum EntryKind {
     Value = 1,
     Deleted = 2,
     Lost = 3,
@@ -342,8 +346,8 @@ pub(crate) const FRAME_MAX: u64 = 3 << 30;
 /// Returns an upper bound for the length of a frame with these entries.
 pub(crate) fn length<'a>(entries: impl Iterator<Item = Entry<'a>>) -> u64 {
     let value = |content| if let Content::Value(value) = content { value.len() } else { 0 };
-    let bytes: u64 = entries.map(|entry| (ENTRY + entry.key.len() + value(entry.content)) as u64).sum();
-    HEAD as u64 + bytes + ALIGNMENT
+    let bytes: u64 = entries.map(|entry| (ENTRY_LEN + entry.key.len() + value(entry.content)) as u64).sum();
+    FRAME_HEAD_LEN as u64 + bytes + ALIGNMENT
 }
 
 /// Encodes a frame of at most [`FRAME_MAX`] bytes: head, entries, values. It needs [`Framing::seal`] to be valid.
@@ -354,17 +358,17 @@ pub(crate) fn frame<'a>(
     entries: impl Iterator<Item = Entry<'a>> + Clone,
 ) -> Vec<u8> {
     let mut frame = Vec::with_capacity(usize::try_from(length(entries.clone())).unwrap_or(0));
-    frame.resize(HEAD, 0);
+    frame.resize(FRAME_HEAD_LEN, 0);
 
     for Entry { bucket, key, content, header } in entries.clone() {
         let (kind, checksum, length) = match content {
-            Content::Value(value) => (Kind::Value, checksum(value), value.len()),
-            Content::Deleted => (Kind::Deleted, 0, 0),
-            Content::Lost => (Kind::Lost, 0, 0),
+            Content::Value(value) => (EntryKind::Value, checksum(value), value.len()),
+            Content::Deleted => (EntryKind::Deleted, 0, 0),
+            Content::Lost => (EntryKind::Lost, 0, 0),
         };
         frame.extend_from_slice(&checksum.to_le_bytes());
         frame.extend_from_slice(&bucket.0.to_le_bytes());
-        frame.extend_from_slice(&narrow(length).to_le_bytes());
+        frame.extend_from_slice(&length_to_u32(length).to_le_bytes());
         frame.extend_from_slice(&u16::try_from(key.len()).unwrap_or(0).to_le_bytes());
         frame.extend_from_slice(&[kind as u8, header.0]);
         frame.extend_from_slice(key);
@@ -377,51 +381,51 @@ pub(crate) fn frame<'a>(
         }
     }
 
-    let flags = if trailer.clean { CLEAN } else { 0 } | if trailer.synced { SYNCED } else { 0 };
+    let flags = if trailer.clean { FLAG_CLEAN } else { 0 } | if trailer.synced { FLAG_SYNCED } else { 0 };
     let position = trailer.position;
-    frame[12..16].copy_from_slice(&narrow(values_at - HEAD).to_le_bytes());
-    for (at, number) in
+    frame[12..16].copy_from_slice(&length_to_u32(values_at - FRAME_HEAD_LEN).to_le_bytes());
+    for (offset, number) in
         [(16, position.commits), (24, previous), (32, durable), (40, position.epoch.0), (48, position.opens)]
     {
-        frame[at..at + 8].copy_from_slice(&number.to_le_bytes());
+        frame[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
     }
 
-    let values = narrow(frame.len() - values_at);
+    let values = length_to_u32(frame.len() - values_at);
     frame[56..60].copy_from_slice(&values.to_le_bytes());
     frame[60..64].copy_from_slice(&flags.to_le_bytes());
-    frame.resize(frame.len().next_multiple_of(ALIGNED), 0);
+    frame.resize(frame.len().next_multiple_of(ALIGNMENT_USIZE), 0);
     frame
 }
 
 /// Converts a length within a frame. [`FRAME_MAX`] ensures that it fits.
-fn narrow(length: usize) -> u32 {
+fn length_to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
 /// A resumable cursor over the entries of a frame.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Entries {
+pub(crate) struct EntryCursor {
     /// The offset of the next entry.
-    at: usize,
+    offset: usize,
     /// The offset of the next entry's value.
-    value: u64,
+    value_offset: u64,
 }
 
-impl Entries {
+impl EntryCursor {
     /// Creates a cursor at the first entry of a frame.
     pub(crate) fn new(head: &FrameHead) -> Self {
-        Self { at: HEAD, value: HEAD as u64 + u64::from(head.entries) }
+        Self { offset: FRAME_HEAD_LEN, value_offset: FRAME_HEAD_LEN as u64 + u64::from(head.entries_len) }
     }
 
     /// Returns the next entry, or `None` at the end or if the bytes are malformed.
     pub(crate) fn next<'a>(&mut self, head_and_entries: &'a [u8]) -> Option<DecodedEntry<'a>> {
-        let entry = head_and_entries.get(self.at..)?;
+        let entry = head_and_entries.get(self.offset..)?;
         let length = u32::from_le_bytes(array(entry, 12)?);
-        let key = ENTRY..ENTRY + usize::from(u16::from_le_bytes(array(entry, 16)?));
+        let key = ENTRY_LEN..ENTRY_LEN + usize::from(u16::from_le_bytes(array(entry, 16)?));
         let kind = match entry.get(18)? {
-            1 => Kind::Value,
-            2 => Kind::Deleted,
-            3 => Kind::Lost,
+            1 => EntryKind::Value,
+            2 => EntryKind::Deleted,
+            3 => EntryKind::Lost,
             _ => return None,
         };
 
@@ -429,20 +433,20 @@ impl Entries {
             bucket: Bucket(u32::from_le_bytes(array(entry, 8)?)),
             key: entry.get(key.clone())?,
             kind,
-            offset: self.value,
+            offset: self.value_offset,
             length,
             checksum: u64::from_le_bytes(array(entry, 0)?),
             header: HeaderLength(*entry.get(19)?),
         };
 
-        self.at += key.end;
-        self.value += u64::from(length);
+        self.offset += key.end;
+        self.value_offset += u64::from(length);
         Some(decoded)
     }
 }
 
-fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at + N)?.try_into().ok()
+fn array<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..offset + N)?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -499,11 +503,11 @@ mod tests {
     #[test]
     fn frame_is_valid_only_in_its_file_and_at_its_offset() {
         let mut frame = frame(&TRAILER, 1, 0, std::iter::empty());
-        SALTED.seal(&mut frame, DATA);
-        assert!(SALTED.verify(DATA, &frame));
-        assert!(!SALTED.verify(DATA + ALIGNMENT, &frame));
-        assert!(!Framing::Salted(*b"0123456789abcdeF").verify(DATA, &frame));
-        assert!(!Framing::Unsalted.verify(DATA, &frame));
+        SALTED.seal(&mut frame, FIRST_FRAME_OFFSET);
+        assert!(SALTED.verify(FIRST_FRAME_OFFSET, &frame));
+        assert!(!SALTED.verify(FIRST_FRAME_OFFSET + ALIGNMENT, &frame));
+        assert!(!Framing::Salted(*b"0123456789abcdeF").verify(FIRST_FRAME_OFFSET, &frame));
+        assert!(!Framing::Unsalted.verify(FIRST_FRAME_OFFSET, &frame));
     }
 
     #[test]
@@ -537,35 +541,35 @@ mod tests {
             let content = Content::Value(&vec![7; value]);
             let entry = Entry { bucket: Bucket(7), key: b"key", content, header: HeaderLength::of(header) };
             let frame = frame(&TRAILER, 1, 0, [entry].into_iter());
-            let decoded = Entries::new(&FrameHead::decode(&frame).unwrap()).next(&frame).unwrap();
-            assert_eq!((frame[HEAD + 19], decoded.header_bytes()), (byte, kept));
+            let decoded = EntryCursor::new(&FrameHead::decode(&frame).unwrap()).next(&frame).unwrap();
+            assert_eq!((frame[FRAME_HEAD_LEN + 19], decoded.header_bytes()), (byte, kept));
         }
     }
 
     #[test]
     fn frame_round_trips_and_detects_any_corrupt_byte() {
         let mut encoded = frame(&TRAILER, 1, 0, entries().into_iter());
-        SALTED.seal(&mut encoded, DATA);
+        SALTED.seal(&mut encoded, FIRST_FRAME_OFFSET);
         let head = FrameHead::decode(&encoded).unwrap();
         assert_eq!((head.trailer, head.previous, head.durable, head.length()), (TRAILER, 1, 0, encoded.len() as u64));
-        let metadata = &encoded[..HEAD + usize::try_from(head.entries).unwrap()];
-        assert!(SALTED.verify(DATA, metadata));
-        let mut reading = Entries::new(&head);
+        let metadata = &encoded[..FRAME_HEAD_LEN + usize::try_from(head.entries_len).unwrap()];
+        assert!(SALTED.verify(FIRST_FRAME_OFFSET, metadata));
+        let mut cursor = EntryCursor::new(&head);
         let mut found = Vec::new();
-        while let Some(entry) = reading.next(metadata) {
+        while let Some(entry) = cursor.next(metadata) {
             let value = &encoded[usize::try_from(entry.offset).unwrap()..][..entry.length as usize];
             found.push((entry.bucket, entry.key, entry.kind, value, entry.checksum));
         }
         let expected = [
-            (Bucket(7), &b"key"[..], Kind::Value, &b"value"[..], checksum(b"value")),
-            (Bucket::SYSTEM, b"k", Kind::Deleted, b"", 0),
-            (Bucket(8), b"l", Kind::Lost, b"", 0),
+            (Bucket(7), &b"key"[..], EntryKind::Value, &b"value"[..], checksum(b"value")),
+            (Bucket::SYSTEM, b"k", EntryKind::Deleted, b"", 0),
+            (Bucket(8), b"l", EntryKind::Lost, b"", 0),
         ];
         assert_eq!(found, expected);
         for at in 0..metadata.len() {
             let mut corrupted = metadata.to_vec();
             corrupted[at] ^= 1;
-            assert!(!SALTED.verify(DATA, &corrupted), "byte {at}");
+            assert!(!SALTED.verify(FIRST_FRAME_OFFSET, &corrupted), "byte {at}");
         }
 
         for framing in [Framing::Unsalted, SALTED] {
@@ -580,18 +584,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoding_arbitrary_bytes_terminates(bytes in proptest::collection::vec(any::<u8>(), 0..300), good in 0..20usize) {
+        fn decoding_arbitrary_bytes_terminates(bytes in proptest::collection::vec(any::<u8>(), 0..300), shift in 0..20usize) {
             let mut corrupted = frame(&TRAILER, 1, 0, entries().into_iter());
             for (at, byte) in bytes.iter().enumerate() {
-                let at = (at * 7 + good) % corrupted.len();
+                let at = (at * 7 + shift) % corrupted.len();
                 corrupted[at] = *byte;
             }
             for bytes in [&bytes, &corrupted] {
                 FileStart::decode(bytes);
                 if let Some(head) = FrameHead::decode(bytes) {
-                    let mut entries = Entries::new(&head);
+                    let mut entries = EntryCursor::new(&head);
                     let count = std::iter::from_fn(|| entries.next(bytes)).count();
-                    prop_assert_eq!(count.min(bytes.len() / ENTRY), count);
+                    prop_assert_eq!(count.min(bytes.len() / ENTRY_LEN), count);
                 }
             }
         }

@@ -14,7 +14,9 @@ use crate::model::types::{Bucket, Partitions};
 use crate::storage::cache::Cache;
 use crate::storage::embedded::disk::{DiskFile, is_media_error, read_with_retries};
 use crate::storage::embedded::format;
-use crate::storage::embedded::format::{DecodedEntry, ENTRY, Entries, FileHead, FrameHead, Framing, HEAD, Kind};
+use crate::storage::embedded::format::{
+    DecodedEntry, ENTRY_LEN, EntryCursor, EntryKind, FRAME_HEAD_LEN, FileHead, FrameHead, Framing,
+};
 use crate::storage::embedded::table::{EncodedLocation, Key, Row, Table};
 use crate::storage::{ScanRange, StoreSize, StoredValue};
 
@@ -57,7 +59,7 @@ pub(crate) struct LogFile {
     /// The offset of the end of the last frame.
     pub(super) end: u64,
     /// The bytes of live records.
-    live: u64,
+    live_bytes: u64,
     /// The number of the last valid frame before this file.
     pub(super) follows: u64,
     /// Whether the file's key file has been written.
@@ -66,9 +68,9 @@ pub(crate) struct LogFile {
 
 /// A frame that has been written but not yet synced.
 #[derive(Clone)]
-pub(super) struct Unsynced {
+pub(super) struct UnsyncedFrame {
     pub(super) file: u32,
-    pub(super) at: u64,
+    pub(super) offset: u64,
     pub(super) frame: Bytes,
 }
 
@@ -78,10 +80,10 @@ pub(crate) struct Index {
     buckets: Vec<Table>,
     pub(crate) files: BTreeMap<u32, LogFile>,
     /// The unsynced frames, in order. They all belong to the newest file.
-    pub(super) unsynced: Vec<Unsynced>,
+    pub(super) unsynced: Vec<UnsyncedFrame>,
     pub(super) cache: Cache,
     keys: u64,
-    live: u64,
+    live_bytes: u64,
     /// The estimated memory of all tables.
     memory_bytes: u64,
     /// Only every `stride`th bucket is indexed. This is 1 unless recovery has run out of memory.
@@ -99,21 +101,21 @@ pub(super) struct IndexCursor {
 impl LogFile {
     pub(super) fn new(name: String, file: Arc<dyn DiskFile>, head: &FileHead) -> Self {
         let FileHead { framing, follows, .. } = *head;
-        Self { name, file, framing, end: framing.first_frame(), live: 0, follows, has_key_file: false }
+        Self { name, file, framing, end: framing.first_frame(), live_bytes: 0, follows, has_key_file: false }
     }
 
-    pub(super) fn live(&self) -> u64 {
-        self.live
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.live_bytes
     }
 
-    /// Returns the bytes of its frames that are not live records.
-    pub(super) fn garbage(&self) -> u64 {
-        (self.end - self.framing.first_frame()).saturating_sub(self.live)
+    /// Returns the bytes of the file's frames that are not live records.
+    pub(super) fn garbage_bytes(&self) -> u64 {
+        (self.end - self.framing.first_frame()).saturating_sub(self.live_bytes)
     }
 
     /// Returns whether the file contains any live record.
-    pub(super) fn is_needed(&self) -> bool {
-        self.live > 0
+    pub(super) fn has_live_records(&self) -> bool {
+        self.live_bytes > 0
     }
 }
 
@@ -125,17 +127,24 @@ impl Index {
             unsynced: Vec::new(),
             cache: Cache::new(cache_bytes),
             keys: 0,
-            live: 0,
+            live_bytes: 0,
             memory_bytes: 0,
             stride: 1,
         }
     }
 
-    /// Applies the frame at offset `at` of a file.
-    pub(super) fn apply_frame(&mut self, file: u32, at: u64, head: &FrameHead, frame: &[u8], mut payload: Payload<'_>) {
-        let Some(listed) = frame.get(..HEAD + head.entries as usize) else { return };
-        let mut entries = Entries::new(head);
-        while let Some(entry) = entries.next(listed) {
+    /// Applies the frame that starts at `frame_offset` in a file.
+    pub(super) fn apply_frame(
+        &mut self,
+        file: u32,
+        frame_offset: u64,
+        head: &FrameHead,
+        frame: &[u8],
+        mut payload: Payload<'_>,
+    ) {
+        let Some(metadata) = frame.get(..FRAME_HEAD_LEN + head.entries_len as usize) else { return };
+        let mut entries = EntryCursor::new(head);
+        while let Some(entry) = entries.next(metadata) {
             let (value, header) = match &mut payload {
                 Payload::Values { is_checked } => {
                     let value = entry.value(frame).filter(|value| !value.is_empty());
@@ -145,21 +154,27 @@ impl Index {
             };
 
             match entry.kind {
-                Kind::Deleted => self.remove(entry.bucket, entry.key),
-                Kind::Value => self.put((file, at), &entry, value, header.unwrap_or_default()),
-                Kind::Lost => self.put((file, at), &entry, None, &[]),
+                EntryKind::Deleted => self.remove(entry.bucket, entry.key),
+                EntryKind::Value => self.put((file, frame_offset), &entry, value, header.unwrap_or_default()),
+                EntryKind::Lost => self.put((file, frame_offset), &entry, None, &[]),
             }
         }
 
         if let Some(log_file) = self.files.get_mut(&file) {
-            log_file.end = log_file.end.max(at + head.length());
+            log_file.end = log_file.end.max(frame_offset + head.length());
         }
     }
 
-    fn put(&mut self, (file, at): (u32, u64), entry: &DecodedEntry<'_>, value: Option<(&[u8], bool)>, header: &[u8]) {
+    fn put(
+        &mut self,
+        (file, frame_offset): (u32, u64),
+        entry: &DecodedEntry<'_>,
+        value: Option<(&[u8], bool)>,
+        header: &[u8],
+    ) {
         // `FRAME_MAX` and the maximum file length keep offsets within 32 bits.
-        let offset = u32::try_from(at + entry.offset).unwrap_or(u32::MAX);
-        let length = if entry.kind == Kind::Lost { LOST } else { entry.length };
+        let offset = u32::try_from(frame_offset + entry.offset).unwrap_or(u32::MAX);
+        let length = if entry.kind == EntryKind::Lost { LOST } else { entry.length };
         let location = Location { file, offset, length, checksum: entry.checksum };
         let Some(bucket) = table_index(&self.buckets, entry.bucket) else { return };
         let row = Row { key: entry.key, location: &location.encode(), header };
@@ -167,10 +182,10 @@ impl Index {
             return;
         }
         let old = self.update_table(bucket, |table| table.insert(row)).map(|old| Location::decode(&old));
-        let same = old.is_some_and(|old| (old.length, old.checksum) == (length, location.checksum));
+        let is_unchanged = old.is_some_and(|old| (old.length, old.checksum) == (length, location.checksum));
 
         // A relocated or rewritten value is unchanged, so it does not refresh its cache entry.
-        if !same {
+        if !is_unchanged {
             match value {
                 Some((value, is_checked)) => self.cache.put(entry.bucket, entry.key, value, is_checked),
                 None if old.is_some() => self.cache.invalidate(entry.bucket, entry.key),
@@ -180,18 +195,18 @@ impl Index {
 
         let size = location.size(entry.key);
         match old {
-            Some(old) => subtract_live(&mut self.files, &mut self.live, &old, entry.key),
+            Some(old) => subtract_live(&mut self.files, &mut self.live_bytes, &old, entry.key),
             None => self.keys += 1,
         }
 
-        self.live += size;
+        self.live_bytes += size;
         if let Some(log_file) = self.files.get_mut(&file) {
-            log_file.live += size;
+            log_file.live_bytes += size;
         }
     }
 
-    fn update_table<T>(&mut self, at: usize, update: impl FnOnce(&mut Table) -> T) -> T {
-        let table = &mut self.buckets[at];
+    fn update_table<T>(&mut self, position: usize, update: impl FnOnce(&mut Table) -> T) -> T {
+        let table = &mut self.buckets[position];
         self.memory_bytes -= table.memory_bytes();
         let result = update(table);
         self.memory_bytes += table.memory_bytes();
@@ -212,8 +227,8 @@ impl Index {
         self.stride *= 2;
         // The system bucket is dropped too, because it is not representative of the others.
         let (stride, system) = (self.stride, self.buckets.len() - 1);
-        for at in (0..=system).filter(|at| !at.is_multiple_of(stride) || *at == system) {
-            self.update_table(at, std::mem::take);
+        for position in (0..=system).filter(|position| !position.is_multiple_of(stride) || *position == system) {
+            self.update_table(position, std::mem::take);
         }
     }
 
@@ -227,7 +242,7 @@ impl Index {
         let Some(bucket) = table_index(&self.buckets, bucket) else { return };
         let Some(old) = self.update_table(bucket, |table| table.remove(key)) else { return };
         self.keys -= 1;
-        subtract_live(&mut self.files, &mut self.live, &Location::decode(&old), key);
+        subtract_live(&mut self.files, &mut self.live_bytes, &Location::decode(&old), key);
     }
 
     /// Returns a record's header instead of its value. For a short record, the header is the whole value.
@@ -283,9 +298,9 @@ impl Index {
     /// Returns a value from an unsynced frame. After a failed sync, only the copy in memory can be trusted.
     pub(crate) fn unsynced_value(&self, location: &Location) -> Option<Bytes> {
         let offset = u64::from(location.offset);
-        let after = self.unsynced.partition_point(|unsynced| unsynced.at <= offset);
+        let after = self.unsynced.partition_point(|unsynced| unsynced.offset <= offset);
         let unsynced = &self.unsynced[after.checked_sub(1)?];
-        let from = usize::try_from(offset - unsynced.at).ok()?;
+        let from = usize::try_from(offset - unsynced.offset).ok()?;
         let value = from..from + location.length as usize;
         (unsynced.file == location.file && value.end <= unsynced.frame.len()).then(|| unsynced.frame.slice(value))
     }
@@ -315,7 +330,7 @@ impl Index {
         self.cache.clear();
         self.keys = 0;
         self.memory_bytes = 0;
-        self.live = 0;
+        self.live_bytes = 0;
     }
 
     pub(crate) fn location(&self, bucket: Bucket, key: &[u8]) -> Option<Location> {
@@ -350,9 +365,9 @@ impl Index {
     pub(super) fn keys_in(&self, file: u32, cursor: &mut IndexCursor, max_rows: usize) -> Vec<(Bucket, Key)> {
         let IndexCursor { table: first_table, key: first_key } = std::mem::take(cursor);
         let system = self.buckets.len() - 1;
-        let rows = self.buckets.iter().enumerate().skip(first_table).flat_map(|(at, table)| {
-            let start = if at == first_table { Bound::Included(&first_key[..]) } else { Bound::Unbounded };
-            table.rows_from(start).map(move |row| (at, row))
+        let rows = self.buckets.iter().enumerate().skip(first_table).flat_map(|(position, table)| {
+            let start = if position == first_table { Bound::Included(&first_key[..]) } else { Bound::Unbounded };
+            table.rows_from(start).map(move |row| (position, row))
         });
 
         let mut keys = Vec::new();
@@ -372,16 +387,16 @@ impl Index {
     /// Returns the number of records and the used bytes of the log.
     pub(super) fn size(&self) -> StoreSize {
         let system = self.buckets.last().map_or(0, Table::len) as u64;
-        StoreSize { keys: self.keys, system, bytes: self.used() }
+        StoreSize { keys: self.keys, system, bytes: self.used_bytes() }
     }
 
     /// Returns the bytes of live records.
-    pub(super) fn live(&self) -> u64 {
-        self.live
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.live_bytes
     }
 
     /// Returns the bytes of all frames.
-    pub(super) fn used(&self) -> u64 {
+    pub(super) fn used_bytes(&self) -> u64 {
         self.files.values().map(|log_file| log_file.end).sum()
     }
 
@@ -389,7 +404,7 @@ impl Index {
     pub(super) fn unsynced_bytes(&self) -> usize {
         // The frames are contiguous.
         let ends = self.unsynced.first().zip(self.unsynced.last());
-        ends.map_or(0, |(first, last)| usize::try_from(last.at - first.at).unwrap_or(0) + last.frame.len())
+        ends.map_or(0, |(first, last)| usize::try_from(last.offset - first.offset).unwrap_or(0) + last.frame.len())
     }
 }
 
@@ -438,21 +453,21 @@ impl Location {
 
     /// Returns the bytes that the record takes in a frame.
     pub(super) fn size(&self, key: &[u8]) -> u64 {
-        (ENTRY + key.len() + self.bytes()) as u64
+        (ENTRY_LEN + key.len() + self.bytes()) as u64
     }
 }
 
 fn subtract_live(files: &mut BTreeMap<u32, LogFile>, live: &mut u64, old: &Location, key: &[u8]) {
     *live -= old.size(key);
     if let Some(log_file) = files.get_mut(&old.file) {
-        log_file.live -= old.size(key);
+        log_file.live_bytes -= old.size(key);
     }
 }
 
 /// Returns the index of a bucket's table, or `None` if the bucket is out of range.
 fn table_index<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
     let system = buckets.len() - 1;
-    if bucket == Bucket::SYSTEM { Some(system) } else { Some(bucket.0 as usize).filter(|at| *at < system) }
+    if bucket == Bucket::SYSTEM { Some(system) } else { Some(bucket.0 as usize).filter(|position| *position < system) }
 }
 
 #[cfg(test)]
@@ -467,7 +482,8 @@ mod tests {
         for bucket in [Bucket(0), Bucket(7), Bucket::SYSTEM] {
             for n in 0..100_u8 {
                 let (key, header, file) = (&[n][..], HeaderLength::NONE, u32::from(n % 2));
-                let entry = DecodedEntry { bucket, key, kind: Kind::Value, offset: 0, length: 1, checksum: 0, header };
+                let entry =
+                    DecodedEntry { bucket, key, kind: EntryKind::Value, offset: 0, length: 1, checksum: 0, header };
                 index.put((file, 0), &entry, None, &[]);
                 expected.extend((file == 1).then(|| (bucket, Key::from_slice(key))));
             }

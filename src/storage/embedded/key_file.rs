@@ -8,7 +8,7 @@ use std::io;
 
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::format;
-use crate::storage::embedded::format::{Entries, FrameHead, Framing, HEAD};
+use crate::storage::embedded::format::{EntryCursor, FRAME_HEAD_LEN, FrameHead, Framing};
 use crate::storage::embedded::walk::{Chain, Reader, walk};
 
 const OFFSET_BYTES: u64 = 8;
@@ -17,22 +17,22 @@ const CHECKSUM_BYTES: usize = 8;
 const BUFFER_BYTES: usize = 128 * 1024;
 
 /// Returns the name of a log file's key file.
-pub(super) fn name(log: &str) -> String {
-    format!("{}.keys", log.trim_end_matches(".log"))
+pub(super) fn name(log_name: &str) -> String {
+    format!("{}.keys", log_name.trim_end_matches(".log"))
 }
 
 /// Writes the key file of a log file, without syncing it.
-pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chain<'_>) -> io::Result<()> {
-    let keys = disk.create(&name(log))?;
+pub(super) fn write(disk: &dyn Disk, log_name: &str, file: &dyn DiskFile, chain: Chain<'_>) -> io::Result<()> {
+    let keys = disk.create(&name(log_name))?;
     // Allocate once. A buffer that grows gradually would fault in new pages for every file.
     let mut buffer = Vec::with_capacity(2 * BUFFER_BYTES);
     let mut written = 0;
 
-    walk(&mut Reader::salvaging(file)?, chain, |reader, at, head| {
-        let metadata = reader.metadata(at, head)?;
-        buffer.extend_from_slice(&at.to_le_bytes());
+    walk(&mut Reader::salvaging(file)?, chain, |reader, offset, head| {
+        let metadata = reader.metadata(offset, head)?;
+        buffer.extend_from_slice(&offset.to_le_bytes());
         buffer.extend_from_slice(&metadata);
-        match reader.headers(at, head, &metadata).filter(|headers| !headers.is_empty()) {
+        match reader.headers(offset, head, &metadata).filter(|headers| !headers.is_empty()) {
             Some(headers) => {
                 buffer.extend_from_slice(&format::checksum(&headers).to_le_bytes());
                 buffer.extend_from_slice(&headers);
@@ -54,53 +54,62 @@ pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chai
 /// false if the key file does not cover the whole log file.
 pub(super) fn read(
     disk: &dyn Disk,
-    log: &str,
+    log_name: &str,
     chain: Chain<'_>,
-    mut each: impl FnMut(u64, &FrameHead, &[u8], &[u8]),
+    mut on_frame: impl FnMut(u64, &FrameHead, &[u8], &[u8]),
 ) -> io::Result<bool> {
-    let keys = disk.open(&name(log))?;
+    let keys = disk.open(&name(log_name))?;
     let mut reader = Reader::strict(&*keys)?;
 
     let mut frames = Vec::new();
-    let mut at = 0;
-    // The stored offsets are not needed: where no frame is missing, each one starts at the end of the one before.
+    let mut position = 0;
+    // The stored offsets are not needed: if no frame is missing, each frame starts where the previous one ends.
     let mut offset = chain.framing.first_frame();
     let mut last = chain.follows;
     while Some(last) != chain.last {
-        let next = frame(&mut reader, at, chain.framing, offset)?
+        let next = frame(&mut reader, position, chain.framing, offset)?
             .filter(|(head, _)| head.previous == last && head.number() > last);
-        let Some((head, length)) = next.filter(|(_, length)| at + OFFSET_BYTES + length <= reader.length()) else {
+        let Some((head, length)) = next.filter(|(_, length)| position + OFFSET_BYTES + length <= reader.length())
+        else {
             return Ok(false);
         };
         last = head.number();
         frames.push((offset, head, length));
         offset += head.length();
-        at += OFFSET_BYTES + length;
+        position += OFFSET_BYTES + length;
     }
 
-    at = 0;
+    position = 0;
     for (offset, head, length) in frames {
-        let frame = reader.bytes(at + OFFSET_BYTES, length)?.unwrap_or_default();
-        let Some((metadata, section)) = frame.split_at_checked(HEAD + head.entries as usize) else { return Ok(false) };
+        let frame = reader.bytes(position + OFFSET_BYTES, length)?.unwrap_or_default();
+        let Some((metadata, section)) = frame.split_at_checked(FRAME_HEAD_LEN + head.entries_len as usize) else {
+            return Ok(false);
+        };
         let is_intact =
             |(sum, headers): &(&[u8; CHECKSUM_BYTES], &[u8])| format::checksum(headers).to_le_bytes() == **sum;
-        each(
+        on_frame(
             offset,
             &head,
             metadata,
             section.split_first_chunk().filter(is_intact).map_or(&[], |(_, headers)| headers),
         );
-        at += OFFSET_BYTES + length;
+        position += OFFSET_BYTES + length;
     }
     Ok(true)
 }
 
-/// Verifies the copy, stored at `at`, of the frame at `offset` in the log file. Returns the frame's head and the length
-/// of the copy.
-fn frame(reader: &mut Reader<'_>, at: u64, framing: Framing, offset: u64) -> io::Result<Option<(FrameHead, u64)>> {
-    let head = reader.bytes(at + OFFSET_BYTES, HEAD as u64)?.and_then(|bytes| framing.frame_head(bytes));
+/// Verifies the key file's copy, at `position`, of the frame at `offset` in the log file. Returns the frame's head and
+/// the length of the copy.
+fn frame(
+    reader: &mut Reader<'_>,
+    position: u64,
+    framing: Framing,
+    offset: u64,
+) -> io::Result<Option<(FrameHead, u64)>> {
+    let head =
+        reader.bytes(position + OFFSET_BYTES, FRAME_HEAD_LEN as u64)?.and_then(|bytes| framing.frame_head(bytes));
     let Some(head) = head else { return Ok(None) };
-    let metadata = reader.bytes(at + OFFSET_BYTES, HEAD as u64 + u64::from(head.entries))?;
+    let metadata = reader.bytes(position + OFFSET_BYTES, FRAME_HEAD_LEN as u64 + u64::from(head.entries_len))?;
     Ok(metadata
         .filter(|metadata| framing.verify(offset, metadata))
         .map(|metadata| (head, (metadata.len() + header_section_bytes(&head, metadata)) as u64)))
@@ -108,7 +117,7 @@ fn frame(reader: &mut Reader<'_>, at: u64, framing: Framing, offset: u64) -> io:
 
 /// Returns the length of the checksum and headers that follow a frame's entries in a key file.
 fn header_section_bytes(head: &FrameHead, metadata: &[u8]) -> usize {
-    let mut entries = Entries::new(head);
+    let mut entries = EntryCursor::new(head);
     let headers: usize = std::iter::from_fn(|| entries.next(metadata)).map(|entry| entry.header_bytes()).sum();
     if headers == 0 { 0 } else { CHECKSUM_BYTES + headers }
 }
@@ -118,7 +127,7 @@ mod tests {
     use super::*;
     use crate::model::types::{Bucket, Epoch};
     use crate::storage::embedded::disk::Directory;
-    use crate::storage::embedded::format::{Content, DATA, Entry, HeaderLength};
+    use crate::storage::embedded::format::{Content, Entry, FIRST_FRAME_OFFSET, HeaderLength};
     use crate::storage::embedded::walk::Evidence;
     use crate::storage::epoch::{BatchTrailer, StoragePosition};
     use crate::storage::position_file::PositionFile;
@@ -132,16 +141,16 @@ mod tests {
         let mut frame =
             format::frame(&BatchTrailer { position, clean: false, synced: true }, 3, 3, entries.into_iter());
         let framing = Framing::Salted([7; 16]);
-        framing.seal(&mut frame, DATA);
+        framing.seal(&mut frame, FIRST_FRAME_OFFSET);
 
         let dir = tempfile::tempdir().unwrap();
-        let disk = Directory::open(dir.path().join("log"), PositionFile::at(dir.path().join("memo"))).unwrap();
+        let disk = Directory::open(dir.path().join("log"), PositionFile::new(dir.path().join("memo"))).unwrap();
         let file = disk.create("1.log").unwrap();
-        file.write(DATA, &frame).unwrap();
+        file.write(FIRST_FRAME_OFFSET, &frame).unwrap();
         write(&disk, "1.log", &*file, Chain { framing, follows: 3, last: Some(4), evidence: Evidence::default() })
             .unwrap();
 
-        let (offset, metadata) = (b"\0\x20\0\0\0\0\0\0", &frame[..HEAD + format::ENTRY + 3]);
+        let (offset, metadata) = (b"\0\x20\0\0\0\0\0\0", &frame[..FRAME_HEAD_LEN + format::ENTRY_LEN + 3]);
         let expected = [offset, metadata, &format::checksum(b"0123456789abcdef").to_le_bytes(), b"0123456789abcdef"];
         assert_eq!(std::fs::read(dir.path().join("log/1.keys")).unwrap(), expected.concat());
     }

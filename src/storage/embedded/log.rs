@@ -17,8 +17,10 @@ use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::WriteOptions;
 use crate::storage::embedded::disk::{Disk, DiskFile};
-use crate::storage::embedded::format::{DATA, Entries, Entry, FileHead, FrameHead, Framing, Gap, Salt};
-use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, Unsynced};
+use crate::storage::embedded::format::{
+    Entry, EntryCursor, FIRST_FRAME_OFFSET, FileHead, FrameHead, Framing, Gap, Salt,
+};
+use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, UnsyncedFrame};
 use crate::storage::embedded::table::Key;
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, loss};
@@ -57,19 +59,20 @@ pub(crate) struct Log {
     /// The minimum length of a file.
     pub(super) file_min: u64,
     /// The file that frames are appended to. `None` at startup and after a failed write.
-    pub(super) current: Option<Current>,
+    pub(super) current: Option<CurrentFile>,
     /// The highest file number used so far.
-    pub(super) number: u32,
-    /// The number of the last frame. `durable` is the last frame that is known to be on disk.
-    pub(super) last: u64,
-    pub(super) durable: u64,
+    pub(super) file_number: u32,
+    /// The number of the last frame.
+    pub(super) last_frame: u64,
+    /// The number of the last frame that is known to be on disk.
+    pub(super) durable_frame: u64,
     /// The files up to this number contain no live records.
-    pub(super) cleaned: u32,
+    pub(super) cleaned_through: u32,
     /// The known ranges of missing frames.
     pub(super) gaps: Vec<Gap>,
-    pub(super) spares: Vec<Spare>,
+    pub(super) spares: Vec<SpareFile>,
     /// The highest number that occurs in a file name.
-    pub(super) name: u32,
+    pub(super) name_counter: u32,
     pub(super) cleaner: Cleaner,
     pub(super) watermark: Watermark,
     /// Whether the [loss marker](super::loss) has yet to be created.
@@ -85,10 +88,10 @@ pub(crate) struct Log {
 pub(super) struct Cleaner {
     pub(super) file: u32,
     /// The offset of the next frame.
-    pub(super) at: u64,
+    pub(super) offset: u64,
     /// The head and entries of the frame being cleaned. `entries` is the position within it.
     pub(super) frame: Vec<u8>,
-    pub(super) entries: Option<Entries>,
+    pub(super) entries: Option<EntryCursor>,
     /// The number of consecutive failed reads.
     pub(super) failures: u32,
     /// Live records that the pass over the frames missed, and that have yet to be relocated.
@@ -98,7 +101,7 @@ pub(super) struct Cleaner {
 }
 
 /// The newest file.
-pub(super) struct Current {
+pub(super) struct CurrentFile {
     file: Arc<dyn DiskFile>,
     head: FileHead,
     end: u64,
@@ -108,7 +111,7 @@ pub(super) struct Current {
 }
 
 /// A file without live records that is ready for reuse.
-pub(super) struct Spare {
+pub(super) struct SpareFile {
     pub(super) name: String,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) capacity: u64,
@@ -116,7 +119,7 @@ pub(super) struct Spare {
     pub(super) is_preallocated: bool,
 }
 
-impl Current {
+impl CurrentFile {
     pub(super) fn number(&self) -> u32 {
         self.head.number
     }
@@ -146,7 +149,7 @@ impl Log {
             self.start_file(shared, bytes, purpose)?;
         }
 
-        let mut frame = format::frame(trailer, self.last, self.durable, entries);
+        let mut frame = format::frame(trailer, self.last_frame, self.durable_frame, entries);
         if let Err(error) = self.write(&mut frame, synced) {
             tracing::warn!(%error, "failed to write to the log; retrying in a new file");
             self.current = None;
@@ -168,26 +171,26 @@ impl Log {
     /// Applies a written frame to the index, which makes it visible to readers.
     fn publish(&mut self, shared: &SharedIndex, trailer: &BatchTrailer, frame: Vec<u8>, options: WriteOptions) {
         let Some((current, head)) = self.current.as_mut().zip(FrameHead::decode(&frame)) else { return };
-        let (file, at) = (current.head.number, current.end);
+        let (file, offset) = (current.head.number, current.end);
         current.end += frame.len() as u64;
-        self.last = trailer.position.commits;
+        self.last_frame = trailer.position.commits;
 
         if options.synced {
             self.mark_durable();
         }
 
         let index = &mut *shared.write();
-        index.apply_frame(file, at, &head, &frame, Payload::Values { is_checked: options.is_checked });
+        index.apply_frame(file, offset, &head, &frame, Payload::Values { is_checked: options.is_checked });
         if options.synced {
             index.unsynced = Vec::new();
         } else {
-            index.unsynced.push(Unsynced { file, at, frame: Bytes::from(frame) });
+            index.unsynced.push(UnsyncedFrame { file, offset, frame: Bytes::from(frame) });
         }
     }
 
     fn mark_durable(&mut self) {
-        self.durable = self.last;
-        self.watermark.advance(self.durable);
+        self.durable_frame = self.last_frame;
+        self.watermark.advance(self.durable_frame);
     }
 
     /// Makes all frames durable.
@@ -225,14 +228,14 @@ impl Log {
         self.sync_newest(shared);
         let unsynced = shared.read().unsynced.clone();
         let length: u64 = unsynced.iter().map(|unsynced| unsynced.frame.len() as u64).sum();
-        let spare = self.take_spare(shared, DATA + length + bytes, purpose)?;
+        let spare = self.take_spare(shared, FIRST_FRAME_OFFSET + length + bytes, purpose)?;
 
         // Use up the number even if this attempt fails, because its head may reach the disk.
-        self.number += 1;
+        self.file_number += 1;
         let head = FileHead {
-            number: self.number,
+            number: self.file_number,
             oldest: self.oldest_needed(shared),
-            follows: self.durable,
+            follows: self.durable_frame,
             gaps: self.gaps.clone(),
             owner: self.owner.clone(),
             framing: Framing::Salted(self.next_salt),
@@ -250,19 +253,19 @@ impl Log {
         self.watermark.open(&*self.disk);
         self.mark_durable();
 
-        let Spare { name, file, capacity, is_preallocated } = spare;
+        let SpareFile { name, file, capacity, is_preallocated } = spare;
         let index = &mut *shared.write();
         index.files.insert(head.number, LogFile::new(name, file.clone(), &head));
         index.unsynced = Vec::new();
 
-        let mut end = DATA;
-        for Unsynced { frame, .. } in &unsynced {
+        let mut end = FIRST_FRAME_OFFSET;
+        for UnsyncedFrame { frame, .. } in &unsynced {
             if let Some(frame_head) = FrameHead::decode(frame) {
                 index.apply_frame(head.number, end, &frame_head, frame, Payload::Values { is_checked: false });
             }
             end += frame.len() as u64;
         }
-        self.current = Some(Current { file, head, end, capacity, is_preallocated: is_preallocated });
+        self.current = Some(CurrentFile { file, head, end, capacity, is_preallocated });
         self.retire_cleaned(index);
         Ok(())
     }
@@ -287,20 +290,20 @@ impl Log {
     }
 
     fn oldest_needed(&self, shared: &SharedIndex) -> u32 {
-        shared.read().files.range(self.cleaned + 1..).next().map_or(self.number, |(oldest, _)| *oldest)
+        shared.read().files.range(self.cleaned_through + 1..).next().map_or(self.file_number, |(oldest, _)| *oldest)
     }
 
     /// Moves cleaned files to the spares. The newest head on disk must already exclude them.
     fn retire_cleaned(&mut self, index: &mut Index) {
-        while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned) {
+        while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned_through) {
             let LogFile { name, file, .. } = first.remove();
             let capacity = file.allocated().unwrap_or(0);
-            self.spares.push(Spare { name, file, capacity, is_preallocated: true });
+            self.spares.push(SpareFile { name, file, capacity, is_preallocated: true });
         }
     }
 
     /// Returns a file that failed to start to the spares, or removes it if it was not preallocated.
-    fn return_spare(&mut self, spare: Spare) {
+    fn return_spare(&mut self, spare: SpareFile) {
         if spare.is_preallocated {
             self.spares.insert(0, spare);
         } else if let Err(error) = self.disk.remove(&spare.name) {
@@ -309,40 +312,40 @@ impl Log {
     }
 
     /// Takes a spare file with a capacity of at least `bytes`, or creates a new file.
-    fn take_spare(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<Spare> {
+    fn take_spare(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<SpareFile> {
         let index = shared.read();
-        let is_usable = |spare: &Spare| {
-            spare.capacity >= bytes && (purpose == Purpose::Maintenance || self.can_spare(&index, spare))
+        let is_usable = |spare: &SpareFile| {
+            spare.capacity >= bytes && (purpose == Purpose::Maintenance || self.can_use_spare(&index, spare))
         };
         // Search from the back, because files that failed are put at the front.
-        if let Some(at) = self.spares.iter().rposition(is_usable) {
-            return Ok(self.spares.remove(at));
+        if let Some(position) = self.spares.iter().rposition(is_usable) {
+            return Ok(self.spares.remove(position));
         }
 
         let length =
             if purpose == Purpose::Records { self.covered_file_length(&index) } else { self.file_length(&index) };
         drop(index);
-        let capacity = length.max(bytes.next_multiple_of(DATA));
+        let capacity = length.max(bytes.next_multiple_of(FIRST_FRAME_OFFSET));
         let name = self.next_name();
         let file = self.disk.create(&name)?;
-        Ok(Spare { name, file, capacity, is_preallocated: false })
+        Ok(SpareFile { name, file, capacity, is_preallocated: false })
     }
 
     pub(super) fn next_name(&mut self) -> String {
-        self.name += 1;
-        format!("{:06}.log", self.name)
+        self.name_counter += 1;
+        format!("{:06}.log", self.name_counter)
     }
 }
 
 /// Writes the unsynced frames and the head to a new file. The head comes last, because it makes recovery ignore the
 /// unsynced frames in the previous file.
-fn initialize_file(spare: &Spare, head: &FileHead, unsynced: &[Unsynced]) -> io::Result<()> {
-    let mut at = DATA;
-    for Unsynced { frame, .. } in unsynced {
+fn initialize_file(spare: &SpareFile, head: &FileHead, unsynced: &[UnsyncedFrame]) -> io::Result<()> {
+    let mut offset = FIRST_FRAME_OFFSET;
+    for UnsyncedFrame { frame, .. } in unsynced {
         let mut frame = frame.to_vec();
-        head.framing.seal(&mut frame, at);
-        spare.file.write(at, &frame)?;
-        at += frame.len() as u64;
+        head.framing.seal(&mut frame, offset);
+        spare.file.write(offset, &frame)?;
+        offset += frame.len() as u64;
     }
     if !unsynced.is_empty() {
         spare.file.sync()?;
@@ -355,8 +358,8 @@ fn initialize_file(spare: &Spare, head: &FileHead, unsynced: &[Unsynced]) -> io:
 /// Overwrites the two copies of a file's head one at a time, so that a crash leaves at least one of them intact.
 fn rewrite_head(file: &dyn DiskFile, head: &FileHead) -> io::Result<()> {
     let encoded = head.encode();
-    for (at, copy) in (0..).step_by(format::BLOCK).zip(encoded.chunks(format::BLOCK)) {
-        file.write(at, copy)?;
+    for (offset, copy) in (0..).step_by(format::BLOCK).zip(encoded.chunks(format::BLOCK)) {
+        file.write(offset, copy)?;
         file.sync()?;
     }
     Ok(())

@@ -11,17 +11,17 @@ use crate::storage::embedded::core::{EngineCore, is_full};
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::index::Index;
 use crate::storage::embedded::key_file;
-use crate::storage::embedded::log::{Log, Spare};
+use crate::storage::embedded::log::{Log, SpareFile};
 use crate::storage::embedded::walk::{Chain, Evidence};
 
 /// The size of each write when a file is filled with zeros. Linux caches a file in folios as large as the writes that
 /// created it, and processes a whole folio for each batch. With 1 MiB, a batch takes a sixth more CPU time.
-const ZEROS: usize = 128 * 1024;
+const ZERO_FILL_CHUNK: usize = 128 * 1024;
 
 impl EngineCore {
-    /// Keeps enough spare files preallocated, so that appending to them changes nothing but their content, and removes
-    /// the surplus. Fails if the spare files fall short of their target.
-    pub(super) fn prepare(&self) -> io::Result<()> {
+    /// Preallocates spare files up to their target and removes the surplus. Appending to a preallocated file changes no
+    /// file system metadata, which keeps syncs fast. Fails if the target cannot be reached.
+    pub(super) fn prepare_spares(&self) -> io::Result<()> {
         loop {
             let (surplus, lacks_spares, length) = {
                 let mut log = self.writer();
@@ -35,7 +35,7 @@ impl EngineCore {
 
             match self.add_spare(length) {
                 Ok(()) => {}
-                // Spare files of other lengths will do.
+                // Existing spare files of other lengths are sufficient.
                 Err(error) if is_full(&error) && self.has_spares(Log::spare_target) => return Ok(()),
                 Err(error) if is_full(&error) => return self.secure_reserve(length).and(Err(error)),
                 Err(error) => return Err(error),
@@ -54,7 +54,7 @@ impl EngineCore {
                 Err(error) if is_full(&error) && length > file_min => length = (length / 2).max(file_min),
                 Err(error) => {
                     if is_full(&error) && self.monitor.fault().is_none() {
-                        self.failed(&error);
+                        self.report_write_error(&error);
                     }
                     return Err(error);
                 }
@@ -72,7 +72,7 @@ impl EngineCore {
         let name = self.writer().next_name();
         match preallocate(&*self.disk, &name, capacity) {
             Ok(file) => {
-                self.writer().spares.push(Spare { name, file, capacity, is_preallocated: true });
+                self.writer().spares.push(SpareFile { name, file, capacity, is_preallocated: true });
                 Ok(())
             }
             Err(error) => self.disk.remove(&name).and(Err(error)),
@@ -136,14 +136,14 @@ impl EngineCore {
 /// Creates a file of zeros. It syncs in small steps, so that it never delays a sync of the log for long.
 fn preallocate(disk: &dyn Disk, name: &str, length: u64) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(name)?;
-    let zeros = vec![0; ZEROS];
+    let zeros = vec![0; ZERO_FILL_CHUNK];
 
-    let mut at = 0;
-    while at < length {
-        let chunk = &zeros[..ZEROS.min(usize::try_from(length - at).unwrap_or(usize::MAX))];
-        file.write(at, chunk)?;
-        at += chunk.len() as u64;
-        if at == length || at.is_multiple_of(limits::STORE_FILL_PIECE) {
+    let mut offset = 0;
+    while offset < length {
+        let chunk = &zeros[..ZERO_FILL_CHUNK.min(usize::try_from(length - offset).unwrap_or(usize::MAX))];
+        file.write(offset, chunk)?;
+        offset += chunk.len() as u64;
+        if offset == length || offset.is_multiple_of(limits::STORE_FILL_PIECE) {
             file.sync()?;
         }
     }

@@ -269,7 +269,7 @@ fn open_directory(
     let migration_warning = reject_fjall_store(directory).map(|()| None)?;
 
     let log_dir = directory.join(LOG_DIRECTORY);
-    let position_file = PositionFile::at(directory.join("store.memo"));
+    let position_file = PositionFile::new(directory.join("store.memo"));
     let disk = Arc::new(Directory::open(log_dir.clone(), position_file).map_err(failed)?);
 
     let file_min = limits::STORE_FILE_MIN;
@@ -293,7 +293,7 @@ fn reject_fjall_store(directory: &Path) -> Result<(), OpenError> {
         return Ok(());
     }
     Err(OpenError::Unsuitable {
-        what: open::name(directory),
+        what: open::describe_store(directory),
         reason: "it is a fjall store, and this program was built without the `fjall-migration` feature".to_owned(),
         remedy: "start the node once with a build that has the default features".to_owned(),
     })
@@ -392,7 +392,7 @@ fn run_maintenance(core: &EngineCore) {
             }
         }
     }
-    core.recover();
+    core.recover_from_fault();
 }
 
 fn prepare(core: &EngineCore) {
@@ -401,7 +401,7 @@ fn prepare(core: &EngineCore) {
     if let Err(error) = core.trim() {
         tracing::warn!(%error, "failed to truncate a log file; will retry");
     }
-    if let Err(error) = core.prepare().and_then(|()| core.write_key_files()) {
+    if let Err(error) = core.prepare_spares().and_then(|()| core.write_key_files()) {
         tracing::debug!(%error, "failed to prepare a spare file or a key file; will retry");
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::common::env::Env;
 use crate::model::hash::ClusterHash;
-use crate::storage::embedded::budget::Budget;
+use crate::storage::embedded::budget::MemoryLimiter;
 use crate::storage::embedded::core::{EngineCore, is_full};
 use crate::storage::embedded::disk::{Disk, is_media_error};
 use crate::storage::embedded::format::{Gap, VERSION, checksum};
@@ -47,7 +47,7 @@ pub(crate) struct OpenParams {
 }
 
 /// Describes the store in `directory`, for use in messages.
-pub(crate) fn name(directory: &Path) -> String {
+pub(crate) fn describe_store(directory: &Path) -> String {
     format!("the store in {}", directory.display())
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn lock(directory: &Path) -> Result<File, OpenError> {
     let lock = File::create(directory.join("store.lock")).map_err(failed)?;
     match lock.try_lock() {
         Ok(()) => Ok(lock),
-        Err(TryLockError::WouldBlock) => Err(OpenError::InUse { what: name(directory) }),
+        Err(TryLockError::WouldBlock) => Err(OpenError::InUse { what: describe_store(directory) }),
         Err(TryLockError::Error(error)) => Err(failed(error)),
     }
 }
@@ -94,7 +94,7 @@ impl OpenParams {
         let core = EngineCore {
             was_left_open: last.is_some_and(|last| !last.clean),
             has_lost_records: AtomicBool::new(has_lost_frames || is_marked),
-            budget: Budget::new(self.memory_probe, self.cache_bytes),
+            budget: MemoryLimiter::new(self.memory_probe, self.cache_bytes),
             disk: self.disk,
             durability: self.durability,
             hash,
@@ -107,8 +107,8 @@ impl OpenParams {
             epoch: AtomicU64::new(trailer.position.epoch.0),
             commits: AtomicU64::new(trailer.position.commits),
             closed: AtomicBool::new(false),
-            backoff: AtomicU32::new(0),
-            attempts: AtomicU32::new(0),
+            backoff_ticks: AtomicU32::new(0),
+            recovery_attempts: AtomicU32::new(0),
             is_reclaiming: AtomicBool::new(false),
             files_changed: Arc::default(),
             shared,
@@ -134,7 +134,7 @@ impl OpenParams {
         let warning = decision.warning().filter(|_| !is_new);
 
         // Skip ahead, so that no stale frame of an earlier session can pass as a successor of this session's frames.
-        let commits = position.commits.max(recovered.synced).saturating_add(FRAMES_PER_SESSION);
+        let commits = position.commits.max(recovered.watermark).saturating_add(FRAMES_PER_SESSION);
         let position = StoragePosition { commits, ..position };
         let synced = self.durability == Durability::EveryBatch;
         (BatchTrailer { position, clean: false, synced }, warning.into_iter().collect())
@@ -150,10 +150,10 @@ impl OpenParams {
                 recommended_mib: overflow.recommended_limit().div_ceil(1 << 20),
             },
             RecoveryError::Foreign(found) => {
-                OpenError::Foreign { what: name(&self.log_dir), found, expected: self.identity.to_string() }
+                OpenError::Foreign { what: describe_store(&self.log_dir), found, expected: self.identity.to_string() }
             }
             RecoveryError::NewerFormat(version) => OpenError::Unsuitable {
-                what: name(&self.log_dir),
+                what: describe_store(&self.log_dir),
                 reason: format!("it has storage format {version}, and this version supports formats up to {VERSION}"),
                 remedy: "run the version of dynamomini that last used it".to_owned(),
             },
@@ -167,8 +167,8 @@ impl OpenParams {
 
 /// Returns a digest that stays the same as long as the same frames are missing.
 fn digest(gaps: &[Gap]) -> Option<u64> {
-    let of = |(before, after): &Gap| checksum([before.to_le_bytes(), after.to_le_bytes()].as_flattened());
-    gaps.iter().map(of).reduce(u64::wrapping_add)
+    let gap_checksum = |(before, after): &Gap| checksum([before.to_le_bytes(), after.to_le_bytes()].as_flattened());
+    gaps.iter().map(gap_checksum).reduce(u64::wrapping_add)
 }
 
 /// Starts the session's first file, which begins with a copy of any unsynced frames. If the disk is full, the store
@@ -176,13 +176,13 @@ fn digest(gaps: &[Gap]) -> Option<u64> {
 fn start_session(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
     let mut log = core.writer();
     let started = log.start_file(&core.shared, 0, Purpose::Maintenance);
-    let sealed = started.and_then(|()| {
+    let written = started.and_then(|()| {
         log.append(&core.shared, trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance))
     });
     drop(log);
 
-    match sealed.and_then(|()| core.save_position(false)) {
-        Err(error) if is_full(&error) => drop(core.failed(&error)),
+    match written.and_then(|()| core.save_position(false)) {
+        Err(error) if is_full(&error) => drop(core.report_write_error(&error)),
         done => done?,
     }
     Ok(())

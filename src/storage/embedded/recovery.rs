@@ -44,9 +44,11 @@ use rand::rngs::StdRng;
 use crate::model::types::Partitions;
 use crate::storage::embedded::budget::{Overflow, RecoveryBudget};
 use crate::storage::embedded::disk::{Disk, DiskFile, EIO, read_salvaging};
-use crate::storage::embedded::format::{DATA, Entries, FileHead, FileStart, FrameHead, Gap, Kind};
-use crate::storage::embedded::index::{Index, LogFile, Payload, Unsynced};
-use crate::storage::embedded::log::{Cleaner, Log, SharedIndex, Spare};
+use crate::storage::embedded::format::{
+    EntryCursor, EntryKind, FIRST_FRAME_OFFSET, FileHead, FileStart, FrameHead, Gap,
+};
+use crate::storage::embedded::index::{Index, LogFile, Payload, UnsyncedFrame};
+use crate::storage::embedded::log::{Cleaner, Log, SharedIndex, SpareFile};
 use crate::storage::embedded::walk::{Chain, Evidence, Reader, walk};
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, key_file, watermark};
@@ -66,7 +68,7 @@ pub(crate) struct Recovered {
     /// Whether frames that were once on disk have been lost since the last start.
     pub(crate) has_lost_frames: bool,
     /// The sync watermark, or 0.
-    pub(crate) synced: u64,
+    pub(crate) watermark: u64,
 }
 
 /// The reason why recovery failed.
@@ -111,10 +113,10 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     };
 
     let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng, memory_probe } = options;
-    let Inventory { live, spares, name, gaps, skipped } = read_file_heads(&*disk, &owner)?;
+    let Inventory { live, spares, name_counter: name, gaps, skipped } = read_file_heads(&*disk, &owner)?;
     let newest = live.values().next_back().map(|live| live.head.clone());
     let evidence = Evidence {
-        synced: watermark::read(&*disk),
+        watermark: watermark::read(&*disk),
         saved_epoch: saved.as_ref().map(|saved| saved.position.epoch),
         saved_frame: saved.filter(|saved| saved.clean || saved.synced).map_or(0, |saved| saved.position.commits),
         gaps: newest.as_ref().map_or(&[], |newest| &newest.gaps),
@@ -133,7 +135,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     let Replay { trailer, gaps, has_unverified_tail, budget, .. } = replay;
     budget.finish().map_err(RecoveryError::OutOfMemory)?;
     let last = trailer.map_or(0, |trailer| trailer.position.commits);
-    let has_lost_tail = has_unverified_tail || last < evidence.synced;
+    let has_lost_tail = has_unverified_tail || last < evidence.watermark;
     if has_lost_tail {
         tracing::warn!(last_frame = last, "the end of the log is corrupt or missing; acknowledged writes may be lost");
     }
@@ -145,20 +147,20 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         owner,
         file_min,
         current: None,
-        number: newest.as_ref().map_or(0, |newest| newest.number) + skipped,
-        last,
-        durable: unsynced.map_or(last, |first| first.previous),
-        cleaned: newest.as_ref().map_or(0, |newest| newest.oldest.saturating_sub(1)),
+        file_number: newest.as_ref().map_or(0, |newest| newest.number) + skipped,
+        last_frame: last,
+        durable_frame: unsynced.map_or(last, |first| first.previous),
+        cleaned_through: newest.as_ref().map_or(0, |newest| newest.oldest.saturating_sub(1)),
         gaps,
         spares,
-        name,
+        name_counter: name,
         cleaner: Cleaner::default(),
         watermark: Watermark::default(),
         must_mark_loss: has_lost_frames,
         next_salt: rng.random(),
         rng,
     };
-    Ok(Recovered { log, shared: SharedIndex::new(index), trailer, has_lost_frames, synced: evidence.synced })
+    Ok(Recovered { log, shared: SharedIndex::new(index), trailer, has_lost_frames, watermark: evidence.watermark })
 }
 
 /// The log files, classified by their heads.
@@ -166,9 +168,9 @@ struct Inventory {
     /// The files that are part of the log, by file number.
     live: BTreeMap<u32, OpenedFile>,
     /// The files that can be reused.
-    spares: Vec<Spare>,
+    spares: Vec<SpareFile>,
     /// The highest number that occurs in a file name.
-    name: u32,
+    name_counter: u32,
     /// The gaps caused by missing or unreadable files.
     gaps: Vec<Gap>,
     /// File numbers after the newest known one that must not be used.
@@ -192,7 +194,7 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
         let file = disk.open(&name).map_err(failed)?;
         let length = file.length().map_err(failed)?;
         let capacity = file.allocated().map_err(failed)?;
-        let mut block = vec![0; usize::try_from(length.min(DATA)).unwrap_or(0)];
+        let mut block = vec![0; usize::try_from(length.min(FIRST_FRAME_OFFSET)).unwrap_or(0)];
         let has_bad_blocks = read_salvaging(&*file, 0, &mut block).map_err(failed)? > 0;
         let start = match FileStart::decode(&block) {
             FileStart::Unused | FileStart::Corrupt if has_bad_blocks => {
@@ -206,7 +208,7 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
             FileStart::Head(head) if head.owner != owner => return Err(RecoveryError::Foreign(head.owner)),
             FileStart::Head(head) => drop(live.insert(head.number, OpenedFile { name, file, head })),
             FileStart::NewerFormat(version) => return Err(RecoveryError::NewerFormat(version)),
-            FileStart::Unused => spares.push(Spare { name, file, capacity, is_preallocated: true }),
+            FileStart::Unused => spares.push(SpareFile { name, file, capacity, is_preallocated: true }),
             FileStart::Corrupt => {
                 tracing::warn!(name, "the head of a log file is corrupt; skipping the file");
                 // The file may have been part of the log. Record a gap under its name, so that the next start does not
@@ -233,10 +235,10 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
 
     for OpenedFile { name, file, .. } in live.into_values() {
         let capacity = file.allocated().map_err(|error| RecoveryError::Io(name.clone(), error))?;
-        spares.push(Spare { name, file, capacity, is_preallocated: true });
+        spares.push(SpareFile { name, file, capacity, is_preallocated: true });
     }
     let skipped = if unreadable.is_some() { SKIPPED_NUMBERS } else { 0 };
-    Ok(Inventory { live: in_log, spares, name: highest, gaps, skipped })
+    Ok(Inventory { live: in_log, spares, name_counter: highest, gaps, skipped })
 }
 
 struct Replay<'a> {
@@ -258,8 +260,8 @@ impl Replay<'_> {
         chain: Chain<'_>,
     ) -> io::Result<()> {
         let has_key_file = chain.last.is_some()
-            && key_file::read(disk, name, chain, |at, head, metadata, headers| {
-                self.index.apply_frame(number, at, head, metadata, Payload::Headers(headers));
+            && key_file::read(disk, name, chain, |offset, head, metadata, headers| {
+                self.index.apply_frame(number, offset, head, metadata, Payload::Headers(headers));
                 self.trailer = Some(head.trailer);
                 self.budget.check(self.index);
             })
@@ -275,7 +277,7 @@ impl Replay<'_> {
         let mut reader = Reader::salvaging(file)?;
         // A sealed file was synced completely before its successor was started. In the newest file, each frame records
         // how far the log was synced, so a first pass finds the highest such number.
-        let mut durable = chain.last.unwrap_or(chain.follows.max(chain.evidence.synced));
+        let mut durable = chain.last.unwrap_or(chain.follows.max(chain.evidence.watermark));
         if chain.last.is_none() {
             walk(&mut reader, chain, |_, _, head| {
                 durable = durable.max(head.durable);
@@ -283,19 +285,19 @@ impl Replay<'_> {
             })?;
         }
 
-        let walked = walk(&mut reader, chain, |reader, at, head| {
+        let walked = walk(&mut reader, chain, |reader, offset, head| {
             if head.number() > durable {
-                let Some(frame) = reader.bytes(at, head.length())?.filter(|frame| has_intact_values(head, frame))
+                let Some(frame) = reader.bytes(offset, head.length())?.filter(|frame| has_intact_values(head, frame))
                 else {
                     return Ok(false);
                 };
                 let frame = Bytes::copy_from_slice(frame);
-                self.index.apply_frame(number, at, head, &frame, Payload::Values { is_checked: false });
-                self.index.unsynced.push(Unsynced { file: number, at, frame });
+                self.index.apply_frame(number, offset, head, &frame, Payload::Values { is_checked: false });
+                self.index.unsynced.push(UnsyncedFrame { file: number, offset, frame });
             } else {
-                let metadata = reader.metadata(at, head)?;
-                let headers = reader.headers(at, head, &metadata).unwrap_or_default();
-                self.index.apply_frame(number, at, head, &metadata, Payload::Headers(&headers));
+                let metadata = reader.metadata(offset, head)?;
+                let headers = reader.headers(offset, head, &metadata).unwrap_or_default();
+                self.index.apply_frame(number, offset, head, &metadata, Payload::Headers(&headers));
             }
             self.trailer = Some(head.trailer);
             self.budget.check(self.index);
@@ -310,9 +312,9 @@ impl Replay<'_> {
 
 /// Checks the values of a frame. A torn write may have stored the frame's head and entries but not all values.
 fn has_intact_values(head: &FrameHead, frame: &[u8]) -> bool {
-    let mut entries = Entries::new(head);
-    while let Some(entry) = entries.next(&frame[..format::HEAD + head.entries as usize]) {
-        if entry.kind == Kind::Value && entry.value(frame).map(format::checksum) != Some(entry.checksum) {
+    let mut entries = EntryCursor::new(head);
+    while let Some(entry) = entries.next(&frame[..format::FRAME_HEAD_LEN + head.entries_len as usize]) {
+        if entry.kind == EntryKind::Value && entry.value(frame).map(format::checksum) != Some(entry.checksum) {
             return false;
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Freeing space takes space: a delete appends a tombstone, and the cleaner copies the live records of the oldest file
 //! before it can release that file. New records therefore leave a *reserve* of preallocated spare files untouched.
-//! Once the disk is full, the reserve is shared out like this:
+//! Once the disk is full, the reserve is divided as follows:
 //!
 //! | write | must leave free |
 //! |---|---|
@@ -12,13 +12,13 @@
 //! | the cleaner | nothing |
 
 use crate::common::limits;
-use crate::storage::embedded::format::{ALIGNMENT, DATA, HEAD};
+use crate::storage::embedded::format::{ALIGNMENT, FIRST_FRAME_OFFSET, FRAME_HEAD_LEN};
 use crate::storage::embedded::index::{Index, LogFile};
 use crate::storage::embedded::key_file;
-use crate::storage::embedded::log::{Current, Log, Spare};
+use crate::storage::embedded::log::{CurrentFile, Log, SpareFile};
 
-/// The most that a frame takes in addition to its entries and values.
-const FRAME_OVERHEAD: u64 = HEAD as u64 + ALIGNMENT;
+/// The maximum size of a frame beyond its entries and values.
+const FRAME_OVERHEAD: u64 = FRAME_HEAD_LEN as u64 + ALIGNMENT;
 /// The current file is replaced when it is this many times longer than a new file would be.
 const OVERSIZE_FACTOR: u64 = 4;
 
@@ -47,7 +47,7 @@ pub(super) enum ReclaimStep {
 impl Log {
     /// Returns the next step that reclaims space, or `None` if no step is worthwhile.
     pub(super) fn next_reclaim_step(&self, index: &Index, disk_is_full: bool) -> Option<ReclaimStep> {
-        if index.files.range(..=self.cleaned).next().is_some() {
+        if index.files.range(..=self.cleaned_through).next().is_some() {
             return Some(ReclaimStep::Release);
         }
 
@@ -60,14 +60,14 @@ impl Log {
 
     /// Checks whether the files hold enough garbage to be cleaned.
     pub(super) fn needs_cleaning(&self, index: &Index) -> bool {
-        let used: u64 = index.files.range(self.cleaned + 1..).map(|(_, log_file)| log_file.end).sum();
-        used > index.live() + index.live() / 2 + limits::STORE_FILES_SLACK * self.file_length(index)
+        let used: u64 = index.files.range(self.cleaned_through + 1..).map(|(_, log_file)| log_file.end).sum();
+        used > index.live_bytes() + index.live_bytes() / 2 + limits::STORE_FILES_SLACK * self.file_length(index)
     }
 
     /// Checks whether a full disk can accept a batch of `bytes`.
     pub(super) fn admits_when_full(&self, index: &Index, effect: BatchEffect, bytes: u64) -> bool {
         let leaves = |margin: u64| self.free_bytes() >= bytes + cleaning_demand(index) + margin;
-        let headroom = self.headroom(self.largest_file(index));
+        let headroom = self.headroom(self.max_live_bytes(index));
         match effect {
             BatchEffect::Stores => false,
             BatchEffect::DeletesAndGrows => leaves(headroom / 2),
@@ -77,8 +77,8 @@ impl Log {
 
     /// Returns the length of new files. It grows with the store, so that there are a few dozen files.
     pub(super) fn file_length(&self, index: &Index) -> u64 {
-        let share = (index.used() / limits::STORE_FILES_SHARE).next_power_of_two();
-        share.clamp(self.file_min, limits::STORE_FILE_MAX.max(self.file_min))
+        let proportional = (index.used_bytes() / limits::STORE_FILES_SHARE).next_power_of_two();
+        proportional.clamp(self.file_min, limits::STORE_FILE_MAX.max(self.file_min))
     }
 
     pub(super) fn spare_bytes(&self) -> u64 {
@@ -98,21 +98,21 @@ impl Log {
     }
 
     /// Checks whether new records can use a spare file and still leave the reserve.
-    pub(super) fn can_spare(&self, index: &Index, spare: &Spare) -> bool {
+    pub(super) fn can_use_spare(&self, index: &Index, spare: &SpareFile) -> bool {
         self.spare_bytes() - spare.capacity >= self.reserve_for(index, spare.capacity)
     }
 
-    /// Returns the length of a file that is created on demand for new records. It exceeds the fullest file only as far
-    /// as the spare files could still clean it.
+    /// Returns the length of a file that is created on demand for new records. The length exceeds the live bytes of the
+    /// fullest file only if the spare files have enough capacity to clean a file that long.
     pub(super) fn covered_file_length(&self, index: &Index) -> u64 {
         let spare = self.spare_bytes();
         let covered = spare.saturating_sub(self.file_min.max(spare / 3));
-        self.file_length(index).min(covered.max(self.largest_file(index)))
+        self.file_length(index).min(covered.max(self.max_live_bytes(index)))
     }
 
     /// Returns the bytes of entries and values that one more frame in the current file can hold.
     pub(super) fn space_in_current(&self) -> u64 {
-        self.current.as_ref().map_or(0, Current::remaining).saturating_sub(FRAME_OVERHEAD)
+        self.current.as_ref().map_or(0, CurrentFile::remaining).saturating_sub(FRAME_OVERHEAD)
     }
 
     /// Checks whether more spare files of the current length are needed.
@@ -126,18 +126,18 @@ impl Log {
     pub(super) fn take_surplus(&mut self, index: &Index) -> Vec<String> {
         let target = self.spare_target(index);
         // One extra file keeps a steady workload from alternately removing and creating files.
-        let most = target + self.file_length(index);
+        let max_bytes = target + self.file_length(index);
         let is_well_sized = self.size_filter(index);
         let mut total = self.spare_bytes();
         let mut well_sized: u64 = self.spares.iter().filter(&is_well_sized).map(|spare| spare.capacity).sum();
 
-        let is_surplus = |spare: &mut Spare| {
+        let is_surplus = |spare: &mut SpareFile| {
             let is_surplus = if is_well_sized(&&*spare) {
-                let is_surplus = well_sized - spare.capacity >= most;
+                let is_surplus = well_sized - spare.capacity >= max_bytes;
                 well_sized -= if is_surplus { spare.capacity } else { 0 };
                 is_surplus
             } else {
-                total - spare.capacity >= target || spare.capacity <= 2 * DATA
+                total - spare.capacity >= target || spare.capacity <= 2 * FIRST_FRAME_OFFSET
             };
             total -= if is_surplus { spare.capacity } else { 0 };
             is_surplus
@@ -148,7 +148,7 @@ impl Log {
     /// If no file has room for a frame of `bytes`, drops enough spare files for a longer file to take their place.
     /// Returns the names of the files to remove.
     pub(super) fn take_spares_to_merge(&mut self, bytes: u64) -> Vec<String> {
-        let needed = DATA + bytes;
+        let needed = FIRST_FRAME_OFFSET + bytes;
         let fits = self.current.as_ref().is_some_and(|current| current.remaining() >= bytes)
             || self.spares.iter().any(|spare| spare.capacity >= needed);
         if fits || self.spare_bytes() < needed {
@@ -156,7 +156,7 @@ impl Log {
         }
 
         let mut freed = 0;
-        let is_needed = |spare: &mut Spare| {
+        let is_needed = |spare: &mut SpareFile| {
             let is_needed = freed < needed;
             freed += spare.capacity;
             is_needed
@@ -166,39 +166,39 @@ impl Log {
 
     /// Returns the reserve that is needed once a file of `length` has been filled.
     fn reserve_for(&self, index: &Index, length: u64) -> u64 {
-        let largest = self.largest_file(index).max(length);
+        let largest = self.max_live_bytes(index).max(length);
         largest + self.headroom(largest)
     }
 
-    fn size_filter(&self, index: &Index) -> impl Fn(&&Spare) -> bool + use<> {
+    fn size_filter(&self, index: &Index) -> impl Fn(&&SpareFile) -> bool + use<> {
         let length = self.file_length(index);
-        let lengths = length / 2..=2 * length.max(self.largest_file(index));
+        let lengths = length / 2..=2 * length.max(self.max_live_bytes(index));
         move |spare| lengths.contains(&spare.capacity)
     }
 
     /// Returns the live bytes of the fullest file, which is the most that the cleaner ever needs.
-    fn largest_file(&self, index: &Index) -> u64 {
-        index.files.values().map(LogFile::live).fold(self.file_min, u64::max)
+    fn max_live_bytes(&self, index: &Index) -> u64 {
+        index.files.values().map(LogFile::live_bytes).fold(self.file_min, u64::max)
     }
 
     /// Returns the part of the reserve that is meant for deletes.
-    fn headroom(&self, largest_file: u64) -> u64 {
-        (largest_file / 2).max(self.file_min)
+    fn headroom(&self, max_live_bytes: u64) -> u64 {
+        (max_live_bytes / 2).max(self.file_min)
     }
 
     /// Returns the bytes that can be appended without allocating disk space.
     fn free_bytes(&self) -> u64 {
-        let current = self.current.as_ref().filter(|current| current.is_preallocated).map_or(0, Current::remaining);
-        current + self.spares.iter().map(|spare| spare.capacity.saturating_sub(DATA)).sum::<u64>()
+        let current = self.current.as_ref().filter(|current| current.is_preallocated).map_or(0, CurrentFile::remaining);
+        current + self.spares.iter().map(|spare| spare.capacity.saturating_sub(FIRST_FRAME_OFFSET)).sum::<u64>()
     }
 
     /// Checks whether a full disk has garbage to reclaim, and enough free space to finish the oldest file.
     fn cleaning_can_help(&self, index: &Index) -> bool {
         // Cleaning writes frames of its own. Counting their heads as garbage would make the cleaner run forever.
-        let frames = 2 * index.files.len() as u64 + index.live() / limits::STORE_CLEAN_PIECE;
-        let threshold = frames * FRAME_OVERHEAD + self.headroom(self.largest_file(index)) / 8;
-        let oldest = index.files.values().next().map_or(0, LogFile::live);
-        index.files.values().map(LogFile::garbage).sum::<u64>() >= threshold && self.free_bytes() >= oldest
+        let frames = 2 * index.files.len() as u64 + index.live_bytes() / limits::STORE_CLEAN_PIECE;
+        let threshold = frames * FRAME_OVERHEAD + self.headroom(self.max_live_bytes(index)) / 8;
+        let oldest = index.files.values().next().map_or(0, LogFile::live_bytes);
+        index.files.values().map(LogFile::garbage_bytes).sum::<u64>() >= threshold && self.free_bytes() >= oldest
     }
 
     /// Checks whether the store has shrunk so much that the current file wastes space, and a shorter file is ready.
@@ -208,16 +208,17 @@ impl Log {
     }
 }
 
-/// Returns the free bytes needed to clean all files in order. The garbage of each file pays for the files after it.
+/// Returns the free bytes needed to clean all files in order. The space reclaimed from each file is available for
+/// cleaning the later files.
 fn cleaning_demand(index: &Index) -> u64 {
     let (mut demand, mut reclaimed) = (0, 0);
     for log_file in index.files.values() {
-        demand = log_file.live().saturating_sub(reclaimed).max(demand);
-        reclaimed += log_file.garbage();
+        demand = log_file.live_bytes().saturating_sub(reclaimed).max(demand);
+        reclaimed += log_file.garbage_bytes();
     }
     demand
 }
 
-fn file_names(spare: Spare) -> [String; 2] {
+fn file_names(spare: SpareFile) -> [String; 2] {
     [key_file::name(&spare.name), spare.name]
 }

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 /// A page that grows beyond this many bytes is split, unless it has only one row.
 const PAGE_MAX: usize = 2048;
-const LENGTHS: usize = 4;
+const ROW_PREFIX_LEN: usize = 4;
 /// The bytes that a page takes in the B-tree, including the unused slots of tree nodes.
 const PAGE_OVERHEAD: usize = 80;
 
@@ -75,7 +75,7 @@ impl Table {
         let (span, old) = seek(page, row.key);
         let old = old.map(|old| *old.location);
         if span.len() == row.bytes() {
-            let (location, header) = page[span][LENGTHS + row.key.len()..].split_at_mut(row.location.len());
+            let (location, header) = page[span][ROW_PREFIX_LEN + row.key.len()..].split_at_mut(row.location.len());
             location.copy_from_slice(row.location);
             header.copy_from_slice(row.header);
             return old;
@@ -114,7 +114,7 @@ impl Table {
 
 impl Row<'_> {
     fn bytes(&self) -> usize {
-        LENGTHS + self.key.len() + self.location.len() + self.header.len()
+        ROW_PREFIX_LEN + self.key.len() + self.location.len() + self.header.len()
     }
 }
 
@@ -124,7 +124,7 @@ fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
 
 fn rows(mut page: &[u8]) -> impl Iterator<Item = Row<'_>> {
     std::iter::from_fn(move || {
-        let (&[k0, k1, h0, h1], rest) = page.split_first_chunk::<LENGTHS>()?;
+        let (&[k0, k1, h0, h1], rest) = page.split_first_chunk::<ROW_PREFIX_LEN>()?;
         let (key, rest) = rest.split_at_checked(u16::from_le_bytes([k0, k1]).into())?;
         let (location, rest) = rest.split_first_chunk()?;
         let (header, rest) = rest.split_at_checked(u16::from_le_bytes([h0, h1]).into())?;
@@ -135,15 +135,15 @@ fn rows(mut page: &[u8]) -> impl Iterator<Item = Row<'_>> {
 
 /// Returns the row with this key and its byte range, or the empty range at which the row would be inserted.
 fn seek<'a>(page: &'a [u8], key: &[u8]) -> (Range<usize>, Option<Row<'a>>) {
-    let mut at = 0;
+    let mut offset = 0;
     for row in rows(page) {
         match row.key.cmp(key) {
-            Ordering::Less => at += row.bytes(),
-            Ordering::Equal => return (at..at + row.bytes(), Some(row)),
+            Ordering::Less => offset += row.bytes(),
+            Ordering::Equal => return (offset..offset + row.bytes(), Some(row)),
             Ordering::Greater => break,
         }
     }
-    (at..at, None)
+    (offset..offset, None)
 }
 
 /// Returns a copy of `page` with `row` in place of the bytes in `span`.
@@ -159,15 +159,15 @@ fn split(page: &mut Box<[u8]>) -> Option<(Key, Box<[u8]>)> {
         return None;
     }
 
-    let mut at = 0;
+    let mut offset = 0;
     let (lower, upper) = rows(page).zip(rows(page).skip(1)).find(|(lower, upper)| {
-        at += lower.bytes();
-        at + upper.bytes() > page.len() / 2
+        offset += lower.bytes();
+        offset + upper.bytes() > page.len() / 2
     })?;
     // The shortest prefix that separates the halves is more likely to be stored inline.
     let shared = lower.key.iter().zip(upper.key).take_while(|(lower, upper)| lower == upper).count();
-    let split_off = (Key::from_slice(&upper.key[..=shared]), page[at..].into());
-    *page = page[..at].into();
+    let split_off = (Key::from_slice(&upper.key[..=shared]), page[offset..].into());
+    *page = page[..offset].into();
     Some(split_off)
 }
 

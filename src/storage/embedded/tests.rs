@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::storage::contract::{copy_all, get, identity, put, storage_key};
+use crate::storage::contract::{copy_directory, get, identity, put, storage_key};
 use crate::storage::{
     Durability, Engine, OpenError, StoreConfig, StoreError, StoredValue, UNREADABLE, Warning, contract,
 };
@@ -26,9 +26,9 @@ pub(super) async fn open(path: &Path, durability: Durability) -> Engine {
 }
 
 /// Copies the directory as a killed process would leave it. No write may be in flight.
-fn killed(path: &Path) -> tempfile::TempDir {
+fn crash_copy(path: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
-    copy_all(path, copy.path());
+    copy_directory(path, copy.path());
     copy
 }
 
@@ -55,10 +55,10 @@ async fn passes_contract_with_and_without_cache() {
         let engine = Engine::open(&config, &identity("n1"), &Env::real()).await.unwrap().0;
         contract::check(&engine).await;
         // Scans bypass the cache.
-        let all = contract::contents(&engine).await;
-        let storage_keys: Vec<_> = all.keys().map(|(bucket, key)| contract::storage_key(*bucket, key)).collect();
-        let held: Vec<_> = all.into_values().map(Some).collect();
-        for keys in storage_keys.chunks(limits::STORE_CALL_MAX).zip(held.chunks(limits::STORE_CALL_MAX)) {
+        let records = contract::contents(&engine).await;
+        let storage_keys: Vec<_> = records.keys().map(|(bucket, key)| contract::storage_key(*bucket, key)).collect();
+        let expected: Vec<_> = records.into_values().map(Some).collect();
+        for keys in storage_keys.chunks(limits::STORE_CALL_MAX).zip(expected.chunks(limits::STORE_CALL_MAX)) {
             assert_eq!(engine.get_many(keys.0).await.unwrap(), keys.1, "the cache and the files differ");
         }
         let clone = engine.clone();
@@ -75,16 +75,16 @@ async fn passes_contract_with_and_without_cache() {
 #[tokio::test]
 async fn value_read_from_disk_is_unchecked() {
     let dir = tempfile::tempdir().unwrap();
-    let held = async |engine: &Engine| engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap().0;
+    let read = async |engine: &Engine| engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap().0;
     let engine = open(dir.path(), INTERVAL).await;
     engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], Vec::new(), false).await.unwrap();
     let mut expected = StoredValue { value: Some(Bytes::from("x")), is_checked: true, is_header: false };
-    assert_eq!(held(&engine).await, std::slice::from_ref(&expected));
+    assert_eq!(read(&engine).await, std::slice::from_ref(&expected));
     engine.close().await.unwrap();
     let engine = open(dir.path(), INTERVAL).await;
     expected.is_checked = false;
     for _ in 0..2 {
-        assert_eq!(held(&engine).await, std::slice::from_ref(&expected));
+        assert_eq!(read(&engine).await, std::slice::from_ref(&expected));
     }
 }
 
@@ -93,7 +93,7 @@ async fn value_read_from_disk_is_unchecked() {
 async fn headers_survive_restart_but_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let value = |n: u8| vec![n; limits::STORE_CACHED_VALUE_MAX + 1];
-    let held = async |engine: &Engine, n: u8, is_enough: bool| {
+    let read = async |engine: &Engine, n: u8, is_enough: bool| {
         engine.get_for_update(&[storage_key(1, [n])], |_| is_enough).await.unwrap().0.remove(0)
     };
     let header = |n: u8| StoredValue { value: Some(vec![n; 48].into()), is_checked: true, is_header: true };
@@ -103,21 +103,21 @@ async fn headers_survive_restart_but_not_corruption() {
         engine.write_checked(engine.epoch(), vec![put(1, [n], value(n))], vec![40], true).await.unwrap();
     }
     engine.write(engine.epoch(), vec![put(1, [3], value(5))]).await.unwrap();
-    assert_eq!(held(&engine, 1, true).await, header(1));
-    assert_eq!(held(&engine, 1, false).await, Some(value(1).into()).into());
+    assert_eq!(read(&engine, 1, true).await, header(1));
+    assert_eq!(read(&engine, 1, false).await, Some(value(1).into()).into());
 
     let files = |extension: &str| {
         let paths = fs::read_dir(dir.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
-        paths.filter(|path| path.extension().is_some_and(|of| of == extension)).collect::<Vec<_>>()
+        paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect::<Vec<_>>()
     };
     contract::eventually("the key files are written", async || files("keys").len() >= 4).await;
     engine.close().await.unwrap();
 
     for has_keys in [true, false] {
         let engine = open(dir.path(), INTERVAL).await;
-        assert_eq!([held(&engine, 1, true).await, held(&engine, 4, true).await], [header(1), header(4)], "{has_keys}");
+        assert_eq!([read(&engine, 1, true).await, read(&engine, 4, true).await], [header(1), header(4)], "{has_keys}");
         assert_eq!(
-            held(&engine, 3, true).await,
+            read(&engine, 3, true).await,
             Some(value(5).into()).into(),
             "this value was written without a header"
         );
@@ -135,11 +135,11 @@ async fn headers_survive_restart_but_not_corruption() {
             fs::OpenOptions::new().write(true).open(path).unwrap().write_all_at(&[0], at as u64 + 1000).unwrap();
         }
     }
-    assert_eq!(held(&engine, 2, true).await, header(2));
+    assert_eq!(read(&engine, 2, true).await, header(2));
     assert_eq!(get(&engine, 1, [2]).await, Some(UNREADABLE));
-    assert_eq!(held(&engine, 2, true).await, Some(UNREADABLE).into(), "a writer must see the corruption");
+    assert_eq!(read(&engine, 2, true).await, Some(UNREADABLE).into(), "a writer must see the corruption");
     engine.close().await.unwrap();
-    assert_eq!(held(&open(dir.path(), INTERVAL).await, 2, true).await, Some(UNREADABLE).into());
+    assert_eq!(read(&open(dir.path(), INTERVAL).await, 2, true).await, Some(UNREADABLE).into());
 }
 
 #[tokio::test]
@@ -150,17 +150,17 @@ async fn restarts_do_not_waste_whole_files() {
         let engine = open(dir.path(), INTERVAL).await;
         engine.write(engine.epoch(), vec![put(1, [start], "x")]).await.unwrap();
         // Without a spare file, the next start would create a short file, which needs no truncation.
-        contract::eventually("the next file is ready", async || prepared(dir.path()) >= 2).await;
+        contract::eventually("the next file is ready", async || count_full_length_files(dir.path()) >= 2).await;
         engine.close().await.unwrap();
     }
 
     let engine = open(dir.path(), INTERVAL).await;
-    contract::eventually("the sealed files are truncated", async || prepared(dir.path()) <= 4).await;
+    contract::eventually("the sealed files are truncated", async || count_full_length_files(dir.path()) <= 4).await;
     assert_eq!(contract::contents(&engine).await.len(), usize::from(STARTS));
 }
 
 /// Counts the files that have the full length of a new file.
-fn prepared(path: &Path) -> usize {
+fn count_full_length_files(path: &Path) -> usize {
     let lengths = fs::read_dir(path.join("log")).unwrap().filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len()));
     lengths.filter(|length| *length >= limits::STORE_FILE_MIN).count()
 }
@@ -198,15 +198,15 @@ async fn dropping_engine_releases_lock() {
 
 #[tokio::test]
 async fn crash_keeps_epoch_only_with_every_batch_durability() {
-    for (durability, stays) in [(Durability::EveryBatch, true), (INTERVAL, false), (Durability::Off, false)] {
+    for (durability, keeps_epoch) in [(Durability::EveryBatch, true), (INTERVAL, false), (Durability::Off, false)] {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path(), durability).await;
         engine.write(engine.epoch(), vec![put(1, "a", "b")]).await.unwrap();
         engine.flush().await.unwrap();
-        let copy = killed(dir.path());
+        let copy = crash_copy(dir.path());
         let (after, warnings) = try_open(copy.path(), Durability::EveryBatch).await.unwrap();
-        assert_eq!(after.epoch() == engine.epoch(), stays, "{durability:?}");
-        assert_eq!(warnings.is_empty(), stays, "{warnings:?}");
+        assert_eq!(after.epoch() == engine.epoch(), keeps_epoch, "{durability:?}");
+        assert_eq!(warnings.is_empty(), keeps_epoch, "{warnings:?}");
         assert!(get(&after, 1, "a").await.is_some(), "{durability:?} lost a flushed write");
     }
 }
@@ -216,21 +216,21 @@ async fn rollback_or_missing_files_renew_epoch() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(dir.path(), Durability::EveryBatch).await;
     let epoch = first.epoch();
-    let running = killed(dir.path());
+    let running = crash_copy(dir.path());
     first.close().await.unwrap();
-    let closed = killed(dir.path());
+    let closed = crash_copy(dir.path());
     open(dir.path(), Durability::EveryBatch).await.close().await.unwrap();
 
     // Combine an older copy of the log, taken while running or after closing, with a newer position file.
     for (older, position_file) in [(&running, dir.path()), (&closed, dir.path()), (&running, closed.path())] {
-        let mixed = killed(older.path());
+        let mixed = crash_copy(older.path());
         fs::copy(position_file.join("store.memo"), mixed.path().join("store.memo")).unwrap();
         let (engine, warnings) = try_open(mixed.path(), Durability::EveryBatch).await.unwrap();
         assert_ne!(engine.epoch(), epoch);
         assert_eq!(warnings.len(), 1);
     }
     for lost in ["store.memo", "log"] {
-        let part = killed(dir.path());
+        let part = crash_copy(dir.path());
         let lost_path = part.path().join(lost);
         if lost_path.is_dir() { fs::remove_dir_all(lost_path) } else { fs::remove_file(lost_path) }.unwrap();
         let (engine, warnings) = try_open(part.path(), Durability::EveryBatch).await.unwrap();
@@ -247,13 +247,13 @@ async fn rollback_or_missing_files_renew_epoch() {
 async fn position_file_detects_rollback_within_a_session() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::EveryBatch).await;
-    let early = killed(dir.path());
+    let early = crash_copy(dir.path());
     engine.write(engine.epoch(), vec![put(1, "a", "x")]).await.unwrap();
     let Engine::Embedded(embedded) = &engine else { panic!("expected the embedded engine") };
     embedded.core.save_position(false).unwrap();
     fs::copy(dir.path().join("store.memo"), early.path().join("store.memo")).unwrap();
     assert_ne!(open(early.path(), Durability::EveryBatch).await.epoch(), engine.epoch());
-    assert_eq!(open(killed(dir.path()).path(), Durability::EveryBatch).await.epoch(), engine.epoch());
+    assert_eq!(open(crash_copy(dir.path()).path(), Durability::EveryBatch).await.epoch(), engine.epoch());
 }
 
 #[tokio::test]
@@ -263,7 +263,7 @@ async fn corrupt_or_newer_store_is_rejected_with_remedy() {
     for (name, content, expected) in
         [("corrupt", "something else", "run mv '"), ("later", "DMSTORE\u{7}", "storage format 7")]
     {
-        let copy = killed(dir.path());
+        let copy = crash_copy(dir.path());
         for file in fs::read_dir(copy.path().join("log")).unwrap() {
             fs::write(file.unwrap().path(), content).unwrap();
         }
@@ -297,7 +297,7 @@ async fn reusing_files_loses_nothing() {
     };
     check(&engine).await;
     // Measure a copy, because the running engine creates and removes files.
-    let copy = killed(dir.path());
+    let copy = crash_copy(dir.path());
     let bytes: u64 =
         fs::read_dir(copy.path().join("log")).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
     assert!(bytes < 60 << 20, "{bytes} bytes for 14 MB of records; 100 MB were written");

@@ -7,7 +7,7 @@ use std::io;
 use crate::model::types::Epoch;
 use crate::storage::embedded::disk::{DiskFile, read_salvaging};
 use crate::storage::embedded::format;
-use crate::storage::embedded::format::{ALIGNMENT, Entries, FrameHead, Framing, Gap, HEAD};
+use crate::storage::embedded::format::{ALIGNMENT, EntryCursor, FRAME_HEAD_LEN, FrameHead, Framing, Gap};
 
 /// The size of the read buffer.
 const CHUNK: u64 = 256 * 1024;
@@ -27,7 +27,7 @@ pub(super) struct Chain<'a> {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Evidence<'a> {
     /// The sync watermark.
-    pub(super) synced: u64,
+    pub(super) watermark: u64,
     /// The epoch in the position file.
     pub(super) saved_epoch: Option<Epoch>,
     /// The last frame that the position file shows to have been synced.
@@ -38,7 +38,7 @@ pub(super) struct Evidence<'a> {
 
 /// The result of reading a file's frames.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Walked {
+pub(super) struct WalkOutcome {
     /// The last frame that was accepted.
     pub(super) last: u64,
     /// The epoch of that frame, if it is in this file.
@@ -48,36 +48,36 @@ pub(super) struct Walked {
     pub(super) has_unverified_tail: bool,
 }
 
-/// Calls `each` with the offset and head of every frame in the chain, until it returns false.
+/// Calls `on_frame` with the offset and head of every frame in the chain, until it returns false.
 pub(super) fn walk(
     reader: &mut Reader<'_>,
     chain: Chain<'_>,
-    mut each: impl FnMut(&mut Reader<'_>, u64, &FrameHead) -> io::Result<bool>,
-) -> io::Result<Walked> {
-    let mut at = chain.framing.first_frame();
-    let mut walked = Walked { last: chain.follows, ..Walked::default() };
-    while chain.last != Some(walked.last) {
-        let is_next = |head: &FrameHead| head.previous == walked.last && chain.has(head, walked.last);
-        let head = match reader.frame(chain.framing, at, is_next)? {
+    mut on_frame: impl FnMut(&mut Reader<'_>, u64, &FrameHead) -> io::Result<bool>,
+) -> io::Result<WalkOutcome> {
+    let mut offset = chain.framing.first_frame();
+    let mut outcome = WalkOutcome { last: chain.follows, ..WalkOutcome::default() };
+    while chain.last != Some(outcome.last) {
+        let is_next = |head: &FrameHead| head.previous == outcome.last && chain.contains(head, outcome.last);
+        let head = match reader.frame(chain.framing, offset, is_next)? {
             Some(head) => head,
             None => {
-                let Some((found, head)) = search(reader, at + ALIGNMENT, chain, &walked)? else { break };
-                if !chain.is_authentic(&head, walked.last) {
-                    walked.has_unverified_tail = true;
+                let Some((found, head)) = search(reader, offset + ALIGNMENT, chain, &outcome)? else { break };
+                if !chain.is_authentic(&head, outcome.last) {
+                    outcome.has_unverified_tail = true;
                     break;
                 }
-                walked.gaps.push((walked.last, head.number()));
-                at = found;
+                outcome.gaps.push((outcome.last, head.number()));
+                offset = found;
                 head
             }
         };
 
-        if !each(reader, at, &head)? {
-            return Ok(walked);
+        if !on_frame(reader, offset, &head)? {
+            return Ok(outcome);
         }
-        walked.last = head.number();
-        walked.epoch = Some(head.trailer.position.epoch);
-        at += head.length();
+        outcome.last = head.number();
+        outcome.epoch = Some(head.trailer.position.epoch);
+        offset += head.length();
 
         // Nothing follows a clean shutdown, except in the next file, which may start with a copy of that frame. A copy
         // never reports a sync later than the file's start.
@@ -86,47 +86,47 @@ pub(super) fn walk(
         }
     }
 
-    if let Some(last) = chain.last.filter(|last| *last != walked.last) {
-        walked.gaps.push((walked.last, last));
+    if let Some(last) = chain.last.filter(|last| *last != outcome.last) {
+        outcome.gaps.push((outcome.last, last));
     }
-    Ok(walked)
+    Ok(outcome)
 }
 
-/// Finds the first frame at or after `from` with which the chain can resume.
+/// Finds the first frame at or after `buffer_offset` with which the chain can resume.
 fn search(
     reader: &mut Reader<'_>,
     from: u64,
     chain: Chain<'_>,
-    walked: &Walked,
+    outcome: &WalkOutcome,
 ) -> io::Result<Option<(u64, FrameHead)>> {
-    let mut at = from.next_multiple_of(ALIGNMENT);
-    while at + HEAD as u64 <= reader.length() {
-        if let Some(head) = reader.frame(chain.framing, at, |head| chain.may_resume_with(head, walked))? {
-            return Ok(Some((at, head)));
+    let mut offset = from.next_multiple_of(ALIGNMENT);
+    while offset + FRAME_HEAD_LEN as u64 <= reader.length() {
+        if let Some(head) = reader.frame(chain.framing, offset, |head| chain.may_resume_with(head, outcome))? {
+            return Ok(Some((offset, head)));
         }
-        at += ALIGNMENT;
+        offset += ALIGNMENT;
     }
     Ok(None)
 }
 
 impl Chain<'_> {
     /// Checks whether a frame's number lies between `last` and the end of the chain.
-    fn has(&self, head: &FrameHead, last: u64) -> bool {
+    fn contains(&self, head: &FrameHead, last: u64) -> bool {
         head.number() > last && self.last.is_none_or(|end| head.number() <= end)
     }
 
     /// Checks whether a frame can be the first one after a corrupt range.
-    fn may_resume_with(&self, head: &FrameHead, walked: &Walked) -> bool {
+    fn may_resume_with(&self, head: &FrameHead, outcome: &WalkOutcome) -> bool {
         // If the missing frame was never synced, a power cut explains the hole, and later frames must be dropped too.
-        let hole_was_synced = self.last.is_some() || head.durable.max(self.evidence.synced) > walked.last;
+        let hole_was_synced = self.last.is_some() || head.durable.max(self.evidence.watermark) > outcome.last;
         let is_from_this_store = match self.framing {
             Framing::Salted(_) => true,
             Framing::Unsalted => {
-                [walked.epoch, self.evidence.saved_epoch].contains(&Some(head.trailer.position.epoch))
-                    || self.is_known_gap(head, walked.last)
+                [outcome.epoch, self.evidence.saved_epoch].contains(&Some(head.trailer.position.epoch))
+                    || self.is_known_gap(head, outcome.last)
             }
         };
-        self.has(head, walked.last) && hole_was_synced && is_from_this_store
+        self.contains(head, outcome.last) && hole_was_synced && is_from_this_store
     }
 
     /// Checks whether a frame that was found by searching may be applied. Without a salt, the frame could be part of a
@@ -149,15 +149,15 @@ pub(super) struct Reader<'a> {
     length: u64,
     /// Whether unreadable blocks read as zeros instead of failing.
     salvages: bool,
-    /// Offset of the buffered piece.
-    from: u64,
+    /// The file offset of the buffer.
+    buffer_offset: u64,
     buffer: Vec<u8>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader that returns every read error.
     pub(super) fn strict(file: &'a dyn DiskFile) -> io::Result<Self> {
-        Ok(Self { file, length: file.length()?, salvages: false, from: 0, buffer: Vec::new() })
+        Ok(Self { file, length: file.length()?, salvages: false, buffer_offset: 0, buffer: Vec::new() })
     }
 
     /// Creates a reader for which unreadable blocks are corrupt bytes.
@@ -169,58 +169,58 @@ impl<'a> Reader<'a> {
         self.length
     }
 
-    /// Returns `length` bytes at offset `at`, or `None` if the file is too short.
-    pub(super) fn bytes(&mut self, at: u64, length: u64) -> io::Result<Option<&[u8]>> {
-        let Some(end) = at.checked_add(length).filter(|end| *end <= self.length) else { return Ok(None) };
-        if at < self.from || end > self.from + self.buffer.len() as u64 {
-            let buffer = length.max(CHUNK).min(self.length - at);
+    /// Returns `length` bytes at `offset`, or `None` if the file is too short.
+    pub(super) fn bytes(&mut self, offset: u64, length: u64) -> io::Result<Option<&[u8]>> {
+        let Some(end) = offset.checked_add(length).filter(|end| *end <= self.length) else { return Ok(None) };
+        if offset < self.buffer_offset || end > self.buffer_offset + self.buffer.len() as u64 {
+            let buffer = length.max(CHUNK).min(self.length - offset);
             self.buffer.resize(usize::try_from(buffer).map_err(io::Error::other)?, 0);
             // Invalidate the buffer first, in case the read fails.
-            self.from = u64::MAX;
+            self.buffer_offset = u64::MAX;
             if self.salvages {
-                let blocks = read_salvaging(self.file, at, &mut self.buffer)?;
+                let blocks = read_salvaging(self.file, offset, &mut self.buffer)?;
                 if blocks > 0 {
-                    tracing::warn!(offset = at, blocks, "a log file has unreadable blocks; treating them as corrupt");
+                    tracing::warn!(offset, blocks, "a log file has unreadable blocks; treating them as corrupt");
                 }
             } else {
-                self.file.read(at, &mut self.buffer)?;
+                self.file.read(offset, &mut self.buffer)?;
             }
-            self.from = at;
+            self.buffer_offset = offset;
         }
 
-        let begin = usize::try_from(at - self.from).map_err(io::Error::other)?;
-        let end = usize::try_from(end - self.from).map_err(io::Error::other)?;
+        let begin = usize::try_from(offset - self.buffer_offset).map_err(io::Error::other)?;
+        let end = usize::try_from(end - self.buffer_offset).map_err(io::Error::other)?;
         Ok(self.buffer.get(begin..end))
     }
 
-    /// Returns the head of the frame at `at`, if the caller wants that frame and its checksum is valid.
+    /// Returns the head of the frame at `offset`, if the caller wants that frame and its checksum is valid.
     fn frame(
         &mut self,
         framing: Framing,
-        at: u64,
+        offset: u64,
         is_wanted: impl FnOnce(&FrameHead) -> bool,
     ) -> io::Result<Option<FrameHead>> {
-        let head = self.bytes(at, HEAD as u64)?.and_then(|bytes| framing.frame_head(bytes));
-        let Some(head) = head.filter(|head| at + head.length() <= self.length && is_wanted(head)) else {
+        let head = self.bytes(offset, FRAME_HEAD_LEN as u64)?.and_then(|bytes| framing.frame_head(bytes));
+        let Some(head) = head.filter(|head| offset + head.length() <= self.length && is_wanted(head)) else {
             return Ok(None);
         };
-        let metadata = self.bytes(at, HEAD as u64 + u64::from(head.entries))?;
-        Ok(metadata.is_some_and(|metadata| framing.verify(at, metadata)).then_some(head))
+        let metadata = self.bytes(offset, FRAME_HEAD_LEN as u64 + u64::from(head.entries_len))?;
+        Ok(metadata.is_some_and(|metadata| framing.verify(offset, metadata)).then_some(head))
     }
 
-    /// Returns the metadata (head and entries) of the frame at offset `at`.
-    pub(super) fn metadata(&mut self, at: u64, head: &FrameHead) -> io::Result<Vec<u8>> {
-        Ok(self.bytes(at, HEAD as u64 + u64::from(head.entries))?.unwrap_or_default().to_vec())
+    /// Returns the metadata (head and entries) of the frame at `offset`.
+    pub(super) fn metadata(&mut self, offset: u64, head: &FrameHead) -> io::Result<Vec<u8>> {
+        Ok(self.bytes(offset, FRAME_HEAD_LEN as u64 + u64::from(head.entries_len))?.unwrap_or_default().to_vec())
     }
 
     /// Returns the concatenated headers of a frame's values, or `None` if any of those values is corrupt. The
     /// corruption is reported when the record is read.
-    pub(super) fn headers(&mut self, at: u64, head: &FrameHead, metadata: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn headers(&mut self, offset: u64, head: &FrameHead, metadata: &[u8]) -> Option<Vec<u8>> {
         let mut headers = Vec::new();
-        let mut entries = Entries::new(head);
+        let mut entries = EntryCursor::new(head);
         while let Some(entry) = entries.next(metadata) {
             if entry.header_bytes() > 0 {
-                let value = self.bytes(at + entry.offset, entry.length.into());
+                let value = self.bytes(offset + entry.offset, entry.length.into());
                 let value = value
                     .inspect_err(|error| tracing::warn!(%error, "failed to read a record header from the log"))
                     .ok()??;

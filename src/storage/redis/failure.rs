@@ -17,28 +17,28 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// Returns the failure for a response of an unexpected form.
+    /// Returns the failure for a malformed response.
     pub(super) fn malformed() -> Self {
         let error = StoreError::Corrupt("Redis sent a malformed response".to_owned());
         Self { error, fault: None, disconnects: true }
     }
 
     pub(super) fn of(error: &RedisError) -> Self {
-        let text = error.to_string();
+        let message = error.to_string();
         let with_fault = |error: StoreError, fault: Fault| Self { error, fault: Some(fault), disconnects: false };
         if error.is_timeout() {
-            return Self { error: StoreError::Timeout(text), fault: None, disconnects: true };
+            return Self { error: StoreError::Timeout(message), fault: None, disconnects: true };
         }
 
         // A pipeline error has no code of its own, so use the code of the first command that failed.
         let first = error.clone().into_server_errors().and_then(|errors| Some(errors.first()?.1.clone()));
         let code = first.as_ref().map_or(error.code(), |first| Some(first.code()));
         // Before Redis 7, the code of an error inside a script appears in the middle of the message.
-        let has_code = |name: &str| code == Some(name) || text.contains(&format!("-{name} "));
+        let has_code = |name: &str| code == Some(name) || message.contains(&format!("-{name} "));
 
         if has_code("OOM") {
-            let text = "Redis has reached its maxmemory".to_owned();
-            return with_fault(StoreError::Full(text.clone()), Fault::Full(text));
+            let message = "Redis has reached its maxmemory".to_owned();
+            return with_fault(StoreError::Full(message.clone()), Fault::Full(message));
         }
         for (code, reason) in READ_ONLY {
             if has_code(code) {
@@ -48,16 +48,16 @@ impl Failure {
 
         for code in ["NOAUTH", "WRONGPASS", "NOPERM"] {
             if has_code(code) {
-                return with_fault(StoreError::Unavailable(text.clone()), Fault::Down(text));
+                return with_fault(StoreError::Unavailable(message.clone()), Fault::Down(message));
             }
         }
         if has_code("WRONGTYPE") {
-            let text = format!("a key with the node's prefix has an unexpected type: {text}");
-            return Self { error: StoreError::Corrupt(text), fault: None, disconnects: false };
+            let message = format!("a key with the node's prefix has an unexpected type: {message}");
+            return Self { error: StoreError::Corrupt(message), fault: None, disconnects: false };
         }
 
         let disconnects = first.is_none() && !matches!(error.kind(), ErrorKind::Server(_));
-        Self { error: StoreError::Unavailable(text), fault: None, disconnects }
+        Self { error: StoreError::Unavailable(message), fault: None, disconnects }
     }
 }
 

@@ -2,9 +2,10 @@
 //!
 //! A session starts with a handshake:
 //!
-//! 1. Read the server's information and the stored sentinel.
+//! 1. Read the server's information and the [sentinel](super::sentinel), a value in the database that identifies its
+//!    owner and epoch.
 //! 2. Compare the sentinel and the write count with the expected ones, and renew the epoch if data was lost.
-//! 3. Rewrite the sentinel with a higher fence, which invalidates all commands of earlier sessions.
+//! 3. Rewrite the sentinel with a higher fencing token, which invalidates all commands of earlier sessions.
 //!
 //! A session ends on a disconnect, a timeout or a sentinel mismatch. The next command starts a new one.
 
@@ -33,9 +34,9 @@ use crate::storage::redis::server::ServerInfo;
 use crate::storage::redis::write_cache::WriteCache;
 use crate::storage::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch};
 
-/// The address, credentials and timeouts of the server.
+/// Opens connections to the server, with the configured address, credentials and timeouts.
 #[derive(Debug)]
-pub(super) struct Address {
+pub(super) struct Dialer {
     config: RedisConfig,
     /// The most recent client. It is rebuilt whenever the secrets are reloaded.
     client: Mutex<Client>,
@@ -44,7 +45,7 @@ pub(super) struct Address {
     pub(super) name: String,
 }
 
-impl Address {
+impl Dialer {
     pub(super) fn new(config: &RedisConfig) -> Result<Self, OpenError> {
         let client = client(config, config.password.as_deref(), &config.tls)?;
         let info = client.get_connection_info();
@@ -109,8 +110,8 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
     };
 
     if !encrypted && (certificates.root_cert.is_some() || certificates.client_tls.is_some()) {
-        let text = "certificates are configured for Redis, but its URL does not start with rediss://";
-        return Err(OpenError::Config(text.to_owned()));
+        let message = "certificates are configured for Redis, but its URL does not start with rediss://";
+        return Err(OpenError::Config(message.to_owned()));
     }
 
     let client = if encrypted { Client::build_with_tls(info, certificates) } else { Client::open(info) };
@@ -135,10 +136,11 @@ pub(super) struct Session {
     pub(super) epoch: Epoch,
     /// Whether the handshake could rewrite the sentinel. If not, only reads are safe.
     pub(super) writable: bool,
-    text: Arc<str>,
-    fence: u64,
+    /// The encoded sentinel.
+    sentinel: Arc<str>,
+    fencing_token: u64,
     /// The highest write count in any response.
-    seen: Arc<AtomicU64>,
+    highest_commits: Arc<AtomicU64>,
     /// The values that this session has written.
     pub(super) cache: Arc<Mutex<WriteCache>>,
     pub(super) watch: Arc<Mutex<Watch>>,
@@ -146,20 +148,20 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn guard(&self) -> Guard<'_> {
-        Guard { sentinel: &self.text, seen: self.seen() }
+        Guard { sentinel: &self.sentinel, min_commits: self.highest_commits() }
     }
 
-    pub(super) fn seen(&self) -> u64 {
-        self.seen.load(Ordering::Acquire)
+    pub(super) fn highest_commits(&self) -> u64 {
+        self.highest_commits.load(Ordering::Acquire)
     }
 
-    pub(super) fn saw(&self, commits: u64) {
-        self.seen.fetch_max(commits, Ordering::AcqRel);
+    pub(super) fn observe_commits(&self, commits: u64) {
+        self.highest_commits.fetch_max(commits, Ordering::AcqRel);
     }
 
-    /// Checks that the meta hash has this session's sentinel and at least `seen` writes.
-    pub(super) fn matches(&self, meta: &Meta, seen: u64) -> bool {
-        meta.sentinel.as_deref() == Some(self.text.as_bytes()) && meta.commits >= seen
+    /// Checks that the meta hash has this session's sentinel and a write count of at least `min_commits`.
+    pub(super) fn matches(&self, meta: &Meta, min_commits: u64) -> bool {
+        meta.sentinel.as_deref() == Some(self.sentinel.as_bytes()) && meta.commits >= min_commits
     }
 
     /// Runs a script, and loads the scripts first if the server does not have them.
@@ -185,7 +187,7 @@ async fn run(
 
 /// The state that all calls to the engine share.
 pub(super) struct Link {
-    pub(super) address: Address,
+    pub(super) dialer: Dialer,
     pub(super) scripts: Scripts,
     pub(super) monitor: HealthMonitor,
     pub(super) position_file: PositionFile,
@@ -201,17 +203,17 @@ pub(super) struct Link {
     /// The capacity of each session's write cache.
     pub(super) cache_bytes: usize,
     /// Held during a handshake, so that concurrent callers share one handshake.
-    pub(super) connector: tokio::sync::Mutex<Connector>,
+    pub(super) state: tokio::sync::Mutex<ConnectionState>,
 }
 
 /// The state that outlives a session.
-pub(super) struct Connector {
+pub(super) struct ConnectionState {
     /// The sentinel of the last handshake, whether or not it was written successfully.
-    pub(super) own: Sentinel,
-    pub(super) seen: Arc<AtomicU64>,
+    pub(super) sentinel: Sentinel,
+    pub(super) highest_commits: Arc<AtomicU64>,
     pub(super) server: ServerInfo,
-    pub(super) delay: Duration,
-    pub(super) not_before: Option<Instant>,
+    pub(super) backoff: Duration,
+    pub(super) retry_at: Option<Instant>,
 }
 
 impl Link {
@@ -221,7 +223,7 @@ impl Link {
 
     /// Returns the current session, starting one if necessary.
     pub(super) async fn session(&self) -> Result<Session, StoreError> {
-        match self.current() {
+        match self.current_session() {
             Some(session) => Ok(session),
             None => self.start_session(None).await,
         }
@@ -232,18 +234,18 @@ impl Link {
         Ok(self.start_session(Some(from)).await?.epoch)
     }
 
-    /// Ends a session unless it has already been replaced. The next fence invalidates its commands in flight.
-    pub(super) fn end(&self, session: &Session) {
+    /// Ends a session unless it has already been replaced. The next handshake invalidates its commands in flight.
+    pub(super) fn end_session(&self, session: &Session) {
         let mut current = self.session.lock();
-        if current.as_ref().is_some_and(|current| current.fence == session.fence) {
+        if current.as_ref().is_some_and(|current| current.fencing_token == session.fencing_token) {
             *current = None;
         }
     }
 
     /// Handles a failure: ends the session if necessary, updates the health, and returns the error for the caller.
-    pub(super) fn failed(&self, session: &Session, failure: Failure) -> StoreError {
+    pub(super) fn handle_failure(&self, session: &Session, failure: Failure) -> StoreError {
         if failure.disconnects {
-            self.end(session);
+            self.end_session(session);
         }
         if failure.fault.is_some() {
             self.monitor.report(failure.fault);
@@ -252,20 +254,23 @@ impl Link {
     }
 
     /// Writes the current position to the position file.
-    pub(super) async fn save_position(&self, connector: &Connector, clean: bool) -> std::io::Result<()> {
-        let own = &connector.own;
-        let position =
-            StoragePosition { epoch: self.epoch(), opens: own.opens, commits: connector.seen.load(Ordering::Acquire) };
-        let run_id = connector.server.run_id().to_owned();
-        let now = SavedPosition { position, clean, synced: connector.server.synced(), run_id };
+    pub(super) async fn save_position(&self, state: &ConnectionState, clean: bool) -> std::io::Result<()> {
+        let sentinel = &state.sentinel;
+        let position = StoragePosition {
+            epoch: self.epoch(),
+            opens: sentinel.opens,
+            commits: state.highest_commits.load(Ordering::Acquire),
+        };
+        let run_id = state.server.run_id().to_owned();
+        let position_record = SavedPosition { position, clean, synced: state.server.syncs_every_write(), run_id };
 
         let file = self.position_file.clone();
         let hash = self.hash;
-        let saved = self.env.blocking(move || file.save(&now, &hash)).await;
+        let saved = self.env.blocking(move || file.save(&position_record, &hash)).await;
         saved.unwrap_or_else(|| Err(std::io::Error::other("the process is shutting down")))
     }
 
-    pub(super) fn current(&self) -> Option<Session> {
+    pub(super) fn current_session(&self) -> Option<Session> {
         self.session.lock().clone()
     }
 
@@ -275,37 +280,37 @@ impl Link {
     }
 
     async fn start_session_inner(&self, renew: Option<Epoch>) -> Result<Session, StoreError> {
-        let mut connector = self.connector.lock().await;
+        let mut state = self.state.lock().await;
         if self.closed.load(Ordering::Acquire) {
             return Err(StoreError::Unavailable("the store is closed".to_owned()));
         }
 
         if renew.is_none() {
-            if let Some(session) = self.current() {
+            if let Some(session) = self.current_session() {
                 return Ok(session);
             }
-            if connector.not_before.is_some_and(|at| Instant::now() < at) {
+            if state.retry_at.is_some_and(|retry_at| Instant::now() < retry_at) {
                 return Err(StoreError::Unavailable("the connection to Redis is down".to_owned()));
             }
         }
-        if renew.is_some_and(|from| connector.own.epoch != from) {
+        if renew.is_some_and(|from| state.sentinel.epoch != from) {
             return Err(StoreError::EpochChanged);
         }
 
-        match self.handshake(&mut connector, renew.map(|_| "the node requested it")).await {
-            Ok((session, lost)) => {
-                connector.not_before = None;
-                connector.delay = limits::REDIS_BACKOFF_MIN;
+        match self.handshake(&mut state, renew.map(|_| "the node requested it")).await {
+            Ok((session, has_lost_data)) => {
+                state.retry_at = None;
+                state.backoff = limits::REDIS_BACKOFF_MIN;
                 if session.writable {
                     self.monitor.report(None);
                 }
                 *self.session.lock() = Some(session.clone());
                 // A caller that renews the epoch assumes that the data is unchanged, so it must learn of a loss.
-                if lost && renew.is_some() { Err(StoreError::EpochChanged) } else { Ok(session) }
+                if has_lost_data && renew.is_some() { Err(StoreError::EpochChanged) } else { Ok(session) }
             }
             Err(failure) => {
-                connector.not_before = Some(Instant::now() + connector.delay);
-                connector.delay = (connector.delay * 2).min(limits::REDIS_BACKOFF_MAX);
+                state.retry_at = Some(Instant::now() + state.backoff);
+                state.backoff = (state.backoff * 2).min(limits::REDIS_BACKOFF_MAX);
                 let down = Fault::Down(failure.error.to_string());
                 self.monitor.report(Some(failure.fault.unwrap_or(down)));
                 Err(failure.error)
@@ -316,68 +321,81 @@ impl Link {
     /// Starts a session. The flag is true if the database has lost data since the previous session.
     async fn handshake(
         &self,
-        connector: &mut Connector,
+        state: &mut ConnectionState,
         renew: Option<&'static str>,
     ) -> Result<(Session, bool), Failure> {
         let failure = |error: redis::RedisError| Failure::of(&error);
-        let mut connection = self.address.connect().await.map_err(failure)?;
+        let mut connection = self.dialer.connect().await.map_err(failure)?;
         let server = ServerInfo::query(&mut connection).await.map_err(failure)?;
         let meta = query_meta(&mut connection, &self.scripts).await?;
-        let seen = connector.seen.load(Ordering::Acquire);
+        let highest_commits = state.highest_commits.load(Ordering::Acquire);
 
-        let (lost, has_lost_data) = match connector.own.compare(meta.sentinel.as_deref(), meta.commits, seen) {
-            Comparison::Intact => (renew, false),
-            Comparison::Lost(reason) => (Some(reason), true),
-            Comparison::Foreign(reason) => {
-                let text = format!("{} no longer belongs to this node: {reason}", self.address.name);
-                let error = StoreError::Unavailable(text.clone());
-                let fault = Some(Fault::Down(text));
-                return Err(Failure { error, fault, disconnects: true });
-            }
-        };
+        let (renewal_reason, has_lost_data) =
+            match state.sentinel.compare(meta.sentinel.as_deref(), meta.commits, highest_commits) {
+                Comparison::Intact => (renew, false),
+                Comparison::Lost(reason) => (Some(reason), true),
+                Comparison::Foreign(reason) => {
+                    let message = format!("{} no longer belongs to this node: {reason}", self.dialer.name);
+                    let error = StoreError::Unavailable(message.clone());
+                    let fault = Some(Fault::Down(message));
+                    return Err(Failure { error, fault, disconnects: true });
+                }
+            };
 
-        let mut new = connector.own.clone();
-        new.fence += 1;
-        if lost.is_some() {
+        let mut new = state.sentinel.clone();
+        new.fencing_token += 1;
+        if renewal_reason.is_some() {
             let found = meta.sentinel.as_deref().and_then(Sentinel::parse).map(|found| found.epoch);
             new.epoch = epoch::generate(&self.env, &[Some(new.epoch), found]);
         }
 
-        // Use up the fence even if the write fails, because it may still be applied later.
-        connector.own.fence = new.fence;
-        let claimed = claim(&mut connection, &self.scripts, &meta, &new, seen).await;
-        let (text, writable, commits) = match claimed {
+        // Use up the fencing token even if the write fails, because the write may still be applied later.
+        state.sentinel.fencing_token = new.fencing_token;
+        let claimed = claim(&mut connection, &self.scripts, &meta, &new, highest_commits).await;
+        let (sentinel, writable, commits) = match claimed {
             Ok(commits) => (new.to_string(), true, commits),
-            Err(failure) if lost.is_none() && rejects_writes(&failure) => {
+            Err(failure) if renewal_reason.is_none() && rejects_writes(&failure) => {
                 self.monitor.report(failure.fault);
-                let text = String::from_utf8_lossy(meta.sentinel.as_deref().unwrap_or_default()).into_owned();
-                (text, false, meta.commits)
+                let sentinel = String::from_utf8_lossy(meta.sentinel.as_deref().unwrap_or_default()).into_owned();
+                (sentinel, false, meta.commits)
             }
             Err(failure) => return Err(failure),
         };
 
-        if let Some(reason) = lost {
-            connector.own.epoch = new.epoch;
+        if let Some(reason) = renewal_reason {
+            state.sentinel.epoch = new.epoch;
             // Late responses from the old session may carry higher write counts, which must not affect the new one.
-            connector.seen = Arc::default();
+            state.highest_commits = Arc::default();
             self.epoch.store(new.epoch.0, Ordering::Release);
             tracing::warn!(epoch = %new.epoch, reason, "renewed the storage epoch");
         }
 
-        connector.seen.fetch_max(commits, Ordering::AcqRel);
-        connector.server = server;
-        if let Err(error) = self.save_position(connector, false).await {
+        state.highest_commits.fetch_max(commits, Ordering::AcqRel);
+        state.server = server;
+        if let Err(error) = self.save_position(state, false).await {
             // The next open then finds a mismatch and renews the epoch, which is unnecessary but safe.
             tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
         }
 
-        let epoch = connector.own.epoch;
-        let fence = connector.own.fence;
-        let seen = connector.seen.clone();
+        let epoch = state.sentinel.epoch;
+        let fencing_token = state.sentinel.fencing_token;
+        let highest_commits = state.highest_commits.clone();
         let cache = Arc::new(Mutex::new(WriteCache::new(self.cache_bytes)));
-        let watch = if connector.server.has_reliable_watch() { Watch::Off } else { Watch::Unavailable };
+        let watch = if state.server.has_reliable_watch() { Watch::Off } else { Watch::Unavailable };
         let watch = Arc::new(Mutex::new(watch));
-        Ok((Session { connection, epoch, writable, text: text.into(), fence, seen, cache, watch }, has_lost_data))
+        Ok((
+            Session {
+                connection,
+                epoch,
+                writable,
+                sentinel: sentinel.into(),
+                fencing_token,
+                highest_commits,
+                cache,
+                watch,
+            },
+            has_lost_data,
+        ))
     }
 }
 
@@ -392,15 +410,15 @@ pub(super) async fn query_meta(connection: &mut MultiplexedConnection, scripts: 
     scripts::read_meta(response).ok_or_else(Failure::malformed)
 }
 
-/// Replaces the sentinel if it is still `found`, and returns the new write count.
+/// Replaces the sentinel if it is still `found`. Returns the new write count, which is above `min_commits`.
 pub(super) async fn claim(
     connection: &mut MultiplexedConnection,
     scripts: &Scripts,
     found: &Meta,
     new: &Sentinel,
-    above: u64,
+    min_commits: u64,
 ) -> Result<u64, Failure> {
-    let cmd = scripts.claim(found.sentinel.as_deref().unwrap_or_default(), &new.to_string(), above);
+    let cmd = scripts.claim(found.sentinel.as_deref().unwrap_or_default(), &new.to_string(), min_commits);
     let response = run(connection, scripts, &cmd).await?;
 
     match scripts::read_reply(response, |_| Some(())) {
@@ -422,32 +440,33 @@ mod tests {
     async fn reloads_password_and_authenticates_user_without_password() {
         let Some(server) = TestServer::start(&["--requirepass", "one"]).await else { return };
         let password = Arc::new(Mutex::new("one"));
-        let now = password.clone();
+        let current_password = password.clone();
         let mut config = server.config();
-        config.secrets =
-            Some(RedisSecrets(Arc::new(move || Ok((Some((*now.lock()).to_owned()), RedisTls::default())))));
-        let address = Address::new(&config).unwrap();
-        let mut connection = address.connect().await.unwrap();
+        config.secrets = Some(RedisSecrets(Arc::new(move || {
+            Ok((Some((*current_password.lock()).to_owned()), RedisTls::default()))
+        })));
+        let dialer = Dialer::new(&config).unwrap();
+        let mut connection = dialer.connect().await.unwrap();
         let mut command = async |args: &[&str]| {
             let response: redis::RedisResult<String> = redis::Cmd::new().arg(args).query_async(&mut connection).await;
             response.unwrap()
         };
         command(&["CONFIG", "SET", "requirepass", "two"]).await;
         command(&["ACL", "SETUSER", "node", "on", "nopass", "~*", "+@all"]).await;
-        assert!(address.connect().await.is_err(), "the old password was accepted");
+        assert!(dialer.connect().await.is_err(), "the old password was accepted");
         *password.lock() = "two";
-        address.connect().await.unwrap();
+        dialer.connect().await.unwrap();
 
         config.secrets = None;
         config.username = Some("node".to_owned());
-        let mut connection = Address::new(&config).unwrap().connect().await.unwrap();
+        let mut connection = Dialer::new(&config).unwrap().connect().await.unwrap();
         let user: String = redis::cmd("ACL").arg("WHOAMI").query_async(&mut connection).await.unwrap();
         assert_eq!(user, "node");
 
         // The error code of a failed command must survive in a pipeline.
-        let mut both = redis::pipe();
-        both.cmd("SET").arg("text").arg("x").cmd("LPUSH").arg("text").arg("y");
-        let error = both.query_async::<()>(&mut connection).await.unwrap_err();
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("SET").arg("text").arg("x").cmd("LPUSH").arg("text").arg("y");
+        let error = pipeline.query_async::<()>(&mut connection).await.unwrap_err();
         let failure = Failure::of(&error);
         assert!(matches!(failure.error, StoreError::Corrupt(_)) && !failure.disconnects, "{failure:?}");
     }

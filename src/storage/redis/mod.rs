@@ -1,8 +1,9 @@
 //! The Redis engine, for a dedicated Redis (6.0 or later) or Valkey server.
 //!
-//! Each call is one pipeline or script that also checks a *sentinel* value in the database. A flushed, replaced or
-//! rolled-back database therefore never looks like missing keys: the engine renews the epoch and the caller retries.
-//! Durability depends on the server's configuration.
+//! Each call is one pipeline or script that also checks the *sentinel*: a value in the database that identifies its
+//! owner and epoch, and is unrelated to Redis Sentinel. A flushed, replaced or rolled-back database therefore never
+//! looks like missing keys: the engine renews the epoch and the caller retries. Durability depends on the server's
+//! configuration.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -67,7 +68,7 @@ pub struct Redis {
 impl std::fmt::Debug for Redis {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Redis")
-            .field("server", &self.link.address.name)
+            .field("server", &self.link.dialer.name)
             .field("epoch", &self.epoch())
             .finish_non_exhaustive()
     }
@@ -88,8 +89,8 @@ impl Redis {
 
     /// Returns the warnings from the last server check, or none if a handshake is taking too long.
     pub(super) async fn risks(&self) -> Vec<Warning> {
-        let connector = tokio::time::timeout(RISKS_TIMEOUT, self.link.connector.lock()).await;
-        connector.map(|connector| connector.server.warnings()).unwrap_or_default()
+        let state = tokio::time::timeout(RISKS_TIMEOUT, self.link.state.lock()).await;
+        state.map(|state| state.server.warnings()).unwrap_or_default()
     }
 
     pub(super) fn buckets(&self) -> Partitions {
@@ -133,17 +134,17 @@ impl Redis {
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
         let command = |session: &Session| self.link.scripts.scan(session.guard(), &range);
-        Ok(self.link.guarded(None, false, command, scripts::read_page).await?.1)
+        Ok(self.link.run_guarded(None, false, command, scripts::read_page).await?.1)
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
         let _write_lock = self.link.write_lock.lock().await;
         let command = |session: &Session| {
-            session.begin(&[]);
+            session.begin_write(&[]);
             session.cache().clear();
             self.link.scripts.drop_bucket(session.guard(), bucket)
         };
-        Ok(self.link.guarded(None, true, command, |parts| scripts::read_number(parts.first()?)).await?.1)
+        Ok(self.link.run_guarded(None, true, command, |parts| scripts::read_number(parts.first()?)).await?.1)
     }
 
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
@@ -155,9 +156,9 @@ impl Redis {
         let session = self.link.session().await?;
         let mut connection = session.connection.clone();
         let meta = link::query_meta(&mut connection, &self.link.scripts).await;
-        let meta = meta.map_err(|failure| self.link.failed(&session, failure))?;
+        let meta = meta.map_err(|failure| self.link.handle_failure(&session, failure))?;
 
-        let failed = |error| self.link.failed(&session, Failure::of(&error));
+        let failed = |error| self.link.handle_failure(&session, Failure::of(&error));
         let system = self.link.scripts.count(Bucket::SYSTEM).query_async(&mut connection).await.map_err(failed)?;
         let server = ServerInfo::query(&mut connection).await.map_err(failed)?;
         Ok(StoreSize { keys: meta.keys, system, bytes: server.used_memory() })
@@ -172,12 +173,12 @@ impl Redis {
         // Check the sentinel one last time, so that the position file records the exact number of writes.
         let checked = self.link.get_many(&[]).await;
 
-        let connector = self.link.connector.lock().await;
+        let state = self.link.state.lock().await;
         self.link.closed.store(true, Ordering::Release);
         *self.link.session.lock() = None;
 
         checked?;
-        let saved = self.link.save_position(&connector, clean).await;
+        let saved = self.link.save_position(&state, clean).await;
         saved.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 }
@@ -185,14 +186,14 @@ impl Redis {
 impl Link {
     async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let _call = self.monitor.begin();
-        let before = self.epoch();
+        let epoch = self.epoch();
         for _ in 0..SESSIONS_PER_CALL {
             let mut session = self.session().await?;
-            if session.epoch != before {
+            if session.epoch != epoch {
                 return Err(StoreError::EpochChanged);
             }
 
-            let seen = session.seen();
+            let min_commits = session.highest_commits();
             let cached = {
                 let cache = session.cache();
                 storage_keys.iter().map(|storage_key| cache.find(storage_key)?.value).collect::<Vec<_>>()
@@ -205,33 +206,33 @@ impl Link {
 
             let pipeline = self.scripts.get_many(uncached);
             let response: Result<Vec<redis::Value>, _> = pipeline.query_async(&mut session.connection).await;
-            let mut values = response.map_err(|error| self.failed(&session, Failure::of(&error)))?;
+            let mut values = response.map_err(|error| self.handle_failure(&session, Failure::of(&error)))?;
             let meta = values.pop().and_then(scripts::read_meta);
-            let meta = meta.ok_or_else(|| self.failed(&session, Failure::malformed()))?;
+            let meta = meta.ok_or_else(|| self.handle_failure(&session, Failure::malformed()))?;
 
-            if session.matches(&meta, seen) {
-                session.saw(meta.commits);
+            if session.matches(&meta, min_commits) {
+                session.observe_commits(meta.commits);
                 let mut values = values.into_iter();
                 let value = |cached: Option<Bytes>| match cached {
                     Some(cached) => Some(Some(cached)),
                     None => scripts::read_bytes(values.next()?),
                 };
                 let values: Option<Vec<_>> = cached.into_iter().map(value).collect();
-                return values.ok_or_else(|| self.failed(&session, Failure::malformed()));
+                return values.ok_or_else(|| self.handle_failure(&session, Failure::malformed()));
             }
-            self.end(&session);
+            self.end_session(&session);
         }
         Err(StoreError::Unavailable("the sentinel in the Redis database keeps changing".to_owned()))
     }
 
     /// Runs a script that checks the sentinel, and returns its result and the session. If the session is stale, the
     /// script has no effect and is retried in a new session. Without an `epoch`, the call uses the current one.
-    async fn guarded<T>(
+    async fn run_guarded<T>(
         &self,
         epoch: Option<Epoch>,
         writes: bool,
         command: impl Fn(&Session) -> redis::Cmd,
-        rest: impl Fn(Vec<redis::Value>) -> Option<T>,
+        parse_result: impl Fn(Vec<redis::Value>) -> Option<T>,
     ) -> Result<(Session, T), StoreError> {
         let _call = self.monitor.begin();
         let epoch = epoch.unwrap_or_else(|| self.epoch());
@@ -246,15 +247,15 @@ impl Link {
 
             let cmd = command(&session);
             let response = session.run(&self.scripts, &cmd).await;
-            let response = response.map_err(|failure| self.failed(&session, failure))?;
+            let response = response.map_err(|failure| self.handle_failure(&session, failure))?;
 
-            match scripts::read_reply(response, &rest) {
+            match scripts::read_reply(response, &parse_result) {
                 Some(Reply::Done(commits, result)) => {
-                    session.saw(commits);
+                    session.observe_commits(commits);
                     return Ok((session, result));
                 }
-                Some(Reply::Stale) => self.end(&session),
-                None => return Err(self.failed(&session, Failure::malformed())),
+                Some(Reply::Stale) => self.end_session(&session),
+                None => return Err(self.handle_failure(&session, Failure::malformed())),
             }
         }
         Err(StoreError::Unavailable("the sentinel in the Redis database keeps changing".to_owned()))
@@ -283,7 +284,7 @@ impl Link {
             && !session.writable
         {
             // Only a new handshake can rewrite the sentinel.
-            self.end(&session);
+            self.end_session(&session);
             return;
         }
 
@@ -305,12 +306,12 @@ impl Link {
             _ => {}
         }
 
-        let mut connector = self.connector.lock().await;
+        let mut state = self.state.lock().await;
         // Ignore information from a restarted server. The next handshake handles the restart.
-        if server.run_id() == connector.server.run_id() {
-            connector.server = server;
+        if server.run_id() == state.server.run_id() {
+            state.server = server;
         }
-        if let Err(error) = self.save_position(&connector, false).await {
+        if let Err(error) = self.save_position(&state, false).await {
             tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
         }
     }

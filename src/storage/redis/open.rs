@@ -15,7 +15,7 @@ use crate::storage::health::HealthMonitor;
 use crate::storage::position_file::{PositionFile, PositionFileState};
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link;
-use crate::storage::redis::link::{Address, Connector, Link};
+use crate::storage::redis::link::{ConnectionState, Dialer, Link};
 use crate::storage::redis::scripts::{Meta, Scripts};
 use crate::storage::redis::sentinel::Sentinel;
 use crate::storage::redis::server::ServerInfo;
@@ -34,7 +34,7 @@ pub(super) async fn open(
         return Err(OpenError::Config(format!("the key prefix for Redis must have 1 to {PREFIX_MAX} bytes")));
     }
 
-    let address = Address::new(config)?;
+    let address = Dialer::new(config)?;
     let scripts = Scripts::new(&config.key_prefix);
     let name = address.name.clone();
     let mut connection = address.connect().await.map_err(|error| unreachable(&name, &error))?;
@@ -51,28 +51,29 @@ pub(super) async fn open(
     };
 
     let meta = link::query_meta(&mut connection, &scripts).await.map_err(open_error)?;
-    let found = own_sentinel(&meta, identity, &name)?;
+    let found = stored_sentinel(&meta, identity, &name)?;
     if found.is_none() && server.database_keys > 0 {
         let finding = format!("{name} contains {} keys that do not belong to this node", server.database_keys);
         warnings.push(Warning::new(finding, "give each node its own database, or preferably its own server"));
     }
 
     let hash = ClusterHash::new(&identity.cluster);
-    let position_file = PositionFile::at(&config.state_file);
+    let position_file = PositionFile::new(&config.state_file);
     let file = position_file.clone();
     let state = env.blocking(move || file.load(&hash)).await.ok_or(OpenError::Stopping)?;
     let state = state.map_err(|error| OpenError::File { path: config.state_file.clone(), error })?;
 
-    let (own, renewed) = next_sentinel(found.as_ref(), &meta, &state, &server, identity, env);
+    let (sentinel, renewed) = next_sentinel(found.as_ref(), &meta, &state, &server, identity, env);
     warnings.extend(renewed);
     let commits =
-        link::claim(&mut connection, &scripts, &meta, &own, saved_commits(&state)).await.map_err(open_error)?;
+        link::claim(&mut connection, &scripts, &meta, &sentinel, saved_commits(&state)).await.map_err(open_error)?;
 
-    let epoch = AtomicU64::new(own.epoch.0);
-    let seen = Arc::new(AtomicU64::new(commits));
-    let connector = Connector { own, seen, server, delay: limits::REDIS_BACKOFF_MIN, not_before: None };
+    let epoch = AtomicU64::new(sentinel.epoch.0);
+    let highest_commits = Arc::new(AtomicU64::new(commits));
+    let connection_state =
+        ConnectionState { sentinel, highest_commits, server, backoff: limits::REDIS_BACKOFF_MIN, retry_at: None };
     let link = Link {
-        address,
+        dialer: address,
         scripts,
         monitor: HealthMonitor::default(),
         position_file,
@@ -84,16 +85,16 @@ pub(super) async fn open(
         session: Mutex::new(None),
         write_lock: tokio::sync::Mutex::new(()),
         cache_bytes: config.cache_bytes,
-        connector: tokio::sync::Mutex::new(connector),
+        state: tokio::sync::Mutex::new(connection_state),
     };
 
-    let saved = link.save_position(&*link.connector.lock().await, false).await;
+    let saved = link.save_position(&*link.state.lock().await, false).await;
     saved.map_err(|error| OpenError::File { path: config.state_file.clone(), error })?;
     Ok((link, warnings))
 }
 
 /// Returns the stored sentinel, if any. Fails if it belongs to another node.
-fn own_sentinel(meta: &Meta, identity: &StoreIdentity, name: &str) -> Result<Option<Sentinel>, OpenError> {
+fn stored_sentinel(meta: &Meta, identity: &StoreIdentity, name: &str) -> Result<Option<Sentinel>, OpenError> {
     let Some(text) = &meta.sentinel else { return Ok(None) };
     let found = Sentinel::parse(text);
     if let Some(found) = &found
@@ -125,18 +126,19 @@ fn next_sentinel(
     // position file has the exact number of writes, so comparing the positions is enough. An unknown run ID does not
     // rule out a restart.
     let same_run = |saved: &SavedPosition| !saved.run_id.is_empty() && saved.run_id == server.run_id();
-    let is_complete = saved.is_some_and(|saved| saved.clean || same_run(saved) || (saved.synced && server.synced()));
+    let is_complete =
+        saved.is_some_and(|saved| saved.clean || same_run(saved) || (saved.synced && server.syncs_every_write()));
     let (next, decision) = epoch::next_position(env, position, saved, is_complete);
     let warning = decision.warning().filter(|_| found.is_some() || *state != PositionFileState::Missing);
 
-    let own = Sentinel {
+    let sentinel = Sentinel {
         identity: Sentinel::identity_of(identity),
         epoch: next.epoch,
         opens: next.opens,
-        owner: env.rng("store.owner").random(),
-        fence: 1,
+        instance_id: env.rng("store.owner").random(),
+        fencing_token: 1,
     };
-    (own, warning)
+    (sentinel, warning)
 }
 
 fn saved_commits(state: &PositionFileState) -> u64 {

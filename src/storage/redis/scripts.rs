@@ -97,7 +97,8 @@ pub(super) struct Scripts {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Guard<'a> {
     pub(super) sentinel: &'a str,
-    pub(super) seen: u64,
+    /// The lowest acceptable write count.
+    pub(super) min_commits: u64,
 }
 
 /// The response of a guarded script.
@@ -137,15 +138,17 @@ impl Scripts {
         let mut cmd = evalsha(&self.write, 1 + 2 * buckets.len());
         cmd.arg(&self.meta);
         for bucket in buckets {
-            cmd.arg(self.hash(bucket)).arg(self.index(bucket));
+            cmd.arg(self.hash_key(bucket)).arg(self.sorted_set_key(bucket));
         }
-        cmd.arg(guard.sentinel).arg(guard.seen);
+        cmd.arg(guard.sentinel).arg(guard.min_commits);
 
         for mutation in batch {
-            let at = key_indexes.get(&mutation.storage_key().bucket).copied().unwrap_or_default();
+            let key_index = key_indexes.get(&mutation.storage_key().bucket).copied().unwrap_or_default();
             match mutation {
-                Mutation::Put { slot: storage_key, value } => cmd.arg(at).arg(&storage_key.key[..]).arg(&value[..]),
-                Mutation::Delete { slot: storage_key } => cmd.arg(format!("-{at}")).arg(&storage_key.key[..]),
+                Mutation::Put { slot: storage_key, value } => {
+                    cmd.arg(key_index).arg(&storage_key.key[..]).arg(&value[..])
+                }
+                Mutation::Delete { slot: storage_key } => cmd.arg(format!("-{key_index}")).arg(&storage_key.key[..]),
             };
         }
         cmd
@@ -159,22 +162,22 @@ impl Scripts {
         let upper = prefix_end(&range.prefix).map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat());
 
         let mut cmd = evalsha(&self.scan, 3);
-        cmd.arg(&self.meta).arg(self.hash(range.bucket)).arg(self.index(range.bucket));
-        cmd.arg(guard.sentinel).arg(guard.seen).arg(lower).arg(upper);
+        cmd.arg(&self.meta).arg(self.hash_key(range.bucket)).arg(self.sorted_set_key(range.bucket));
+        cmd.arg(guard.sentinel).arg(guard.min_commits).arg(lower).arg(upper);
         cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX));
         cmd
     }
 
     pub(super) fn drop_bucket(&self, guard: Guard<'_>, bucket: Bucket) -> Cmd {
         let mut cmd = evalsha(&self.drop, 3);
-        cmd.arg(&self.meta).arg(self.hash(bucket)).arg(self.index(bucket));
-        cmd.arg(guard.sentinel).arg(guard.seen);
+        cmd.arg(&self.meta).arg(self.hash_key(bucket)).arg(self.sorted_set_key(bucket));
+        cmd.arg(guard.sentinel).arg(guard.min_commits);
         cmd
     }
 
-    pub(super) fn claim(&self, found: &[u8], new: &str, above: u64) -> Cmd {
+    pub(super) fn claim(&self, found: &[u8], new: &str, min_commits: u64) -> Cmd {
         let mut cmd = evalsha(&self.claim, 1);
-        cmd.arg(&self.meta).arg(found).arg(new).arg(above);
+        cmd.arg(&self.meta).arg(found).arg(new).arg(min_commits);
         cmd
     }
 
@@ -182,7 +185,7 @@ impl Scripts {
     pub(super) fn get_many<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>) -> Pipeline {
         let mut pipeline = redis::pipe();
         for storage_key in storage_keys {
-            pipeline.cmd("HGET").arg(self.hash(storage_key.bucket)).arg(&storage_key.key[..]);
+            pipeline.cmd("HGET").arg(self.hash_key(storage_key.bucket)).arg(&storage_key.key[..]);
         }
         pipeline.add_command(self.meta());
         pipeline
@@ -191,14 +194,14 @@ impl Scripts {
     /// Counts the records of a bucket.
     pub(super) fn count(&self, bucket: Bucket) -> Cmd {
         let mut cmd = redis::cmd("HLEN");
-        cmd.arg(self.hash(bucket));
+        cmd.arg(self.hash_key(bucket));
         cmd
     }
 
     /// Overwrites an existing record.
     pub(super) fn replace(&self, storage_key: &StorageKey, value: &[u8]) -> Cmd {
         let mut cmd = Cmd::with_capacity(4, self.prefix.len() + storage_key.key.len() + value.len() + 16);
-        cmd.arg("HSET").arg(self.hash(storage_key.bucket)).arg(&storage_key.key[..]).arg(value);
+        cmd.arg("HSET").arg(self.hash_key(storage_key.bucket)).arg(&storage_key.key[..]).arg(value);
         cmd
     }
 
@@ -238,11 +241,11 @@ impl Scripts {
         pipeline
     }
 
-    fn hash(&self, bucket: Bucket) -> String {
+    fn hash_key(&self, bucket: Bucket) -> String {
         format!("{}h:{bucket}", self.prefix)
     }
 
-    fn index(&self, bucket: Bucket) -> String {
+    fn sorted_set_key(&self, bucket: Bucket) -> String {
         format!("{}z:{bucket}", self.prefix)
     }
 }
@@ -285,14 +288,14 @@ pub(super) fn read_transaction(mut responses: Vec<Value>) -> Option<(Option<Vec<
     }
 }
 
-/// Parses the response of a guarded script. `rest` parses the script-specific elements.
-pub(super) fn read_reply<T>(value: Value, rest: impl FnOnce(Vec<Value>) -> Option<T>) -> Option<Reply<T>> {
+/// Parses the response of a guarded script. `parse_result` parses the script-specific elements.
+pub(super) fn read_reply<T>(value: Value, parse_result: impl FnOnce(Vec<Value>) -> Option<T>) -> Option<Reply<T>> {
     let Value::Array(mut parts) = value else { return None };
     match parts.first()? {
         Value::Int(1) => Some(Reply::Stale),
         Value::Int(0) => {
             let commits = read_number(parts.get(1)?)?;
-            Some(Reply::Done(commits, rest(parts.split_off(2))?))
+            Some(Reply::Done(commits, parse_result(parts.split_off(2))?))
         }
         _ => None,
     }

@@ -1,8 +1,8 @@
-//! The sentinel: a value in the Redis database that identifies its owner and state.
+//! The sentinel: a value in the Redis database that identifies its owner and state. It is unrelated to Redis Sentinel.
 //!
-//! Every read and write is conditional on the sentinel that the engine last wrote. It contains the owner and the epoch,
-//! which reveal a flushed or replaced database. It also contains a fence that increases with each connection, so that
-//! an abandoned write that lingers in a socket cannot be applied after later writes.
+//! Every read and write is conditional on the sentinel that the engine last wrote. The sentinel contains the owner and
+//! the epoch, which reveal a flushed or replaced database. It also contains a fencing token that increases with each
+//! connection, so that an abandoned write that lingers in a socket cannot be applied after later writes.
 
 use std::fmt;
 
@@ -21,9 +21,9 @@ pub(super) struct Sentinel {
     /// The number of times that the store has been opened.
     pub(super) opens: u64,
     /// A random ID of the engine instance that opened the store.
-    pub(super) owner: u64,
+    pub(super) instance_id: u64,
     /// Incremented whenever an earlier write of this engine may still be in flight.
-    pub(super) fence: u64,
+    pub(super) fencing_token: u64,
 }
 
 /// The result of comparing the stored sentinel with the expected one.
@@ -46,21 +46,23 @@ impl Sentinel {
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let fields: Vec<&str> = text.split(' ').collect();
-        let [VERSION, cluster, node, partitions, epoch, opens, owner, fence] = fields[..] else { return None };
+        let [VERSION, cluster, node, partitions, epoch, opens, instance_id, fencing_token] = fields[..] else {
+            return None;
+        };
         let number = |field| u64::from_str_radix(field, 16).ok();
 
         Some(Self {
             identity: format!("{cluster} {node} {partitions}"),
             epoch: Epoch(number(epoch)?),
             opens: number(opens)?,
-            owner: number(owner)?,
-            fence: number(fence)?,
+            instance_id: number(instance_id)?,
+            fencing_token: number(fencing_token)?,
         })
     }
 
-    /// Compares the stored sentinel `found` and write count `commits` with this sentinel and the highest write count
-    /// that the engine has `seen`.
-    pub(super) fn compare(&self, found: Option<&[u8]>, commits: u64, seen: u64) -> Comparison {
+    /// Compares the stored sentinel `found` and write count `commits` with this sentinel and with `min_commits`, the
+    /// highest write count that the engine has observed.
+    pub(super) fn compare(&self, found: Option<&[u8]>, commits: u64, min_commits: u64) -> Comparison {
         let Some(text) = found else {
             return Comparison::Lost("the database was flushed, or the server restarted without its data");
         };
@@ -70,9 +72,9 @@ impl Sentinel {
 
         if found.identity != self.identity {
             Comparison::Foreign(format!("it is used by {}", found.describe()))
-        } else if found.opens > self.opens || (found.opens == self.opens && found.owner != self.owner) {
+        } else if found.opens > self.opens || (found.opens == self.opens && found.instance_id != self.instance_id) {
             Comparison::Foreign("another process opened it as the same node".to_owned())
-        } else if (found.opens, found.epoch) != (self.opens, self.epoch) || commits < seen {
+        } else if (found.opens, found.epoch) != (self.opens, self.epoch) || commits < min_commits {
             Comparison::Lost("the database was rolled back")
         } else {
             Comparison::Intact
@@ -90,8 +92,8 @@ impl Sentinel {
 
 impl fmt::Display for Sentinel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { identity, epoch, opens, owner, fence } = self;
-        write!(f, "{VERSION} {identity} {:x} {opens:x} {owner:x} {fence:x}", epoch.0)
+        let Self { identity, epoch, opens, instance_id, fencing_token } = self;
+        write!(f, "{VERSION} {identity} {:x} {opens:x} {instance_id:x} {fencing_token:x}", epoch.0)
     }
 }
 
@@ -100,7 +102,7 @@ mod tests {
     use super::*;
 
     fn ours() -> Sentinel {
-        Sentinel { identity: "c n1 64".into(), epoch: Epoch(0xabc), opens: 3, owner: 77, fence: 5 }
+        Sentinel { identity: "c n1 64".into(), epoch: Epoch(0xabc), opens: 3, instance_id: 77, fencing_token: 5 }
     }
 
     fn compare(change: impl FnOnce(&mut Sentinel), commits: u64) -> Comparison {
@@ -124,14 +126,14 @@ mod tests {
     fn rollbacks_and_flushes_are_detected() {
         assert_eq!(compare(|_| {}, 10), Comparison::Intact);
         assert_eq!(
-            compare(|found| found.fence = 4, 11),
+            compare(|found| found.fencing_token = 4, 11),
             Comparison::Intact,
             "a fence that was never written is not a loss"
         );
         assert!(matches!(compare(|_| {}, 9), Comparison::Lost(_)));
         assert!(matches!(compare(|found| found.epoch = Epoch(1), 11), Comparison::Lost(_)));
         assert!(matches!(compare(|found| found.opens = 2, 11), Comparison::Lost(_)));
-        assert!(matches!(compare(|found| (found.opens, found.owner) = (2, 1), 11), Comparison::Lost(_)));
+        assert!(matches!(compare(|found| (found.opens, found.instance_id) = (2, 1), 11), Comparison::Lost(_)));
         assert!(matches!(ours().compare(None, 0, 10), Comparison::Lost(_)));
     }
 
@@ -139,7 +141,7 @@ mod tests {
     fn foreign_databases_are_detected() {
         assert!(matches!(compare(|found| found.identity = "c n2 64".into(), 11), Comparison::Foreign(_)));
         assert!(matches!(compare(|found| found.opens = 4, 11), Comparison::Foreign(_)));
-        assert!(matches!(compare(|found| found.owner = 78, 11), Comparison::Foreign(_)));
+        assert!(matches!(compare(|found| found.instance_id = 78, 11), Comparison::Foreign(_)));
         assert!(matches!(ours().compare(Some(b"hello"), 11, 10), Comparison::Foreign(_)));
     }
 }

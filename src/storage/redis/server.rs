@@ -46,8 +46,8 @@ impl ServerInfo {
         self.info("run_id")
     }
 
-    /// Whether each write is on disk before it is acknowledged.
-    pub(super) fn synced(&self) -> bool {
+    /// Returns whether each write is on disk before it is acknowledged.
+    pub(super) fn syncs_every_write(&self) -> bool {
         self.info("aof_enabled") == "1" && self.config("appendfsync") == Some("always") && !self.pauses_syncing()
     }
 
@@ -56,7 +56,7 @@ impl ServerInfo {
         self.config("no-appendfsync-on-rewrite") == Some("yes")
     }
 
-    /// Memory used by the server, in bytes.
+    /// Returns the memory used by the server, in bytes.
     pub(super) fn used_memory(&self) -> u64 {
         self.info("used_memory").parse().unwrap_or(0)
     }
@@ -193,10 +193,10 @@ mod tests {
     fn warnings_describe_durability() {
         let aof = "aof_enabled:1";
         assert_eq!(server(aof, &[("appendfsync", "always")]).warnings(), []);
-        assert!(server(aof, &[("appendfsync", "always")]).synced());
-        assert!(!server("aof_enabled:0", &[("appendfsync", "always")]).synced());
+        assert!(server(aof, &[("appendfsync", "always")]).syncs_every_write());
+        assert!(!server("aof_enabled:0", &[("appendfsync", "always")]).syncs_every_write());
         let paused = server(aof, &[("appendfsync", "always"), ("no-appendfsync-on-rewrite", "yes")]);
-        assert!(!paused.synced() && paused.warnings()[0].finding.contains("while Redis saves"));
+        assert!(!paused.syncs_every_write() && paused.warnings()[0].finding.contains("while Redis saves"));
         let finding = |info, config: &[_]| server(info, config).warnings()[0].finding.clone();
         assert!(finding(aof, &[("appendfsync", "everysec")]).contains("last second"));
         assert!(finding("", &[("save", "3600 1")]).contains("snapshot"));

@@ -22,7 +22,7 @@ fn inner(engine: &Engine) -> &Redis {
     }
 }
 
-async fn writes(engine: &Engine, key: &str) -> bool {
+async fn write_succeeds(engine: &Engine, key: &str) -> bool {
     engine.write(engine.epoch(), vec![put(1, key, "x")]).await.is_ok()
 }
 
@@ -50,7 +50,7 @@ async fn write_after_flush_is_rejected() {
     assert_eq!(engine.write(epoch, vec![put(1, "a", "y")]).await, Err(StoreError::EpochChanged));
     assert_ne!(engine.epoch(), epoch);
     assert_eq!(get(&engine, 1, "a").await, None);
-    assert!(writes(&engine, "b").await);
+    assert!(write_succeeds(&engine, "b").await);
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn restart_without_data_renews_epoch() {
     assert_ne!(engine.epoch(), epoch);
     assert_eq!(engine.write(epoch, vec![put(1, "b", "x")]).await, Err(StoreError::EpochChanged));
     assert_eq!(get(&engine, 1, "b").await, None);
-    assert!(writes(&engine, "c").await);
+    assert!(write_succeeds(&engine, "c").await);
 }
 
 #[tokio::test]
@@ -101,7 +101,7 @@ async fn crash_without_loss_keeps_epoch() {
         eventually("the engine reconnects", async || engine.get_many(&[]).await.is_ok()).await;
         assert!(get(&engine, 1, "a").await.is_some());
         assert_eq!(engine.epoch(), epoch, "{policy:?}");
-        assert!(writes(&engine, "b").await);
+        assert!(write_succeeds(&engine, "b").await);
     }
 }
 
@@ -128,7 +128,7 @@ async fn rollback_on_open_connection_is_detected() {
     for reads in [true, false] {
         let epoch = engine.epoch();
         for key in ["a", "b", "c"] {
-            assert!(writes(&engine, key).await);
+            assert!(write_succeeds(&engine, key).await);
         }
         // The sentinel stays the same, and only the write count decreases.
         server.command("HINCRBY dm:meta seq -1").await.unwrap();
@@ -170,11 +170,11 @@ async fn node_crash_keeps_epoch_if_server_lost_nothing() {
         (&EVERY_SECOND, true, true, true),
         (&[], true, true, false),
     ];
-    for (args, restarts, closes, stays) in cases {
+    for (args, restarts, closes, keeps_epoch) in cases {
         let Some(mut server) = TestServer::start(args).await else { return };
         let engine = server.open().await;
         let epoch = engine.epoch();
-        assert!(writes(&engine, "a").await);
+        assert!(write_succeeds(&engine, "a").await);
         if closes {
             engine.close().await.unwrap()
         } else {
@@ -185,9 +185,9 @@ async fn node_crash_keeps_epoch_if_server_lost_nothing() {
             server.restart().await;
         }
         let (engine, warnings) = open(&server.config()).await.unwrap();
-        assert_eq!(engine.epoch() == epoch, stays, "{args:?} {restarts} {closes}");
+        assert_eq!(engine.epoch() == epoch, keeps_epoch, "{args:?} {restarts} {closes}");
         let renewed = warnings.iter().any(|warning| warning.finding.contains("epoch was renewed"));
-        assert_ne!(renewed, stays, "{warnings:?}");
+        assert_ne!(renewed, keeps_epoch, "{warnings:?}");
     }
 }
 
@@ -217,7 +217,7 @@ async fn missing_position_file_renews_epoch() {
 async fn foreign_database_is_rejected_and_databases_are_isolated() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
-    assert!(writes(&engine, "a").await);
+    assert!(write_succeeds(&engine, "a").await);
     let mut others = [identity("n2"), identity("n1"), identity("n1")];
     others[1].cluster = crate::model::types::ClusterName::new("other").unwrap();
     others[2].buckets = crate::model::types::Partitions::new(128).unwrap();
@@ -230,7 +230,7 @@ async fn foreign_database_is_rejected_and_databases_are_isolated() {
     (second.database, second.state_file) = (Some(3), server.dir.path().join("second"));
     let (other, _) = Engine::open(&StoreConfig::Redis(second), &identity("n2"), &Env::real()).await.unwrap();
     assert_eq!(get(&other, 1, "a").await, None);
-    assert!(writes(&other, "b").await && writes(&engine, "c").await);
+    assert!(write_succeeds(&other, "b").await && write_succeeds(&engine, "c").await);
     assert_eq!(get(&engine, 1, "b").await, None);
 }
 
@@ -238,14 +238,14 @@ async fn foreign_database_is_rejected_and_databases_are_isolated() {
 async fn engine_stays_down_after_another_process_takes_over() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let first = server.open().await;
-    assert!(writes(&first, "a").await);
+    assert!(write_succeeds(&first, "a").await);
     let second = server.open().await;
     for _ in 0..3 {
         let result = first.write(first.epoch(), vec![put(1, "b", "x")]).await;
         assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
     }
     assert!(matches!(first.health(), Health::Down { .. }));
-    assert!(writes(&second, "c").await);
+    assert!(write_succeeds(&second, "c").await);
     assert_eq!(get(&second, 1, "b").await, None);
 }
 
@@ -256,7 +256,7 @@ async fn abandoned_script_is_fenced() {
     let link = &inner(&engine).link;
     let mut old = link.session().await.unwrap();
     let late = link.scripts.write(old.guard(), &[put(1, "a", "late")]);
-    link.end(&old);
+    link.end_session(&old);
     engine.write(engine.epoch(), vec![put(1, "a", "newer")]).await.unwrap();
     let response = old.run(&link.scripts, &late).await.ok().unwrap();
     assert_eq!(read_reply(response, |_| Some(())), Some(Reply::Stale));
@@ -281,8 +281,8 @@ async fn cached_overwrite_fails_after_data_loss() {
     let cached = || inner(&engine).get_cached(&[storage_key(1, "a")]);
     for loss in ["FLUSHALL", "SWAPDB 0 1", "HINCRBY dm:meta seq -1", "DEL dm:meta"] {
         for confirms in [false, true] {
-            let known = cached().expect("the last write is cached");
-            assert_eq!(engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap(), (known, true));
+            let values = cached().expect("the last write is cached");
+            assert_eq!(engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap(), (values, true));
             engine.confirm(epoch).await.unwrap();
             server.command(loss).await.unwrap();
             let response = match confirms {
@@ -323,7 +323,7 @@ async fn abandoned_transaction_is_fenced_and_not_cached() {
     let link = &inner(&engine).link;
     let mut old = link.session().await.unwrap();
     let late = link.scripts.transaction(vec![link.scripts.replace(&storage_key(1, "a"), b"late")]);
-    link.end(&old);
+    link.end_session(&old);
     engine.write(epoch, vec![put(1, "a", "newer")]).await.unwrap();
     let response = late.query_async(&mut old.connection).await.unwrap();
     assert_eq!(read_transaction(response).unwrap().0, None, "the transaction was applied");
@@ -356,9 +356,9 @@ async fn overwrite_restores_externally_deleted_record() {
 async fn flushed_scripts_are_reloaded() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
-    assert!(writes(&engine, "a").await);
+    assert!(write_succeeds(&engine, "a").await);
     server.command("SCRIPT FLUSH").await.unwrap();
-    assert!(writes(&engine, "b").await);
+    assert!(write_succeeds(&engine, "b").await);
     assert!(get(&engine, 1, "b").await.is_some());
 }
 
@@ -384,7 +384,7 @@ async fn full_server_serves_reads_and_recovers() {
     server.command("CONFIG SET maxmemory 0").await.unwrap();
     eventually("the store is healthy", async || is_healthy(&engine).await).await;
     assert_eq!(engine.get_many(&[storage_key(1, "b"), storage_key(2, "b")]).await.unwrap(), vec![None, None]);
-    assert!(writes(&engine, "b").await);
+    assert!(write_succeeds(&engine, "b").await);
     assert_eq!(engine.epoch(), epoch);
 }
 
@@ -392,7 +392,7 @@ async fn full_server_serves_reads_and_recovers() {
 async fn replica_server_is_read_only() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
-    assert!(writes(&engine, "a").await);
+    assert!(write_succeeds(&engine, "a").await);
     server.command(&format!("REPLICAOF 127.0.0.1 {}", free_port())).await.unwrap();
     let result = engine.write(engine.epoch(), vec![put(1, "b", "x")]).await;
     assert!(matches!(result, Err(StoreError::ReadOnly(_))), "{result:?}");
@@ -401,7 +401,7 @@ async fn replica_server_is_read_only() {
     assert!(matches!(error, OpenError::Unreachable { .. }), "{error}");
     server.command("REPLICAOF NO ONE").await.unwrap();
     eventually("the store is healthy", async || is_healthy(&engine).await).await;
-    assert!(writes(&engine, "b").await);
+    assert!(write_succeeds(&engine, "b").await);
 }
 
 #[tokio::test]
@@ -448,7 +448,7 @@ async fn minimal_acl_works_and_auth_errors_have_remedies() {
     config.url = format!("redis://node:secret@127.0.0.1:{port}/2");
     (config.username, config.password) = (None, None);
     drop(engine);
-    assert!(writes(&open(&config).await.unwrap().0, "a").await);
+    assert!(write_succeeds(&open(&config).await.unwrap().0, "a").await);
     config.url = format!("redis://127.0.0.1:{}", free_port());
     config.connect_timeout = Duration::from_millis(500);
     let error = open(&config).await.unwrap_err();
@@ -483,7 +483,7 @@ async fn connects_with_mutual_tls() {
     config.tls.ca = Some(ca_pem.into_bytes());
     assert!(open(&config).await.is_err(), "the server accepted a client without a certificate");
     config.tls.identity = Some(RedisTlsIdentity { certificate: certificate.into(), key: key.serialize_pem().into() });
-    assert!(writes(&open(&config).await.unwrap().0, "a").await);
+    assert!(write_succeeds(&open(&config).await.unwrap().0, "a").await);
     config.url = server.config().url;
     assert!(matches!(open(&config).await, Err(OpenError::Config(_))), "certificates without TLS were ignored");
 }

@@ -24,8 +24,9 @@ impl Session {
         self.watch.lock()
     }
 
-    /// Invalidates what a batch is about to change. The outcome is unknown until the response arrives.
-    pub(super) fn begin(&self, batch: &[Mutation]) {
+    /// Invalidates the cache entries of a batch that is about to be sent, because its outcome is unknown until the
+    /// response arrives.
+    pub(super) fn begin_write(&self, batch: &[Mutation]) {
         self.cache().invalidate(batch);
         self.stop_watching();
     }
@@ -42,7 +43,7 @@ impl Session {
 impl Link {
     /// Returns the records if all of them are in the session's write cache.
     pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
-        let session = self.current().filter(|session| session.epoch == self.epoch())?;
+        let session = self.current_session().filter(|session| session.epoch == self.epoch())?;
         let cache = session.cache();
         storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect()
     }
@@ -50,7 +51,7 @@ impl Link {
     /// Returns whether the last write used a transaction.
     #[cfg(test)]
     pub(super) fn uses_transactions(&self) -> bool {
-        self.current().is_some_and(|session| *session.watch() == Watch::On)
+        self.current_session().is_some_and(|session| *session.watch() == Watch::On)
     }
 
     /// Writes a batch. See [`StoredValue`] for `is_checked`. Without an `epoch`, the call uses the current one.
@@ -62,24 +63,29 @@ impl Link {
     ) -> Result<(), StoreError> {
         // Serialize writes, so that the cache sees them in the same order as the server.
         let _write_lock = self.write_lock.lock().await;
-        if self.replace(epoch, batch, is_checked).await? {
+        if self.try_write_transaction(epoch, batch, is_checked).await? {
             return Ok(());
         }
 
         let command = |session: &Session| {
-            session.begin(batch);
+            session.begin_write(batch);
             self.scripts.write(session.guard(), batch)
         };
-        let (session, ()) = self.guarded(epoch, true, command, |_| Some(())).await?;
+        let (session, ()) = self.run_guarded(epoch, true, command, |_| Some(())).await?;
         session.cache().insert(batch, is_checked);
         Ok(())
     }
 
     /// Writes a batch as a transaction if possible. Returns false if the caller must use the script.
-    async fn replace(&self, epoch: Option<Epoch>, batch: &[Mutation], is_checked: bool) -> Result<bool, StoreError> {
+    async fn try_write_transaction(
+        &self,
+        epoch: Option<Epoch>,
+        batch: &[Mutation],
+        is_checked: bool,
+    ) -> Result<bool, StoreError> {
         let is_usable = |session: &Session| session.writable && Some(session.epoch) == epoch;
-        let Some(mut session) = self.current().filter(is_usable) else { return Ok(false) };
-        if !session.cache().is_overwritten_by(batch) || !self.watches(&mut session).await {
+        let Some(mut session) = self.current_session().filter(is_usable) else { return Ok(false) };
+        if !session.cache().is_overwritten_by(batch) || !self.ensure_watching(&mut session).await {
             return Ok(false);
         }
 
@@ -89,9 +95,10 @@ impl Link {
             Mutation::Delete { .. } => None,
         });
 
-        session.begin(batch);
+        session.begin_write(batch);
         let replacing = puts.clone().map(|(storage_key, value)| self.scripts.replace(storage_key, value)).collect();
-        let added = self.transact(&mut session, replacing).await.map_err(|failure| self.failed(&session, failure))?;
+        let added =
+            self.transact(&mut session, replacing).await.map_err(|failure| self.handle_failure(&session, failure))?;
         let Some(added) = added else { return Ok(false) };
 
         // Another client has removed these records, and possibly their entries in the sorted set.
@@ -115,14 +122,14 @@ impl Link {
         });
         let mutations: Vec<Mutation> = mutations.collect();
         let command = |session: &Session| {
-            session.begin(&mutations);
+            session.begin_write(&mutations);
             self.scripts.write(session.guard(), &mutations)
         };
-        self.guarded(epoch, true, command, |_| Some(())).await.map(drop)
+        self.run_guarded(epoch, true, command, |_| Some(())).await.map(drop)
     }
 
     /// Starts watching the meta hash if necessary, and returns whether a transaction can rely on it.
-    async fn watches(&self, session: &mut Session) -> bool {
+    async fn ensure_watching(&self, session: &mut Session) -> bool {
         let watch = *session.watch();
         if watch == Watch::Off && self.transact(session, Vec::new()).await.is_err() {
             // The error is not lost: if it persists, the script that runs instead reports it.
@@ -135,15 +142,15 @@ impl Link {
     /// added a new field, or `None` if the transaction was aborted.
     async fn transact(&self, session: &mut Session, commands: Vec<Cmd>) -> Result<Option<Vec<bool>>, Failure> {
         session.stop_watching();
-        let seen = session.seen();
+        let min_commits = session.highest_commits();
         let pipeline = self.scripts.transaction(commands);
         let response: Result<Vec<Value>, _> = pipeline.query_async(&mut session.connection).await;
         let response = response.map_err(|error| Failure::of(&error))?;
         let (added, meta) = scripts::read_transaction(response).ok_or_else(Failure::malformed)?;
 
-        if session.matches(&meta, seen) {
+        if session.matches(&meta, min_commits) {
             *session.watch() = Watch::On;
-            session.saw(meta.commits);
+            session.observe_commits(meta.commits);
         }
         Ok(added)
     }

@@ -63,13 +63,13 @@ mod tests {
     fn record_is_cached_until_next_write_starts() {
         let mut cache = WriteCache::new(1 << 20);
         cache.insert(&[put(1, "a", "x"), put(1, "a", "y"), put(2, "a", "z"), put(1, "b", "x"), delete(1, "b")], true);
-        let held = |value| Some(StoredValue { value: Some(Bytes::from(value)), is_checked: true, is_header: false });
-        assert_eq!(cache.find(&storage_key(1, "a")), held("y"));
-        assert_eq!(cache.find(&storage_key(2, "a")), held("z"));
+        let stored = |value| Some(StoredValue { value: Some(Bytes::from(value)), is_checked: true, is_header: false });
+        assert_eq!(cache.find(&storage_key(1, "a")), stored("y"));
+        assert_eq!(cache.find(&storage_key(2, "a")), stored("z"));
         assert_eq!(cache.find(&storage_key(1, "b")), None);
         assert!(cache.is_overwritten_by(&[put(1, "a", "1"), put(2, "a", "1")]));
-        for more in [vec![], vec![put(1, "a", "1"), put(1, "b", "1")], vec![delete(1, "a")]] {
-            assert!(!cache.is_overwritten_by(&more), "{more:?}");
+        for batch in [vec![], vec![put(1, "a", "1"), put(1, "b", "1")], vec![delete(1, "a")]] {
+            assert!(!cache.is_overwritten_by(&batch), "{batch:?}");
         }
         cache.invalidate(&[put(1, "a", "1")]);
         assert_eq!(cache.find(&storage_key(1, "a")), None);

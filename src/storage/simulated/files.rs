@@ -36,19 +36,19 @@ impl Files {
     /// Simulates a power cut. Either a prefix or a random subset of the dirty sectors survives. Returns the number of
     /// lost sectors.
     pub(super) fn power_cut(&mut self, rng: &mut StdRng) -> usize {
-        let share = rng.random_range(0.0..=1.0);
+        let survival_rate = rng.random_range(0.0..=1.0);
         let in_order = rng.random_bool(0.5);
         let mut lost = 0;
 
         for (name, content) in &mut self.0 {
             let dirty: Vec<_> = std::mem::take(&mut content.dirty).into_iter().collect();
-            let first = rng.random_range(0..=dirty.len());
-            for (at, sector) in dirty.into_iter().enumerate() {
-                let arrives = if in_order { at < first } else { rng.random_bool(share) };
-                if arrives {
+            let prefix_length = rng.random_range(0..=dirty.len());
+            for (position, sector) in dirty.into_iter().enumerate() {
+                let survives = if in_order { position < prefix_length } else { rng.random_bool(survival_rate) };
+                if survives {
                     content.persist(sector);
                 }
-                lost += usize::from(!arrives && name != watermark::FILE_NAME);
+                lost += usize::from(!survives && name != watermark::FILE_NAME);
             }
             content.cached = content.durable.clone();
         }
@@ -77,10 +77,10 @@ impl Files {
     }
 
     /// Modifies bytes in place, durably.
-    pub(super) fn change(&mut self, name: &str, at: u64, length: usize, change: impl FnOnce(&mut [u8])) {
-        let Some((content, at)) = self.0.get_mut(name).zip(usize::try_from(at).ok()) else { return };
+    pub(super) fn change(&mut self, name: &str, offset: u64, length: usize, change: impl FnOnce(&mut [u8])) {
+        let Some((content, offset)) = self.0.get_mut(name).zip(usize::try_from(offset).ok()) else { return };
         content.sync();
-        change(&mut content.cached[at..at + length]);
+        change(&mut content.cached[offset..offset + length]);
         content.durable = content.cached.clone();
     }
 }
@@ -100,14 +100,14 @@ impl Content {
         self.durable[sector.clone()].copy_from_slice(&self.cached[sector]);
     }
 
-    fn write(&mut self, at: usize, bytes: &[u8]) {
-        let end = at + bytes.len();
+    fn write(&mut self, offset: usize, bytes: &[u8]) {
+        let end = offset + bytes.len();
         if self.cached.len() < end {
             self.cached.resize(end, 0);
         }
-        self.cached[at..end].copy_from_slice(bytes);
-        self.dirty.extend(at / SECTOR..end.div_ceil(SECTOR));
-        self.bad.retain(|sector| !(at.div_ceil(SECTOR)..end / SECTOR).contains(sector));
+        self.cached[offset..end].copy_from_slice(bytes);
+        self.dirty.extend(offset / SECTOR..end.div_ceil(SECTOR));
+        self.bad.retain(|sector| !(offset.div_ceil(SECTOR)..end / SECTOR).contains(sector));
     }
 }
 
@@ -200,40 +200,40 @@ impl DiskFile for FileHandle {
         self.with(|_, content| Ok(content.cached.len() as u64))
     }
 
-    fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        let fails = self.handle.process.is_some();
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let can_fail = self.handle.process.is_some();
         self.with(|state, content| {
-            if fails && state.rng.random_bool(state.faults.failing_reads) {
+            if can_fail && state.rng.random_bool(state.faults.failing_reads) {
                 return Err(io::Error::other("the simulated disk failed to read"));
             }
 
-            let at = usize::try_from(at).map_err(io::Error::other)?;
-            let bytes = content.cached.get(at..at + into.len()).ok_or(ErrorKind::UnexpectedEof)?;
-            if content.bad.range(at / SECTOR..(at + into.len()).div_ceil(SECTOR)).next().is_some() {
+            let offset = usize::try_from(offset).map_err(io::Error::other)?;
+            let bytes = content.cached.get(offset..offset + buffer.len()).ok_or(ErrorKind::UnexpectedEof)?;
+            if content.bad.range(offset / SECTOR..(offset + buffer.len()).div_ceil(SECTOR)).next().is_some() {
                 return Err(io::Error::from_raw_os_error(disk::EIO));
             }
-            into.copy_from_slice(bytes);
+            buffer.copy_from_slice(bytes);
             Ok(())
         })
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|state, content| {
-            let at = usize::try_from(at).map_err(io::Error::other)?;
-            if at + bytes.len() > content.cached.len() || state.thin {
+            let offset = usize::try_from(offset).map_err(io::Error::other)?;
+            if offset + bytes.len() > content.cached.len() || state.thin {
                 state.check_space()?;
             }
             // The file being written is not among `state.files` during this call.
-            let end = at + bytes.len();
+            let end = offset + bytes.len();
             if end > content.cached.len() && state.files.total_bytes() + end > state.capacity {
                 return Err(ErrorKind::StorageFull.into());
             }
 
             if state.rng.random_bool(state.faults.failing_writes) {
-                content.write(at, &bytes[..state.rng.random_range(0..=bytes.len())]);
+                content.write(offset, &bytes[..state.rng.random_range(0..=bytes.len())]);
                 return Err(io::Error::other("the simulated disk failed to write"));
             }
-            content.write(at, bytes);
+            content.write(offset, bytes);
             Ok(())
         })
     }
@@ -300,9 +300,9 @@ impl Files {
         self.0.insert(name.to_owned(), Content { cached: bytes.clone(), durable: bytes, ..Content::default() });
     }
 
-    /// Makes the sector that contains `at` unreadable.
-    pub(super) fn break_sector(&mut self, name: &str, at: usize) {
-        self.0.get_mut(name).unwrap().bad.insert(at / SECTOR);
+    /// Makes the sector that contains `offset` unreadable.
+    pub(super) fn break_sector(&mut self, name: &str, offset: usize) {
+        self.0.get_mut(name).unwrap().bad.insert(offset / SECTOR);
     }
 
     pub(super) fn repair_sectors(&mut self) {
@@ -315,14 +315,14 @@ impl Files {
         let name = &names[rng.random_range(0..names.len())];
         let Some(content) = self.0.get_mut(name).filter(|content| !content.cached.is_empty()) else { return };
         let length = content.cached.len();
-        let (at, size) = (rng.random_range(0..length), rng.random_range(1..3_000));
-        let range = at..(at + size).min(length);
+        let (offset, size) = (rng.random_range(0..length), rng.random_range(1..3_000));
+        let range = offset..(offset + size).min(length);
         match rng.random_range(0..8) {
-            0..2 => content.cached[at] ^= 1 << rng.random_range(0..8),
+            0..2 => content.cached[offset] ^= 1 << rng.random_range(0..8),
             2 => content.cached[range].fill(0),
             3 => rng.fill(&mut content.cached[range]),
-            4 => content.cached.truncate(at),
-            5..7 => drop(content.bad.insert(at / SECTOR)),
+            4 => content.cached.truncate(offset),
+            5..7 => drop(content.bad.insert(offset / SECTOR)),
             _ => drop(self.0.remove(name)),
         }
         self.0.values_mut().for_each(|content| content.durable = content.cached.clone());

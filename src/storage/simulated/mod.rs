@@ -227,12 +227,13 @@ impl Disk {
 
     /// Returns the keys of all records, in order.
     pub fn storage_keys(&self) -> Vec<StorageKey> {
-        self.located().into_iter().map(|located| located.storage_key).collect()
+        self.record_locations().into_iter().map(|located| located.storage_key).collect()
     }
 
     /// Corrupts a record's value in place, unless its batch is unsynced. Returns whether the record exists.
     pub fn corrupt(&self, storage_key: &StorageKey, corruption: Corruption) -> bool {
-        let Some(located) = self.located().into_iter().find(|located| located.storage_key == *storage_key) else {
+        let Some(located) = self.record_locations().into_iter().find(|located| located.storage_key == *storage_key)
+        else {
             return false;
         };
         let state = &mut *self.lock();
@@ -252,7 +253,7 @@ impl Disk {
 
     /// Corrupts the entries of the frame that holds a record, so that recovery loses the whole frame.
     pub fn corrupt_key(&self, storage_key: &StorageKey) {
-        for located in self.located().into_iter().filter(|located| located.storage_key == *storage_key) {
+        for located in self.record_locations().into_iter().filter(|located| located.storage_key == *storage_key) {
             // A frame's entries end where its first value starts, so this works for the first record of a frame.
             self.lock().files.change(&located.file, located.offset - 1, 1, |last| last[0] ^= 1);
         }
@@ -264,7 +265,7 @@ impl Disk {
     }
 
     /// Runs recovery without side effects, and returns the location of every record.
-    fn located(&self) -> Vec<RecordLocation> {
+    fn record_locations(&self) -> Vec<RecordLocation> {
         let Some(identity) = self.lock().owner.clone() else { return Vec::new() };
         let owner = identity.to_string();
         let buckets = identity.buckets;
@@ -295,8 +296,9 @@ impl Disk {
             length: if index.unsynced_value(&location).is_some() { 0 } else { location.bytes() },
         };
 
-        let all = buckets.buckets().chain([Bucket::SYSTEM]);
-        all.flat_map(|bucket| index.page(&full_range(bucket)).0.into_iter().map(move |found| (bucket, found)))
+        let all_buckets = buckets.buckets().chain([Bucket::SYSTEM]);
+        all_buckets
+            .flat_map(|bucket| index.page(&full_range(bucket)).0.into_iter().map(move |found| (bucket, found)))
             .filter_map(|(bucket, (key, _))| Some(locate(bucket, (key.clone(), index.location(bucket, &key)?))))
             .collect()
     }

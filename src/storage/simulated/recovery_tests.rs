@@ -101,7 +101,7 @@ async fn frames_inside_a_value_are_never_applied() {
     // The last one has even the right salt, like a copy of the node's own file, but not the right offset.
     for framing in [Framing::Unsalted, Framing::Salted([0; 16]), head.framing] {
         let mut forged = frame(trailer(engine.epoch(), next + 1, false), "balance", b"forged");
-        framing.seal(&mut forged, format::DATA);
+        framing.seal(&mut forged, format::FIRST_FRAME_OFFSET);
         value.extend(forged);
     }
     // A key of 12 bytes aligns the value like a frame.

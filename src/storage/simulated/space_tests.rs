@@ -144,9 +144,9 @@ async fn files_shrink_after_mass_delete_and_writing_stops() {
     };
     // The clock is paused, so these waits take no real time.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let settled = snapshot();
+    let idle_files = snapshot();
     tokio::time::sleep(Duration::from_secs(120)).await;
-    assert!(snapshot() == settled, "an idle store keeps writing");
+    assert!(snapshot() == idle_files, "an idle store keeps writing");
 
     disk.kill();
     let engine = open(&disk, SYNCED);

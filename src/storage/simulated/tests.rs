@@ -34,7 +34,7 @@ pub(super) fn open(disk: &Disk, durability: Durability) -> Engine {
 }
 
 /// Writes numbered batches of two records each, and returns how many were acknowledged.
-async fn batches(engine: &Engine, count: u32) -> u32 {
+async fn write_batches(engine: &Engine, count: u32) -> u32 {
     let mut acknowledged = 0;
     for number in 0..count {
         let batch = vec![put(1, format!("{number:03}"), "a"), put(2, format!("{number:03}"), "b")];
@@ -44,15 +44,15 @@ async fn batches(engine: &Engine, count: u32) -> u32 {
 }
 
 /// Returns the number of surviving batches, and checks that they are complete and form a prefix.
-async fn prefix(engine: &Engine) -> u32 {
-    let all = contents(engine).await;
-    let count = u32::try_from(all.len() / 2).unwrap();
+async fn surviving_batches(engine: &Engine) -> u32 {
+    let records = contents(engine).await;
+    let count = u32::try_from(records.len() / 2).unwrap();
     for number in 0..count {
         for bucket in [1, 2] {
-            assert!(all.contains_key(&(bucket, format!("{number:03}").into())), "batch {number} of {count}");
+            assert!(records.contains_key(&(bucket, format!("{number:03}").into())), "batch {number} of {count}");
         }
     }
-    assert_eq!(all.len() % 2, 0, "a batch was applied partially");
+    assert_eq!(records.len() % 2, 0, "a batch was applied partially");
     count
 }
 
@@ -72,24 +72,27 @@ async fn passes_contract_with_every_durability() {
 
 #[tokio::test(start_paused = true)]
 async fn power_cut_keeps_synced_batches_and_a_prefix_of_the_rest() {
-    let mut left = BTreeSet::new();
+    let mut survivor_counts = BTreeSet::new();
     for seed in 0..100 {
         let disk = Disk::new([seed; 32]);
         let engine = open(&disk, Durability::Off);
         let before = engine.epoch();
-        batches(&engine, 3).await;
+        write_batches(&engine, 3).await;
         engine.flush().await.unwrap();
-        batches(&engine, 30).await;
+        write_batches(&engine, 30).await;
         disk.power_cut();
         assert!(
             matches!(engine.write(before, vec![]).await, Err(StoreError::Unavailable(_))),
             "a killed process can write"
         );
-        let again = open(&disk, Durability::Off);
-        left.insert(prefix(&again).await);
-        assert_ne!(again.epoch(), before);
+        let reopened = open(&disk, Durability::Off);
+        survivor_counts.insert(surviving_batches(&reopened).await);
+        assert_ne!(reopened.epoch(), before);
     }
-    assert!(left.len() > 5 && left.iter().all(|left| (3..=30).contains(left)), "{left:?}");
+    assert!(
+        survivor_counts.len() > 5 && survivor_counts.iter().all(|survivor_counts| (3..=30).contains(survivor_counts)),
+        "{survivor_counts:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,10 +101,14 @@ async fn kill_loses_nothing_and_keeps_epoch_if_synced() {
         let disk = Disk::new([4; 32]);
         let engine = open(&disk, durability);
         let before = engine.epoch();
-        batches(&engine, 4).await;
+        write_batches(&engine, 4).await;
         disk.kill();
-        let again = open(&disk, durability);
-        assert_eq!((prefix(&again).await, again.epoch() == before), (4, keeps_epoch), "{durability:?}");
+        let reopened = open(&disk, durability);
+        assert_eq!(
+            (surviving_batches(&reopened).await, reopened.epoch() == before),
+            (4, keeps_epoch),
+            "{durability:?}"
+        );
     }
 }
 
@@ -111,14 +118,14 @@ async fn power_cut_after_lying_syncs_renews_epoch() {
     for seed in 0..20 {
         let disk = Disk::new([seed; 32]);
         let engine = open(&disk, Durability::EveryBatch);
-        batches(&engine, 2).await;
+        write_batches(&engine, 2).await;
         let before = engine.epoch();
         disk.set_faults(DiskFaults { lying_syncs: true, ..DiskFaults::default() });
-        assert_eq!(batches(&engine, 8).await, 8, "the engine cannot detect lying syncs");
+        assert_eq!(write_batches(&engine, 8).await, 8, "the engine cannot detect lying syncs");
         lost += disk.power_cut();
-        let again = open(&disk, Durability::EveryBatch);
-        assert!(get(&again, 2, "001").await.is_some(), "a batch that was really synced is missing");
-        assert_ne!(again.epoch(), before, "dots could be reused");
+        let reopened = open(&disk, Durability::EveryBatch);
+        assert!(get(&reopened, 2, "001").await.is_some(), "a batch that was really synced is missing");
+        assert_ne!(reopened.epoch(), before, "dots could be reused");
     }
     assert!(lost > 0, "nothing was lost");
 }
@@ -127,21 +134,21 @@ async fn power_cut_after_lying_syncs_renews_epoch() {
 async fn restored_or_erased_disk_renews_epoch() {
     let disk = Disk::new([5; 32]);
     let engine = open(&disk, Durability::EveryBatch);
-    batches(&engine, 3).await;
+    write_batches(&engine, 3).await;
     engine.close().await.unwrap();
     let copy = disk.snapshot();
     let engine = open(&disk, Durability::EveryBatch);
     let before = engine.epoch();
-    batches(&engine, 9).await;
+    write_batches(&engine, 9).await;
     engine.close().await.unwrap();
     disk.restore(copy);
     let engine = open(&disk, Durability::EveryBatch);
-    assert_eq!(prefix(&engine).await, 3);
+    assert_eq!(surviving_batches(&engine).await, 3);
     assert_ne!(engine.epoch(), before);
     let before = engine.epoch();
     disk.erase();
     let engine = open(&disk, Durability::EveryBatch);
-    assert_eq!(prefix(&engine).await, 0);
+    assert_eq!(surviving_batches(&engine).await, 0);
     assert_ne!(engine.epoch(), before);
 }
 
@@ -152,7 +159,7 @@ async fn writes_survive_failed_syncs() {
         for seed in 0..40 {
             let disk = Disk::new([seed; 32]);
             let engine = open(&disk, durability);
-            let before = batches(&engine, 5).await;
+            let before = write_batches(&engine, 5).await;
             disk.set_faults(DiskFaults { failing_writes: 0.7, ..DiskFaults::default() });
             let mut acknowledged = BTreeSet::new();
             for number in 0..40u32 {
@@ -210,14 +217,14 @@ async fn full_disk_serves_reads_and_deletes_and_recovers() {
 async fn full_disk_can_be_opened_and_read() {
     let disk = Disk::new([7; 32]);
     let engine = open(&disk, Durability::EveryBatch);
-    batches(&engine, 3).await;
+    write_batches(&engine, 3).await;
     engine.close().await.unwrap();
     disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
     let engine = open(&disk, Durability::EveryBatch);
-    assert_eq!(prefix(&engine).await, 3);
+    assert_eq!(surviving_batches(&engine).await, 3);
     disk.set_faults(DiskFaults::default());
     eventually("the store is healthy", async || engine.health() == Health::Ok).await;
-    assert_eq!(batches(&engine, 5).await, 5);
+    assert_eq!(write_batches(&engine, 5).await, 5);
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,7 +233,7 @@ async fn slow_disk_is_reported() {
     let engine = open(&disk, Durability::EveryBatch);
     let slow = Some((Duration::from_millis(400), Duration::from_secs(3)));
     disk.set_faults(DiskFaults { slow, ..DiskFaults::default() });
-    batches(&engine, 10).await;
+    write_batches(&engine, 10).await;
     assert!(matches!(engine.health(), Health::Slow { .. }), "{:?}", engine.health());
 }
 
@@ -276,8 +283,8 @@ async fn records_of_corrupt_frame_are_relocated_gradually() {
         moved += u64::from(grown > 10_000);
     }
     assert!(moved >= 10, "only {moved} batches relocated records");
-    let (held, _) = engine.get_for_update(&keys, |_| true).await.unwrap();
-    assert!((0..).zip(held).all(|(n, held)| held.is_header && held.value.unwrap() == vec![n; HEADER]));
+    let (stored, _) = engine.get_for_update(&keys, |_| true).await.unwrap();
+    assert!((0..).zip(stored).all(|(n, stored)| stored.is_header && stored.value.unwrap() == vec![n; HEADER]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -297,15 +304,15 @@ async fn missing_file_or_head_is_detected() {
         engine.write(engine.epoch(), vec![put(n % 4, (n % 90).to_be_bytes(), vec![7; 2_000])]).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let whole = contents(&engine).await;
+    let expected = contents(&engine).await;
     let epoch = engine.epoch();
     let copy = disk.snapshot();
-    let note = disk.lock().position_file.clone();
+    let position_file = disk.lock().position_file.clone();
     let mut detected = 0;
     for name in copy.files.names() {
         for gone in [true, false] {
             disk.restore(copy.clone());
-            disk.lock().position_file = note.clone();
+            disk.lock().position_file = position_file.clone();
             if gone {
                 disk.lock().files.remove(&name);
             } else if name.ends_with(".log") {
@@ -313,7 +320,7 @@ async fn missing_file_or_head_is_detected() {
             }
             let engine = open(&disk, Durability::EveryBatch);
             let renewed = engine.epoch();
-            assert!(renewed != epoch || contents(&engine).await == whole, "the loss of {name} was not detected");
+            assert!(renewed != epoch || contents(&engine).await == expected, "the loss of {name} was not detected");
             detected += u32::from(renewed != epoch);
             engine.close().await.unwrap();
             assert_eq!(open(&disk, Durability::EveryBatch).epoch(), renewed, "{name}: the loss was reported twice");
@@ -406,9 +413,9 @@ impl Model {
         for (bucket, number) in (0..4).flat_map(|bucket| (0..24).map(move |number| (bucket, number))) {
             let key = format!("k{number}");
             let value = self.current.get(&(bucket, key.clone().into()));
-            let held = self.engine.get_for_update(&[storage_key(bucket, &key)], |_| true).await.unwrap().0.remove(0);
-            let expected = value.map(|value| if held.is_header { value.slice(..HEADER) } else { value.clone() });
-            assert!(held.value == expected, "{case}: wrong value for an update of {bucket} {key}");
+            let stored = self.engine.get_for_update(&[storage_key(bucket, &key)], |_| true).await.unwrap().0.remove(0);
+            let expected = value.map(|value| if stored.is_header { value.slice(..HEADER) } else { value.clone() });
+            assert!(stored.value == expected, "{case}: wrong value for an update of {bucket} {key}");
             assert!(get(&self.engine, bucket, &key).await.as_ref() == value, "{case}: wrong value for {bucket} {key}");
         }
     }
@@ -430,8 +437,8 @@ impl Model {
             12..16 => {
                 if self.engine.flush().await.is_ok() {
                     // A batch that was rejected later may still appear, because a flush does not overwrite it.
-                    let now = self.possible_states.iter().position(|state| *state == self.current).unwrap();
-                    self.possible_states.drain(..now);
+                    let current_index = self.possible_states.iter().position(|state| *state == self.current).unwrap();
+                    self.possible_states.drain(..current_index);
                 }
             }
             // Everything is deleted, so that files are released and removed.
@@ -531,7 +538,7 @@ async fn corrupt_files_never_yield_wrong_values() {
                 );
             }
         }
-        batches(&engine, 5).await;
+        write_batches(&engine, 5).await;
     }
     assert!(
         kept > 20 && renewed > 20,

@@ -66,13 +66,13 @@ impl FjallStore {
     /// anything was written.
     pub(super) fn open(directory: &Path) -> Result<Option<Self>, ReadError> {
         let intact = journal::trim(directory)? != Tail::Several;
-        let version = directory.join("version").try_exists()?;
-        let journals = journal::count(directory, !version)?;
+        let has_version_file = directory.join("version").try_exists()?;
+        let journals = journal::count(directory, !has_version_file)?;
 
-        if !version && journals == 0 {
+        if !has_version_file && journals == 0 {
             return Ok(None);
         }
-        if !version || journals == 0 {
+        if !has_version_file || journals == 0 {
             // fjall would silently create an empty database.
             return Err(ReadError::Corrupt("some of its files are missing".to_owned()));
         }
@@ -110,8 +110,8 @@ impl FjallStore {
 
     /// Returns the recorded owner.
     pub(super) fn identity(&self) -> Result<Option<String>, ReadError> {
-        let text = self.records.get(metadata_key(IDENTITY))?;
-        Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
+        let owner = self.records.get(metadata_key(IDENTITY))?;
+        Ok(owner.map(|owner| String::from_utf8_lossy(&owner).into_owned()))
     }
 
     /// Returns the trailer of the last batch.
@@ -123,12 +123,12 @@ impl FjallStore {
 
     /// Iterates over all records in key order. A corrupt block yields an error, and the rest of its file is skipped.
     pub(super) fn records(&self) -> impl Iterator<Item = Result<Record, ReadError>> {
-        let all = self.database.snapshot().iter(&self.records).map(|item| {
+        let records = self.database.snapshot().iter(&self.records).map(|item| {
             let (key, value) = item.into_inner()?;
             let bucket = key.first_chunk().map_or(METADATA, |bucket| Bucket(u32::from_be_bytes(*bucket)));
             Ok((bucket, key.get(BUCKET_BYTES..).unwrap_or_default().to_vec(), value))
         });
-        all.filter(|record| !matches!(record, Ok((METADATA, ..))))
+        records.filter(|record| !matches!(record, Ok((METADATA, ..))))
     }
 }
 

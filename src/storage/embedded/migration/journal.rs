@@ -46,13 +46,13 @@ pub(super) fn trim(directory: &Path) -> io::Result<Tail> {
     };
 
     for path in older {
-        if tail(path, walk(path)?)? != Tail::Clean {
+        if tail(path, end_of_last_batch(path)?)? != Tail::Clean {
             let reason = format!("{} is corrupt", path.display());
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
     }
 
-    let end = walk(newest)?;
+    let end = end_of_last_batch(newest)?;
     let tail = tail(newest, end)?;
     if tail != Tail::Clean {
         let file = OpenOptions::new().write(true).open(newest)?;
@@ -75,7 +75,7 @@ pub(super) fn count(directory: &Path, remove_unused: bool) -> io::Result<usize> 
     Ok(count)
 }
 
-/// The journal files, oldest first.
+/// Lists the journal files, oldest first.
 fn journals(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -91,15 +91,15 @@ fn journals(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the offset of the end of the last complete batch.
-fn walk(path: &Path) -> io::Result<u64> {
+fn end_of_last_batch(path: &Path) -> io::Result<u64> {
     let file = File::open(path)?;
-    let mut walker =
-        Walker { remaining: file.metadata()?.len(), reader: BufReader::with_capacity(1 << 18, file), at: 0 };
+    let mut reader =
+        JournalReader { remaining: file.metadata()?.len(), reader: BufReader::with_capacity(1 << 18, file), offset: 0 };
     let mut end = 0;
 
     loop {
-        match walker.batch() {
-            Ok(true) => end = walker.at,
+        match reader.batch() {
+            Ok(true) => end = reader.offset,
             Ok(false) => return Ok(end),
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(end),
             Err(error) => return Err(error),
@@ -107,43 +107,43 @@ fn walk(path: &Path) -> io::Result<u64> {
     }
 }
 
-struct Walker {
+struct JournalReader {
     reader: BufReader<File>,
-    at: u64,
+    offset: u64,
     remaining: u64,
 }
 
-impl Walker {
+impl JournalReader {
     /// Reads one batch, and returns whether it is complete.
     fn batch(&mut self) -> io::Result<bool> {
-        let [tag] = self.take()?;
-        let count = u32::from_le_bytes(self.take()?);
+        let [tag] = self.read_array()?;
+        let count = u32::from_le_bytes(self.read_array()?);
         // The sequence number.
-        self.take::<8>()?;
+        self.read_array::<8>()?;
         if tag != START {
             return Ok(false);
         }
 
         let mut checksum = Xxh3::new();
         for _ in 0..count {
-            let [tag] = self.take()?;
+            let [tag] = self.read_array()?;
             checksum.update(&[tag]);
             match tag {
                 ITEM => self.item(&mut checksum)?,
-                CLEAR => checksum.update(&self.take::<8>()?),
+                CLEAR => checksum.update(&self.read_array::<8>()?),
                 _ => return Ok(false),
             }
         }
 
-        let [tag] = self.take()?;
-        let sum = u64::from_le_bytes(self.take()?);
-        let magic = self.take::<4>()?;
+        let [tag] = self.read_array()?;
+        let sum = u64::from_le_bytes(self.read_array()?);
+        let magic = self.read_array::<4>()?;
         Ok(tag == END && sum == checksum.digest() && magic == *MAGIC)
     }
 
     /// Reads the part of an item that follows its tag.
     fn item(&mut self, checksum: &mut Xxh3) -> io::Result<()> {
-        let header: [u8; ITEM_HEADER] = self.take()?;
+        let header: [u8; ITEM_HEADER] = self.read_array()?;
         checksum.update(&header);
         let [.., k0, k1, _, _, _, _, v0, v1, v2, v3] = header;
         let mut rest = u64::from(u16::from_le_bytes([k0, k1])) + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
@@ -158,7 +158,7 @@ impl Walker {
         Ok(())
     }
 
-    fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.fill(&mut bytes)?;
         Ok(bytes)
@@ -168,7 +168,7 @@ impl Walker {
         let size = bytes.len() as u64;
         self.remaining = self.remaining.checked_sub(size).ok_or(ErrorKind::UnexpectedEof)?;
         self.reader.read_exact(bytes)?;
-        self.at += size;
+        self.offset += size;
         Ok(())
     }
 }
@@ -180,7 +180,7 @@ fn tail(path: &Path, end: u64) -> io::Result<Tail> {
     let mut reader = BufReader::with_capacity(1 << 18, file);
 
     let mut tail = Tail::Clean;
-    let mut ended = false;
+    let mut has_seen_batch_end = false;
     let mut last = [0; MAGIC.len()];
     let mut chunk = ZEROS;
 
@@ -196,11 +196,11 @@ fn tail(path: &Path, end: u64) -> io::Result<Tail> {
 
         for byte in chunk[..size].iter().copied() {
             if byte != 0 {
-                tail = if ended { Tail::Several } else { Tail::OneBatch };
+                tail = if has_seen_batch_end { Tail::Several } else { Tail::OneBatch };
             }
             last.rotate_left(1);
             last[MAGIC.len() - 1] = byte;
-            ended |= last == *MAGIC;
+            has_seen_batch_end |= last == *MAGIC;
         }
     }
 }

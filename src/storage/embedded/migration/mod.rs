@@ -35,7 +35,7 @@ use crate::storage::embedded::format::{Content, Entry, HeaderLength, UNSALTED_OW
 use crate::storage::embedded::index::Lookup;
 use crate::storage::embedded::log::Purpose;
 use crate::storage::embedded::migration::database::{FjallStore, ReadError, Record};
-use crate::storage::embedded::open::{SALT_STREAM, name};
+use crate::storage::embedded::open::{SALT_STREAM, describe_store};
 use crate::storage::embedded::recovery::{Recovered, RecoveryError, RecoveryOptions, recover};
 use crate::storage::epoch::{BatchTrailer, StoragePosition};
 use crate::storage::position_file::PositionFile;
@@ -57,7 +57,7 @@ struct Migration<'a> {
 
 impl Migration<'_> {
     fn run(&self) -> Result<Option<Warning>, OpenError> {
-        let exists = |name: &str| self.path(name).try_exists().map_err(|error| self.failed(name, error));
+        let exists = |name: &str| self.path(name).try_exists().map_err(|error| self.file_error(name, error));
         let done = exists("log")?;
         let copied = exists("db.taken")?;
 
@@ -98,14 +98,14 @@ impl Migration<'_> {
         }
         let expected = format!("{}, storage format 1", self.identity);
         if let Some(found) = found.filter(|found| *found != expected) {
-            return Err(OpenError::Foreign { what: name(self.directory), found, expected });
+            return Err(OpenError::Foreign { what: describe_store(self.directory), found, expected });
         }
 
         let trailer = old.trailer().map_err(|error| self.read_error(error))?;
         tracing::info!(directory = %self.directory.display(), "migrating a fjall store to the log format");
         let copied = self.copy(&old, trailer).and_then(|copied| self.verify(&old).map(|()| copied));
 
-        let (copied, lost) = match copied {
+        let (copied, corrupt_regions) = match copied {
             Ok(copied) => copied,
             Err(error) => {
                 // Free the space, which the old release may need.
@@ -115,11 +115,11 @@ impl Migration<'_> {
         };
 
         tracing::info!(records = copied, "copied the fjall store");
-        if lost == 0 && old.intact {
+        if corrupt_regions == 0 && old.intact {
             return Ok(None);
         }
 
-        fs::write(self.path("db").join(CORRUPT_MARKER), "").map_err(|error| self.failed("db", error))?;
+        fs::write(self.path("db").join(CORRUPT_MARKER), "").map_err(|error| self.file_error("db", error))?;
         let finding = "the fjall store was partly corrupt, and only its readable records were migrated";
         let remedy = "the node recovers the missing records from the other replicas; remove the old files in db.taken when \
              they are no longer needed";
@@ -130,14 +130,14 @@ impl Migration<'_> {
     /// corrupt regions.
     fn copy(&self, old: &FjallStore, trailer: Option<BatchTrailer>) -> io::Result<(u64, u64)> {
         let Recovered { mut log, shared, .. } = self.load_copy()?;
-        let none = StoragePosition { epoch: Epoch(0), opens: 0, commits: 0 };
-        let mut last = trailer.unwrap_or(BatchTrailer { position: none, clean: false, synced: false });
+        let zero_position = StoragePosition { epoch: Epoch(0), opens: 0, commits: 0 };
+        let mut last = trailer.unwrap_or(BatchTrailer { position: zero_position, clean: false, synced: false });
 
         let hash = ClusterHash::new(&self.identity.cluster);
         let mut records = old.records();
         let mut number = 0;
         let mut copied = 0;
-        let mut lost = 0;
+        let mut corrupt_regions = 0;
 
         loop {
             let mut batch: Vec<Record> = Vec::new();
@@ -148,7 +148,7 @@ impl Migration<'_> {
                         bytes += record.2.len();
                         batch.push(record);
                     }
-                    Some(Err(ReadError::Corrupt(_))) => lost += 1,
+                    Some(Err(ReadError::Corrupt(_))) => corrupt_regions += 1,
                     Some(Err(ReadError::Io(error))) => return Err(error),
                     None => break,
                 }
@@ -170,13 +170,13 @@ impl Migration<'_> {
             log.append(&shared, &trailer, entries.into_iter(), (options, Purpose::Maintenance))?;
         }
 
-        if lost > 0 || !old.intact {
+        if corrupt_regions > 0 || !old.intact {
             // This no longer matches the position file, which forces a new epoch.
             last.position.opens += 1;
         }
         last.position.commits = last.position.commits.max(number + 1);
         log.append(&shared, &last, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance))?;
-        Ok((copied, lost))
+        Ok((copied, corrupt_regions))
     }
 
     /// Reads the copy back and compares it with the readable records of the old database.
@@ -206,7 +206,7 @@ impl Migration<'_> {
     }
 
     fn load_copy(&self) -> io::Result<Recovered> {
-        let log_dir = Directory::open(self.path("log.new"), PositionFile::at(self.path("store.memo")))?;
+        let log_dir = Directory::open(self.path("log.new"), PositionFile::new(self.path("store.memo")))?;
         let options = RecoveryOptions {
             owner: self.identity.to_string(),
             buckets: self.identity.buckets,
@@ -249,32 +249,32 @@ impl Migration<'_> {
     /// Renames a directory durably.
     fn rename(&self, from: &str, to: &str) -> Result<(), OpenError> {
         let renamed = fs::rename(self.path(from), self.path(to)).and_then(|()| File::open(self.directory)?.sync_all());
-        renamed.map_err(|error| self.failed(from, error))
+        renamed.map_err(|error| self.file_error(from, error))
     }
 
     fn discard(&self, name: &str) -> Result<(), OpenError> {
         let path = self.path(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.failed(name, error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.file_error(name, error)),
             _ => Ok(()),
         }
     }
 
-    fn failed(&self, name: &str, error: io::Error) -> OpenError {
+    fn file_error(&self, name: &str, error: io::Error) -> OpenError {
         OpenError::File { path: self.path(name), error }
     }
 
     fn read_error(&self, error: ReadError) -> OpenError {
         match error {
-            ReadError::Io(error) => self.failed("db", error),
+            ReadError::Io(error) => self.file_error("db", error),
             ReadError::Corrupt(reason) => OpenError::Corrupt { directory: self.path("db"), reason },
         }
     }
 
     fn copy_error(&self, error: &io::Error) -> OpenError {
         OpenError::Unsuitable {
-            what: name(self.directory),
+            what: describe_store(self.directory),
             reason: format!("it is a fjall store, and migrating its records failed: {error}"),
             remedy: "check the disk, free as much space as the store takes, and restart the node; the old store is \
                      unchanged, so the previous release can still use it"

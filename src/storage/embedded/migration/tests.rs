@@ -23,7 +23,7 @@ fn create_fjall_store(directory: &Path, clean: bool) -> Epoch {
     old.put_trailer(&BatchTrailer { position, clean, synced: true });
     let position_file =
         SavedPosition { position, clean, synced: true, run_id: crate::storage::embedded::open::boot_id() };
-    PositionFile::at(directory.join("store.memo"))
+    PositionFile::new(directory.join("store.memo"))
         .save(&position_file, &ClusterHash::new(&identity("n1").cluster))
         .unwrap();
     position.epoch
@@ -48,9 +48,9 @@ async fn migration_keeps_epoch_and_leaves_guard() {
             assert_all_records(&engine).await;
             engine.close().await.unwrap();
         }
-        let mut left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        left.sort();
-        assert_eq!(left, ["db", "log", "store.lock", "store.memo"]);
+        let mut entries: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        entries.sort();
+        assert_eq!(entries, ["db", "log", "store.lock", "store.memo"]);
         let guard = FjallStore::open(&dir.path().join("db")).unwrap().unwrap();
         assert!(
             guard
@@ -85,20 +85,20 @@ async fn only_valid_records_get_headers() {
 
     let engine = open(dir.path(), Durability::EveryBatch).await;
     let keys = [contract::storage_key(1, b"whole"), contract::storage_key(1, b"misplaced")];
-    let (held, _) = engine.get_for_update(&keys, |_| true).await.unwrap();
-    assert!(held[0].is_header);
-    assert_eq!(record::decode_header(held[0].value.as_ref().unwrap()).unwrap().context(), state.context());
-    assert_eq!(held[1], Some(stored).into());
+    let (stored_values, _) = engine.get_for_update(&keys, |_| true).await.unwrap();
+    assert!(stored_values[0].is_header);
+    assert_eq!(record::decode_header(stored_values[0].value.as_ref().unwrap()).unwrap().context(), state.context());
+    assert_eq!(stored_values[1], Some(stored).into());
 }
 
 /// Covers the state of the directory after each step.
 #[tokio::test]
 async fn interrupted_migration_resumes() {
-    let whole = tempfile::tempdir().unwrap();
-    let epoch = create_fjall_store(whole.path(), true);
+    let original = tempfile::tempdir().unwrap();
+    let epoch = create_fjall_store(original.path(), true);
     for interrupted in 0..6 {
         let dir = tempfile::tempdir().unwrap();
-        contract::copy_all(whole.path(), dir.path());
+        contract::copy_directory(original.path(), dir.path());
         let owner = identity("n1");
         let env = Env::real();
         let migration = Migration { directory: dir.path(), identity: &owner, env: &env };
