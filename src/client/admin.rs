@@ -98,8 +98,8 @@ impl Client {
     /// Fails if the change is impossible or unsafe, the certificate does not permit it, or no majority agreed. If the
     /// response is lost, the change may still start.
     pub async fn change_layout(&self, change: Change, despite: Despite) -> Result<Layout, ClientError> {
-        let order = Request::Layout(LayoutRequest::Change(ChangeRequest { change, despite }));
-        match self.request_node(&self.responsive_node().await?, order).await? {
+        let request = Request::Layout(LayoutRequest::Change(ChangeRequest { change, despite }));
+        match self.request_node(&self.responsive_node().await?, request).await? {
             Reply::Layout(LayoutReply::Changed(layout)) => Ok(*layout),
             Reply::Layout(LayoutReply::Impossible(error)) => {
                 Err(ClientError::Rejected(ServeError::Invalid(error.to_string())))

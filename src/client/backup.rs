@@ -17,7 +17,7 @@ use crate::wire::rpc::{Reply, Request};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Total time to keep retrying. Detecting a dead node takes a while, and a quorum may be briefly unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delay after every node has failed.
+/// Delay after the request has failed on every node.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Client {
@@ -32,14 +32,14 @@ impl Client {
         }
     }
 
-    /// Sends a backup request to any available node; `turn` rotates which node is tried first. The request may be
+    /// Sends a backup request to any available node; `rotation` selects which node is tried first. The request may be
     /// executed more than once.
     #[doc(hidden)]
-    pub async fn backup(&self, turn: usize, request: &BackupRequest) -> Result<BackupReply, ClientError> {
+    pub async fn backup(&self, rotation: usize, request: &BackupRequest) -> Result<BackupReply, ClientError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             let mut last_error = None;
-            for node in self.rotated_nodes(turn) {
+            for node in self.rotated_nodes(rotation) {
                 match self.backup_at(&node, request.clone()).await {
                     Err(error) if error.is_retryable() => {
                         tracing::debug!(%node, %error, "backup request failed; trying another node");
@@ -57,14 +57,14 @@ impl Client {
     }
 
     /// Returns the nodes to try, in order: only the pinned node, or all members with down and suspect nodes last.
-    fn rotated_nodes(&self, turn: usize) -> Vec<NodeName> {
+    fn rotated_nodes(&self, rotation: usize) -> Vec<NodeName> {
         if let Some(pinned) = &self.inner.pinned {
             return vec![pinned.clone()];
         }
         let Some(table) = self.routes().table() else { return Vec::new() };
 
         let mut names: Vec<NodeName> = table.view.members().values().map(|member| member.name.clone()).collect();
-        let first = turn % names.len().max(1);
+        let first = rotation % names.len().max(1);
         names.rotate_left(first);
 
         let is_unresponsive = |name: &NodeName| {

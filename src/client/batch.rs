@@ -46,7 +46,7 @@ pub(crate) trait Batch {
     /// The request data for one key.
     type Item: Clone;
     /// The successful result for one key.
-    type Done: Clone;
+    type Output: Clone;
     /// Whether the operation modifies data.
     const WRITES: bool;
     /// Returns the namespace of the keys.
@@ -54,15 +54,15 @@ pub(crate) trait Batch {
     /// Builds the request for `items`. `retry` is set if some of them may already have been executed.
     fn request(&self, items: Vec<Self::Item>, retry: bool) -> Request;
     /// Returns the size of an item in bytes.
-    fn bytes(item: &Self::Item) -> usize;
+    fn size_of_item(item: &Self::Item) -> usize;
     /// Returns whether a request with this item must not be hedged.
     fn is_exclusive(_item: &Self::Item) -> bool {
         false
     }
     /// Extracts the per-item outcomes, or returns `None` if the reply has the wrong type.
-    fn outcomes(reply: Reply) -> Option<Vec<Result<Self::Done, ServeError>>>;
+    fn outcomes(reply: Reply) -> Option<Vec<Result<Self::Output, ServeError>>>;
     /// Records in the result that the item was sent more than once.
-    fn mark_retried(_item: &Self::Item, _done: &mut Self::Done) {}
+    fn mark_retried(_item: &Self::Item, _done: &mut Self::Output) {}
 }
 
 /// Writes.
@@ -76,7 +76,7 @@ pub(crate) struct Puts {
 
 impl Batch for Puts {
     type Item = PutItem;
-    type Done = Written;
+    type Output = Written;
     const WRITES: bool = true;
 
     fn namespace(&self) -> &Namespace {
@@ -89,7 +89,7 @@ impl Batch for Puts {
         if *replaces { Request::Set(put) } else { Request::Put(put) }
     }
 
-    fn bytes(item: &PutItem) -> usize {
+    fn size_of_item(item: &PutItem) -> usize {
         item.key.len() + item.value.as_ref().map_or(0, |value| value.len())
     }
 
@@ -105,8 +105,8 @@ impl Batch for Puts {
     }
 
     /// The responding node may not know about the retry, if it got the first attempt and another node got the second.
-    fn mark_retried(item: &PutItem, done: &mut Written) {
-        done.context.0.record_write(item.request.sent_twice());
+    fn mark_retried(item: &PutItem, written: &mut Written) {
+        written.context.0.record_write(item.request.sent_twice());
     }
 }
 
@@ -119,7 +119,7 @@ pub(crate) struct Gets {
 
 impl Batch for Gets {
     type Item = Blob;
-    type Done = Found;
+    type Output = Found;
     const WRITES: bool = false;
 
     fn namespace(&self) -> &Namespace {
@@ -130,7 +130,7 @@ impl Batch for Gets {
         Request::Get(GetRequest { namespace: self.namespace.clone(), keys, r: self.r, strict: self.strict })
     }
 
-    fn bytes(key: &Blob) -> usize {
+    fn size_of_item(key: &Blob) -> usize {
         key.len()
     }
 
@@ -149,7 +149,7 @@ pub(crate) struct BatchOperation<B: Batch> {
 
 struct ItemState<B: Batch> {
     request: B::Item,
-    result: Option<Result<B::Done, ClientError>>,
+    result: Option<Result<B::Output, ClientError>>,
     /// The most recent retryable error for this item.
     last_error: Option<ServeError>,
     /// Whether the item is a write that may have been applied.
@@ -158,12 +158,12 @@ struct ItemState<B: Batch> {
 
 impl<B: Batch> BatchOperation<B> {
     pub(crate) fn new(batch: B, items: impl IntoIterator<Item = B::Item>) -> Self {
-        let item = |request| ItemState { request, result: None, last_error: None, may_have_applied: false };
-        Self { batch, items: items.into_iter().map(item).collect(), retry: false }
+        let to_state = |request| ItemState { request, result: None, last_error: None, may_have_applied: false };
+        Self { batch, items: items.into_iter().map(to_state).collect(), retry: false }
     }
 
     /// Returns one outcome per item, in order. Items without a final result get an error derived from `error`.
-    pub(crate) fn finish(self, error: Result<(), ClientError>) -> Vec<Result<B::Done, ClientError>> {
+    pub(crate) fn finish(self, error: Result<(), ClientError>) -> Vec<Result<B::Output, ClientError>> {
         let error = error.err().unwrap_or_else(unexpected);
         let outcome = |item: ItemState<B>| {
             item.result.unwrap_or_else(|| Err(item_error(&error, item.last_error, item.may_have_applied)))
@@ -195,9 +195,9 @@ fn item_error(general: &ClientError, last_error: Option<ServeError>, may_have_ap
 }
 
 impl<B: Batch> Operation for BatchOperation<B> {
-    fn size(&self) -> RequestShape {
+    fn shape(&self) -> RequestShape {
         let kind = if B::WRITES { OperationKind::Write } else { OperationKind::Read };
-        let bytes = self.items.iter().map(|item| B::bytes(&item.request)).sum();
+        let bytes = self.items.iter().map(|item| B::size_of_item(&item.request)).sum();
         RequestShape {
             kind,
             items: self.items.len(),
@@ -250,18 +250,18 @@ impl<B: Batch> Operation for BatchOperation<B> {
                     item.last_error = Some(error.clone());
                     retry_error = Some(error);
                 }
-                Ok(mut done) => {
+                Ok(mut output) => {
                     if was_retried {
-                        B::mark_retried(&item.request, &mut done);
+                        B::mark_retried(&item.request, &mut output);
                     }
-                    item.result = Some(Ok(done));
+                    item.result = Some(Ok(output));
                 }
                 Err(error) => item.result = Some(Err(ClientError::from(error).uncertain_if(item.may_have_applied))),
             }
         }
 
-        // Items that this attempt did not include already had a result when it was sent, so `retry_error` covers them
-        // all.
+        // Items that this attempt did not include already had a result when it was sent, so `retry_error` covers every
+        // item that is still pending.
         Ok(retry_error)
     }
 
@@ -303,10 +303,10 @@ impl Client {
 
             let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS_MAX);
             while let Some((group, found)) = responses.next().await {
-                let several = group.len() > 1;
+                let can_split = group.len() > 1;
                 for (index, outcome) in group.into_iter().zip(found) {
                     match outcome {
-                        Err(ClientError::Rejected(ServeError::Limit(_))) if several => remaining.push(index),
+                        Err(ClientError::Rejected(ServeError::Limit(_))) if can_split => remaining.push(index),
                         outcome => {
                             let resolve = |found| resolve::apply(self.resolver.as_deref(), &keys[index], found);
                             outcomes.insert(index, outcome.map(resolve));
@@ -323,8 +323,8 @@ impl Client {
 
     /// Returns the order in which to try nodes for a key.
     pub(super) fn order<'a>(&'a self, key: &[u8], strategy: Strategy) -> NodeOrder<'a> {
-        if let Some(request_id) = &self.inner.pinned {
-            return NodeOrder::new(self.routes(), Targets::One(request_id), strategy);
+        if let Some(node) = &self.inner.pinned {
+            return NodeOrder::new(self.routes(), Targets::One(node), strategy);
         }
         NodeOrder::for_key(self.routes(), &self.namespace, key, strategy)
     }
@@ -336,7 +336,7 @@ impl Client {
         key: &[u8],
         strategy: Strategy,
         deadline: Instant,
-    ) -> Vec<Result<B::Done, ClientError>> {
+    ) -> Vec<Result<B::Output, ClientError>> {
         let order = self.order(key, strategy);
         let call = self.call(deadline);
         let result = call.run(order, &mut operation).await;
@@ -357,15 +357,15 @@ impl Client {
         let mut groups: BTreeMap<Option<u64>, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
         for (index, key, bytes) in keys {
             let owner = self.order(key, Strategy::Same).next().map(|target| target.id);
-            let group = groups.entry(owner).or_default();
+            let owner_groups = groups.entry(owner).or_default();
             let bytes = bytes + ITEM_OVERHEAD;
 
-            match group.last_mut() {
+            match owner_groups.last_mut() {
                 Some((total, last)) if last.len() < group_max && *total + bytes <= limits::BATCH_BYTES_MAX => {
                     *total += bytes;
                     last.push(index);
                 }
-                _ => group.push((bytes, vec![index])),
+                _ => owner_groups.push((bytes, vec![index])),
             }
         }
         groups.into_values().flatten().map(|(_, group)| group).collect()
@@ -396,17 +396,17 @@ mod tests {
         BatchOperation::new(puts, (1..=count).map(item))
     }
 
-    fn done(counter: u64) -> Result<PutAck, ServeError> {
+    fn ack(counter: u64) -> Result<PutAck, ServeError> {
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(1) }, counter };
         Ok(PutAck { context: KeyContext::default(), dot, acks: 2 })
     }
 
-    fn sent(operation: &BatchOperation<Puts>) -> (Vec<u64>, bool) {
+    fn sent_sequences(operation: &BatchOperation<Puts>) -> (Vec<u64>, bool) {
         let (Request::Put(put), _) = operation.request() else { panic!("not a put") };
         (put.items.iter().map(|item| item.request.sequence).collect(), put.retry)
     }
 
-    fn quorum(may_appear: bool) -> Result<PutAck, ServeError> {
+    fn quorum_error(may_appear: bool) -> Result<PutAck, ServeError> {
         let error = QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear, trace: None };
         Err(ServeError::Quorum(Box::new(error)))
     }
@@ -416,9 +416,9 @@ mod tests {
         let mut operation = puts(3);
         let limit = ServeError::Limit("too much".into());
         let retry_error =
-            operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
+            operation.on_reply(&None, Reply::Put(vec![ack(1), quorum_error(false), Err(limit.clone())])).unwrap();
         assert!(matches!(retry_error, Some(ServeError::Quorum(_))));
-        assert_eq!(sent(&operation), (vec![2], false));
+        assert_eq!(sent_sequences(&operation), (vec![2], false));
         let general = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
         let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
         assert_eq!(outcomes[0].as_ref().unwrap().dot.counter, 1);
@@ -430,9 +430,9 @@ mod tests {
     fn unanswered_write_is_flagged_and_uncertain() {
         let mut operation = puts(2);
         operation.on_missing_reply();
-        assert_eq!(sent(&operation), (vec![1, 2], true));
+        assert_eq!(sent_sequences(&operation), (vec![1, 2], true));
         let retry_error =
-            operation.on_reply(&None, Reply::Put(vec![done(1), Err(ServeError::Limit("full".into()))])).unwrap();
+            operation.on_reply(&None, Reply::Put(vec![ack(1), Err(ServeError::Limit("full".into()))])).unwrap();
         assert_eq!(retry_error, None);
         let outcomes = operation.finish(Ok(()));
         assert!(outcomes[0].is_ok());
@@ -444,9 +444,9 @@ mod tests {
     #[test]
     fn context_records_client_side_retry() {
         let mut operation = puts(2);
-        operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false)])).unwrap();
+        operation.on_reply(&None, Reply::Put(vec![ack(1), quorum_error(false)])).unwrap();
         operation.on_duplicate();
-        operation.on_reply(&Some(vec![1]), Reply::Put(vec![done(2)])).unwrap();
+        operation.on_reply(&Some(vec![1]), Reply::Put(vec![ack(2)])).unwrap();
         let outcomes = operation.finish(Ok(()));
         let wrote = |index: usize| &outcomes[index].as_ref().unwrap().context.0.wrote;
         assert_eq!((wrote(0).as_slice(), wrote(1).as_slice()), (&[][..], &[request_id(2).sent_twice()][..]));
@@ -455,8 +455,8 @@ mod tests {
     #[test]
     fn uncertainty_survives_later_errors() {
         let mut operation = puts(1);
-        operation.on_reply(&None, Reply::Put(vec![quorum(true)])).unwrap();
-        assert_eq!(sent(&operation), (vec![1], true));
+        operation.on_reply(&None, Reply::Put(vec![quorum_error(true)])).unwrap();
+        assert_eq!(sent_sequences(&operation), (vec![1], true));
         operation.on_reply(&None, Reply::Error(ServeError::Unavailable("stopping".into()))).unwrap();
         let general = Unreachable { timed_out: true, maybe: true, tried: Vec::new(), trace: None };
         let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
@@ -465,7 +465,7 @@ mod tests {
 
     #[test]
     fn short_reply_is_a_protocol_error() {
-        assert!(matches!(puts(2).on_reply(&None, Reply::Put(vec![done(1)])), Err(ClientError::Protocol(_))));
+        assert!(matches!(puts(2).on_reply(&None, Reply::Put(vec![ack(1)])), Err(ClientError::Protocol(_))));
         assert!(matches!(puts(1).on_reply(&None, Reply::Get(vec![])), Err(ClientError::Protocol(_))));
     }
 }

@@ -172,16 +172,16 @@ impl ClientBuilder {
         };
 
         let scope = env.child();
-        let session = env.rng("client-session").next_u64();
+        let client_id = env.rng("client-session").next_u64();
         let routes = Arc::new(Routes::new(endpoint, seeds, zone, links, &scope));
 
         let inner = Inner {
             calls: Calls::new(routes.clone(), HedgePolicy::new(hedging), scope.clone()),
             env,
             scope: scope.clone(),
-            session,
+            client_id,
             sequence: AtomicU64::new(1),
-            count: AtomicU64::new(0),
+            trace_counter: AtomicU64::new(0),
             timeout,
             r,
             w,
@@ -197,10 +197,10 @@ impl ClientBuilder {
             && client.view().members().values().all(|member| member.name != *name)
         {
             let view = client.view();
-            let mut known: Vec<&str> = view.members().values().map(|member| member.name.as_str()).collect();
-            known.sort_unstable();
-            let text = format!("unknown node {name}; the cluster's members are {}", known.join(", "));
-            return Err(ClientError::Config(text));
+            let mut member_names: Vec<&str> = view.members().values().map(|member| member.name.as_str()).collect();
+            member_names.sort_unstable();
+            let message = format!("unknown node {name}; the cluster's members are {}", member_names.join(", "));
+            return Err(ClientError::Config(message));
         }
         Ok(client)
     }

@@ -51,7 +51,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// An operation that is sent repeatedly until it has a final result.
 pub(crate) trait Operation {
     /// Returns the kind and size of the operation.
-    fn size(&self) -> RequestShape;
+    fn shape(&self) -> RequestShape;
     /// Returns the request type and the namespace, for tracing.
     fn describe(&self) -> (&'static str, Option<&Namespace>);
     /// Builds the request for the items that have no final result yet.
@@ -74,7 +74,7 @@ pub(crate) trait Operation {
 #[derive(Debug)]
 pub(crate) struct Calls {
     pub(crate) routes: Arc<Routes>,
-    pub(crate) timeout: HedgePolicy,
+    pub(crate) hedge_policy: HedgePolicy,
     /// Limits the operations in flight: see [`limits::CLIENT_OPERATIONS_MAX`].
     pub(crate) permits: Semaphore,
     pub(crate) scope: Env,
@@ -82,7 +82,7 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn new(routes: Arc<Routes>, hedge_policy: HedgePolicy, scope: Env) -> Self {
-        Self { routes, timeout: hedge_policy, permits: Semaphore::new(limits::CLIENT_OPERATIONS_MAX), scope }
+        Self { routes, hedge_policy, permits: Semaphore::new(limits::CLIENT_OPERATIONS_MAX), scope }
     }
 
     /// Returns the number of operations in flight. A large operation counts as several.
@@ -134,20 +134,20 @@ impl<'a> Call<'a> {
     /// Returns the error that applies to all items without a final result.
     pub(crate) async fn run(&self, order: NodeOrder<'a>, operation: &mut impl Operation) -> Result<(), ClientError> {
         let called_at = Instant::now();
-        let size = operation.size();
-        let _permits = self.calls.acquire(size.bytes, self.deadline).await?;
+        let shape = operation.shape();
+        let _permits = self.calls.acquire(shape.bytes, self.deadline).await?;
         let started = Instant::now();
-        self.calls.timeout.on_operation();
+        self.calls.hedge_policy.on_operation();
 
         let (verb, namespace) = operation.describe();
         let span = tracing::debug_span!("operation", request = %self.trace, verb, namespace = namespace.map(display));
-        let outcome = OperationDriver::new(*self, order, size, called_at).run(operation).instrument(span).await;
-        self.calls.routes.meter.record_operation(size.kind, started.elapsed(), &outcome);
+        let outcome = OperationDriver::new(*self, order, shape, called_at).run(operation).instrument(span).await;
+        self.calls.routes.meter.record_operation(shape.kind, started.elapsed(), &outcome);
         outcome
     }
 }
 
-/// The meaning of the driver's next timer.
+/// The action to take when the driver's timer fires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Timer {
     /// Half of the hedging delay has passed, so sample the packet counts. Holds the remaining delay.
@@ -162,35 +162,35 @@ enum Timer {
 struct OperationDriver<'a> {
     call: Call<'a>,
     order: NodeOrder<'a>,
-    size: RequestShape,
+    shape: RequestShape,
     race: Race,
     failures: Failures,
     /// The time of the call, from which TTLs and the age of a retry are counted.
     called_at: Instant,
-    /// The time of the next timer. `timer_kind` says what the timer means.
+    /// The time of the next timer. `next_timer` says what the timer means.
     wake_at: Instant,
-    timer_kind: Timer,
+    next_timer: Timer,
     round: u32,
     /// Whether a request may have reached a node since the last timer-driven attempt. If not, a retry needs no budget.
-    sent: bool,
+    may_have_reached_node: bool,
     /// The number of attempts that ended in this round, and how many of those were handshake rejections.
-    ended: (u32, u32),
+    round_counts: (u32, u32),
 }
 
 impl<'a> OperationDriver<'a> {
-    fn new(call: Call<'a>, order: NodeOrder<'a>, size: RequestShape, called_at: Instant) -> Self {
+    fn new(call: Call<'a>, order: NodeOrder<'a>, shape: RequestShape, called_at: Instant) -> Self {
         Self {
             call,
             order,
-            size,
+            shape,
             race: Race::default(),
             failures: Failures::default(),
             called_at,
             wake_at: call.deadline,
-            timer_kind: Timer::Hedge,
+            next_timer: Timer::Hedge,
             round: 1,
-            sent: false,
-            ended: (0, 0),
+            may_have_reached_node: false,
+            round_counts: (0, 0),
         }
     }
 
@@ -213,7 +213,7 @@ impl<'a> OperationDriver<'a> {
     /// succeeds only once a flagged attempt is acknowledged, either the existing duplicate or this new attempt.
     fn send_retry_marker(&mut self, operation: &mut impl Operation, attempt: Attempt) {
         let latency = self.record_response(&attempt);
-        self.call.calls.timeout.record_latency(self.size, latency);
+        self.call.calls.hedge_policy.record_latency(self.shape, latency);
 
         self.failures.may_have_applied |= operation.on_missing_reply();
         let message = "the write was stored, but no quorum acknowledged its retry marker";
@@ -250,7 +250,7 @@ impl<'a> OperationDriver<'a> {
                         return Ok(());
                     }
                 }
-                Some((attempt, Err(failure))) => self.on_lost(operation, &attempt, failure)?,
+                Some((attempt, Err(failure))) => self.on_attempt_error(operation, &attempt, failure)?,
                 None => self.on_timer(operation)?,
             }
 
@@ -268,7 +268,7 @@ impl<'a> OperationDriver<'a> {
     fn try_next_node(&mut self, operation: &mut impl Operation, reason: AttemptReason) -> Result<(), ClientError> {
         let now = Instant::now();
         while let Some(target) = self.order.next() {
-            if !self.race.has(&target) {
+            if !self.race.contains(&target) {
                 if !self.race.is_empty() {
                     operation.on_duplicate();
                 }
@@ -277,7 +277,11 @@ impl<'a> OperationDriver<'a> {
             }
         }
 
-        if self.race.is_empty() && self.ended.0 > 0 && self.ended.0 == self.ended.1 && !self.failures.may_have_applied {
+        if self.race.is_empty()
+            && self.round_counts.0 > 0
+            && self.round_counts.0 == self.round_counts.1
+            && !self.failures.may_have_applied
+        {
             return Err(ClientError::Refused(std::mem::take(&mut self.failures.tried)));
         }
 
@@ -288,13 +292,13 @@ impl<'a> OperationDriver<'a> {
 
         self.schedule_retry(now);
         self.round += 1;
-        self.ended = (0, 0);
+        self.round_counts = (0, 0);
         self.order.next_round();
         Ok(())
     }
 
     fn start(&mut self, operation: &impl Operation, target: Arc<Target>, reason: AttemptReason, now: Instant) {
-        let delay = self.call.calls.timeout.failover_delay(self.size);
+        let delay = self.call.calls.hedge_policy.failover_delay(self.shape);
         let delay = delay.map(|delay| match target.link.state() {
             // No response can be expected in less than two round trips.
             LinkState::Up => delay.max(target.link.rtt().unwrap_or_default() * 2),
@@ -304,7 +308,7 @@ impl<'a> OperationDriver<'a> {
         self.send(target, reason, operation.request(), now);
 
         let can_hedge = self.race.has_free_slot() && !self.order.is_single();
-        (self.wake_at, self.timer_kind) = match delay.filter(|_| can_hedge) {
+        (self.wake_at, self.next_timer) = match delay.filter(|_| can_hedge) {
             Some(delay) => ((now + delay / 2).min(self.call.deadline), Timer::Sample(delay / 2)),
             None => (self.call.deadline, Timer::Hedge),
         };
@@ -334,7 +338,7 @@ impl<'a> OperationDriver<'a> {
         let backoff = BACKOFF.saturating_mul(1 << self.round.min(10)).min(BACKOFF_MAX);
         let delay = backoff.mul_f64(self.call.calls.scope.rng("client-pause").random_range(0.0..1.0));
         self.wake_at = (now + delay).min(self.call.deadline);
-        self.timer_kind = Timer::Retry;
+        self.next_timer = Timer::Retry;
     }
 
     /// Handles a reply and returns whether the operation is complete.
@@ -361,25 +365,25 @@ impl<'a> OperationDriver<'a> {
 
         match result {
             Ok(None) => {
-                self.call.calls.timeout.record_latency(self.size, latency);
+                self.call.calls.hedge_policy.record_latency(self.shape, latency);
                 match attempt.reason {
                     AttemptReason::First | AttemptReason::RetryMarker => {}
                     AttemptReason::Hedge => self.routes().meter.hedges_won.increment(),
-                    AttemptReason::Failover | AttemptReason::Retry => self.call.calls.timeout.refund_retry(),
+                    AttemptReason::Failover | AttemptReason::Retry => self.call.calls.hedge_policy.refund_retry(),
                 }
                 return Ok(true);
             }
-            Ok(Some(error)) => self.failures.note_error_reply(&attempt.target, error),
+            Ok(Some(error)) => self.failures.record_error_reply(&attempt.target, error),
             Err(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
         }
 
-        self.sent = true;
-        self.ended.0 += 1;
+        self.may_have_reached_node = true;
+        self.round_counts.0 += 1;
         if !self.race.is_empty() {
             return Ok(false);
         }
 
-        if self.call.once || self.call.calls.timeout.may_retry(self.routes().now_us()) {
+        if self.call.once || self.call.calls.hedge_policy.try_spend_retry(self.routes().now_us()) {
             self.routes().meter.retries.increment();
             self.try_next_node(operation, AttemptReason::Retry)?;
         } else {
@@ -390,13 +394,13 @@ impl<'a> OperationDriver<'a> {
     }
 
     /// Handles an attempt that failed without a reply.
-    fn on_lost(
+    fn on_attempt_error(
         &mut self,
         operation: &mut impl Operation,
         attempt: &Attempt,
-        on_lost: AttemptError,
+        failure: AttemptError,
     ) -> Result<(), ClientError> {
-        let error = match on_lost {
+        let error = match failure {
             AttemptError::Permanent(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
             AttemptError::Link(error) => error,
         };
@@ -404,15 +408,15 @@ impl<'a> OperationDriver<'a> {
             self.routes().mark_suspect(&attempt.target);
         }
 
-        self.ended.0 += 1;
-        self.ended.1 += u32::from(matches!(error, NetError::Refused { .. }));
+        self.round_counts.0 += 1;
+        self.round_counts.1 += u32::from(matches!(error, NetError::Refused { .. }));
         if !error.surely_not_executed() {
-            self.sent = true;
+            self.may_have_reached_node = true;
             self.failures.may_have_applied |= operation.on_missing_reply();
             operation.on_duplicate();
         }
 
-        self.failures.note_failure(&attempt.target, failure_reason(error));
+        self.failures.record_failure(&attempt.target, failure_reason(error));
         if Instant::now() >= self.call.deadline {
             return Err(self.give_up(true));
         }
@@ -429,25 +433,27 @@ impl<'a> OperationDriver<'a> {
         }
 
         let now_us = self.routes().now_us();
-        if let Timer::Sample(remaining) = self.timer_kind {
+        if let Timer::Sample(remaining) = self.next_timer {
             self.race.sample_packets(now_us);
             self.wake_at = (now + remaining).min(self.call.deadline);
-            self.timer_kind = Timer::Hedge;
+            self.next_timer = Timer::Hedge;
             return Ok(());
         }
 
         let silent = self.race.is_silent();
-        if self.timer_kind == Timer::Hedge && (self.is_early(now, now_us) || !silent && !self.is_slow(now, now_us)) {
+        if self.next_timer == Timer::Hedge
+            && (self.postpone_if_early(now, now_us) || !silent && !self.is_slow_or_postpone(now, now_us))
+        {
             return Ok(());
         }
 
-        let hedge_policy = &self.call.calls.timeout;
+        let hedge_policy = &self.call.calls.hedge_policy;
         let meter = &self.routes().meter;
-        let (reason, allowed) = match self.timer_kind {
-            Timer::Retry if !self.sent => (AttemptReason::Retry, true),
-            Timer::Retry => (AttemptReason::Retry, hedge_policy.may_retry(now_us)),
-            Timer::Hedge if silent => (AttemptReason::Failover, hedge_policy.may_retry(now_us)),
-            Timer::Hedge | Timer::Sample(_) => (AttemptReason::Hedge, hedge_policy.may_hedge(self.size, now_us)),
+        let (reason, allowed) = match self.next_timer {
+            Timer::Retry if !self.may_have_reached_node => (AttemptReason::Retry, true),
+            Timer::Retry => (AttemptReason::Retry, hedge_policy.try_spend_retry(now_us)),
+            Timer::Hedge if silent => (AttemptReason::Failover, hedge_policy.try_spend_retry(now_us)),
+            Timer::Hedge | Timer::Sample(_) => (AttemptReason::Hedge, hedge_policy.try_spend_hedge(self.shape, now_us)),
         };
 
         match (reason, allowed) {
@@ -466,9 +472,9 @@ impl<'a> OperationDriver<'a> {
         }
         tracing::debug!(request = %self.call.trace, ?reason, allowed, round = self.round, "operation needs another attempt");
 
-        if !allowed && self.timer_kind == Timer::Hedge {
+        if !allowed && self.next_timer == Timer::Hedge {
             // Double the wait each time, so that many operations waiting for the budget do not spin.
-            let waited = self.race.waited(now_us);
+            let waited = self.race.since_last_attempt(now_us);
             self.wake_at = (now + waited.max(BACKOFF)).min(self.call.deadline);
             self.race.sample_packets(now_us);
             return Ok(());
@@ -479,15 +485,15 @@ impl<'a> OperationDriver<'a> {
             return Ok(());
         }
 
-        self.sent = false;
+        self.may_have_reached_node = false;
         self.try_next_node(operation, reason)
     }
 
     /// Returns whether a live node has taken longer than the usual latency. If not, postpones the timer until then.
-    fn is_slow(&mut self, now: Instant, now_us: u64) -> bool {
-        let waited = self.race.waited(now_us);
-        let remaining = match self.call.calls.timeout.hedge_delay(self.size) {
-            Some(slow) => slow.saturating_sub(waited),
+    fn is_slow_or_postpone(&mut self, now: Instant, now_us: u64) -> bool {
+        let waited = self.race.since_last_attempt(now_us);
+        let remaining = match self.call.calls.hedge_policy.hedge_delay(self.shape) {
+            Some(hedge_delay) => hedge_delay.saturating_sub(waited),
             // This request is never hedged. Keep checking for an unresponsive node at growing intervals.
             None => waited.max(BACKOFF),
         };
@@ -499,8 +505,8 @@ impl<'a> OperationDriver<'a> {
 
     /// Returns whether it is too early to expect a reply, given the round trip to the other owners, and postpones the
     /// timer if so. A coordinator sends nothing while it waits for distant replicas, which must not trigger a failover.
-    fn is_early(&mut self, now: Instant, now_us: u64) -> bool {
-        let round_trips = match self.size.kind {
+    fn postpone_if_early(&mut self, now: Instant, now_us: u64) -> bool {
+        let round_trips = match self.shape.kind {
             OperationKind::Read => 1.5,
             // Wait as long as a second attempt would take, because that attempt would delay the first.
             OperationKind::Write => 3.0,
@@ -510,7 +516,7 @@ impl<'a> OperationDriver<'a> {
             return false;
         }
 
-        let waited = self.race.waited(now_us);
+        let waited = self.race.since_last_attempt(now_us);
         let expected = self.order.nearest_rtt().map_or(HANDSHAKE_WAIT_MAX, |rtt| rtt.mul_f64(round_trips));
         let remaining = expected.saturating_sub(waited);
         if !remaining.is_zero() {
@@ -524,7 +530,7 @@ impl<'a> OperationDriver<'a> {
     /// Builds the final error, counting the attempts still in flight as timed out.
     fn give_up(&mut self, timed_out: bool) -> ClientError {
         for attempt in self.race.attempts() {
-            self.failures.note_failure(&attempt.target, "no response before the deadline".to_owned());
+            self.failures.record_failure(&attempt.target, "no response before the deadline".to_owned());
         }
         std::mem::take(&mut self.failures).give_up(timed_out)
     }
@@ -542,14 +548,14 @@ struct Failures {
 }
 
 impl Failures {
-    fn note_failure(&mut self, target: &Target, message: String) {
+    fn record_failure(&mut self, target: &Target, message: String) {
         self.tried.retain(|(node, _)| *node != target.label);
         self.tried.push((target.label.clone(), message));
     }
 
-    fn note_error_reply(&mut self, target: &Target, error: ServeError) {
+    fn record_error_reply(&mut self, target: &Target, error: ServeError) {
         self.may_have_applied |= ClientError::from(error.clone()).may_have_applied();
-        self.note_failure(target, error.to_string());
+        self.record_failure(target, error.to_string());
         self.last_error = Some(error);
     }
 
@@ -587,7 +593,7 @@ struct SingleRequest {
 }
 
 impl Operation for SingleRequest {
-    fn size(&self) -> RequestShape {
+    fn shape(&self) -> RequestShape {
         RequestShape { kind: OperationKind::Other, items: 1, bytes: 0, exclusive: false }
     }
 

@@ -50,24 +50,25 @@ const NEAR_US: u64 = 5_000;
 
 /// Returns the index of the chosen candidate, or `None` if there are no candidates. `random` is a random number.
 pub(crate) fn choose(candidates: &[Option<Candidate>], strategy: Strategy, random: u64) -> Option<usize> {
-    let known = || candidates.iter().enumerate().filter_map(|(index, candidate)| candidate.map(|known| (index, known)));
-    let state = known().map(|(_, candidate)| candidate.state).min()?;
-    let best = || known().filter(|(_, candidate)| candidate.state == state);
+    let indexed =
+        || candidates.iter().enumerate().filter_map(|(index, candidate)| candidate.map(|inner| (index, inner)));
+    let state = indexed().map(|(_, candidate)| candidate.state).min()?;
+    let best = || indexed().filter(|(_, candidate)| candidate.state == state);
     if strategy == Strategy::Same {
         return best().next().map(|(first, _)| first);
     }
 
-    let in_zone = best().any(|(_, candidate)| candidate.in_zone);
-    let preferred = || best().filter(|(_, candidate)| candidate.in_zone || !in_zone);
+    let any_in_zone = best().any(|(_, candidate)| candidate.in_zone);
+    let preferred = || best().filter(|(_, candidate)| candidate.in_zone || !any_in_zone);
     let nearest = preferred().map(|(_, candidate)| candidate.rtt_us).min()?;
     let far_us = nearest.saturating_mul(NEAR_FACTOR).saturating_add(NEAR_US);
     let nearby = || preferred().filter(|(_, candidate)| candidate.rtt_us <= far_us);
 
     let (first, first_candidate) = nearby().next()?;
     let count = nearby().count() as u64;
-    let drawn = |skip: u64| nearby().nth(usize::try_from(skip).unwrap_or(0));
-    let a = drawn(random % count)?;
-    let b = if count > 1 { drawn((random % count + 1 + (random >> 32) % (count - 1)) % count)? } else { a };
+    let nth_nearby = |skip: u64| nearby().nth(usize::try_from(skip).unwrap_or(0));
+    let a = nth_nearby(random % count)?;
+    let b = if count > 1 { nth_nearby((random % count + 1 + (random >> 32) % (count - 1)) % count)? } else { a };
     let cheaper = if b.1.cost < a.1.cost { b } else { a };
 
     match strategy {

@@ -47,10 +47,10 @@ impl ClientBuilder {
             return Err(ClientError::Config(problems.join("\n")));
         }
 
-        let get = |key: &str| document.values.iter().find(|(known, ..)| known == key).map(|(_, value, _)| value);
+        let get = |key: &str| document.values.iter().find(|(name, ..)| name == key).map(|(_, value, _)| value);
         let missing = |key: &str| ClientError::Config(format!("{}: {key}: is missing", file.display()));
-        let text = |key: &str| get(key).map(Value::to_string);
-        let required = |key: &str| text(key).ok_or_else(|| missing(key));
+        let get_string = |key: &str| get(key).map(Value::to_string);
+        let required = |key: &str| get_string(key).ok_or_else(|| missing(key));
         let dir = file.parent().unwrap_or_else(|| Path::new(""));
         let path = |key: &str| required(key).map(|path| dir.join(path));
 
@@ -62,19 +62,19 @@ impl ClientBuilder {
         for node in nodes {
             builder = builder.node(node.as_str());
         }
-        if let Some(namespace) = text("namespace") {
+        if let Some(namespace) = get_string("namespace") {
             builder = builder.namespace(namespace.parse()?);
         }
-        if let Some(zone) = text("zone") {
+        if let Some(zone) = get_string("zone") {
             builder = builder.zone(zone.parse()?);
         }
         if let Some(Value::Integer(ms)) = get("timeout_ms") {
             builder = builder.timeout(Duration::from_millis(*ms));
         }
-        if let Some(r) = text("r") {
+        if let Some(r) = get_string("r") {
             builder = builder.r(r.parse()?);
         }
-        if let Some(w) = text("w") {
+        if let Some(w) = get_string("w") {
             builder = builder.w(w.parse()?);
         }
         Ok(builder)

@@ -207,13 +207,13 @@ fn kind(error: &ServeError) -> ErrorKind {
 }
 
 fn append_trace(error: ServeError, trace: TraceId) -> ServeError {
-    let with = |text: String| format!("{text} (request {trace})");
+    let append = |text: String| format!("{text} (request {trace})");
     match error {
-        ServeError::Unavailable(text) => ServeError::Unavailable(with(text)),
-        ServeError::Deadline(text) => ServeError::Deadline(with(text)),
-        ServeError::Internal(text) => ServeError::Internal(with(text)),
-        ServeError::Overloaded(text) => ServeError::Overloaded(with(text)),
-        ServeError::Uncertain(text) => ServeError::Uncertain(with(text)),
+        ServeError::Unavailable(text) => ServeError::Unavailable(append(text)),
+        ServeError::Deadline(text) => ServeError::Deadline(append(text)),
+        ServeError::Internal(text) => ServeError::Internal(append(text)),
+        ServeError::Overloaded(text) => ServeError::Overloaded(append(text)),
+        ServeError::Uncertain(text) => ServeError::Uncertain(append(text)),
         ServeError::Invalid(_)
         | ServeError::Limit(_)
         | ServeError::Forbidden(_)
@@ -267,7 +267,7 @@ mod tests {
         let unreachable = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
         let debug = format!("{:?}", ClientError::Unreachable(unreachable).with_trace(TraceId(0x2a)));
         assert!(debug.contains("000000000000002a"), "{debug}");
-        let refused = text(ServeError::Limit("the key is too long".into()).into());
-        assert_eq!(refused, "the key is too long");
+        let message = text(ServeError::Limit("the key is too long".into()).into());
+        assert_eq!(message, "the key is too long");
     }
 }

@@ -26,7 +26,7 @@ pub struct Told<T> {
 
 impl<B: Batch> Batch for Explaining<B> {
     type Item = B::Item;
-    type Done = Told<B::Done>;
+    type Output = Told<B::Output>;
     const WRITES: bool = B::WRITES;
 
     fn namespace(&self) -> &Namespace {
@@ -34,17 +34,17 @@ impl<B: Batch> Batch for Explaining<B> {
     }
 
     fn request(&self, items: Vec<B::Item>, retry: bool) -> Request {
-        let work = match self.0.request(items, retry) {
+        let explainable = match self.0.request(items, retry) {
             Request::Get(get) => ExplainableRequest::Get(get),
             Request::Put(put) => ExplainableRequest::Put(put),
             Request::Set(put) => ExplainableRequest::Set(put),
             other => return other,
         };
-        Request::Examine(ExamineRequest::Explain(work))
+        Request::Examine(ExamineRequest::Explain(explainable))
     }
 
-    fn bytes(item: &B::Item) -> usize {
-        B::bytes(item)
+    fn size_of_item(item: &B::Item) -> usize {
+        B::size_of_item(item)
     }
 
     /// Disables hedging, because an explanation would describe only one of the concurrent attempts.
@@ -52,7 +52,7 @@ impl<B: Batch> Batch for Explaining<B> {
         true
     }
 
-    fn outcomes(reply: Reply) -> Option<Vec<Result<Self::Done, ServeError>>> {
+    fn outcomes(reply: Reply) -> Option<Vec<Result<Self::Output, ServeError>>> {
         let Reply::Examined(ExamineReply::Explained(explained)) = reply else { return None };
         let outcomes = match explained.outcome.clone() {
             ExplainedOutcome::Get(outcomes) => B::outcomes(Reply::Get(outcomes))?,
@@ -60,10 +60,10 @@ impl<B: Batch> Batch for Explaining<B> {
             ExplainedOutcome::Failed(error) => vec![Err(error)],
         };
 
-        let explained_outcome = |outcome: Result<B::Done, ServeError>| {
+        let with_explanation = |outcome: Result<B::Output, ServeError>| {
             Ok(Told { outcome: outcome.map_err(ClientError::from), explained: Explained::clone(&explained) })
         };
-        Some(outcomes.into_iter().map(explained_outcome).collect())
+        Some(outcomes.into_iter().map(with_explanation).collect())
     }
 }
 
@@ -101,7 +101,7 @@ impl Client {
         let context = CausalContext::default();
         let put = BatchPut { key: key.clone(), value: Some(value), context, ttl, condition: None };
 
-        let operation = BatchOperation::new(Explaining(puts), [self.item(put)]);
+        let operation = BatchOperation::new(Explaining(puts), [self.new_put_item(put)]);
         let explained_outcome = self.run_batch(operation, &key, Strategy::Same, self.deadline(timeout)).await.pop();
         explained_outcome.unwrap_or_else(|| Err(unexpected()))
     }

@@ -90,10 +90,10 @@ impl HedgePolicy {
     }
 
     /// Records the latency of a successful attempt.
-    pub(crate) fn record_latency(&self, size: RequestShape, latency: Duration) {
+    pub(crate) fn record_latency(&self, shape: RequestShape, latency: Duration) {
         // Batches and large values would distort the estimate for ordinary requests.
-        match size.kind {
-            _ if size.items > 1 || size.bytes > limits::LANE_FRAME_MAX => {}
+        match shape.kind {
+            _ if shape.items > 1 || shape.bytes > limits::LANE_FRAME_MAX => {}
             OperationKind::Read => self.reads.record(latency),
             OperationKind::Write => self.writes.record(latency),
             OperationKind::Other => {}
@@ -102,42 +102,42 @@ impl HedgePolicy {
 
     /// Returns the delay before hedging a request to a live node, or `None` if the request is never hedged. The delay
     /// has no upper bound: when all requests are slow, the node is not to blame and extra load would make things worse.
-    pub(crate) fn hedge_delay(&self, size: RequestShape) -> Option<Duration> {
-        let recent = match size.kind {
-            _ if size.exclusive || size.bytes > limits::LANE_FRAME_MAX => return None,
+    pub(crate) fn hedge_delay(&self, shape: RequestShape) -> Option<Duration> {
+        let recent = match shape.kind {
+            _ if shape.exclusive || shape.bytes > limits::LANE_FRAME_MAX => return None,
             OperationKind::Read => &self.reads,
             OperationKind::Write => &self.writes,
             OperationKind::Other => return Some(DEFAULT_DELAY),
         };
-        let usual = recent.hedge_delay(Duration::ZERO);
-        self.failover_delay(size).map(|delay| delay.max(usual))
+        let base_delay = recent.hedge_delay(Duration::ZERO);
+        self.failover_delay(shape).map(|delay| delay.max(base_delay))
     }
 
     /// Returns the delay before checking whether a node is unresponsive and failing over, or `None` if hedging is
     /// disabled.
-    pub(crate) fn failover_delay(&self, size: RequestShape) -> Option<Duration> {
+    pub(crate) fn failover_delay(&self, shape: RequestShape) -> Option<Duration> {
         let hedging = self.hedging.as_ref()?;
-        let bytes = u64::try_from(size.bytes).unwrap_or(u64::MAX);
-        if size.bytes > limits::LANE_FRAME_MAX {
+        let bytes = u64::try_from(shape.bytes).unwrap_or(u64::MAX);
+        if shape.bytes > limits::LANE_FRAME_MAX {
             return Some(DEFAULT_DELAY + Duration::from_nanos(bytes.saturating_mul(LARGE_BYTE_NS)));
         }
 
-        let recent = match size.kind {
+        let recent = match shape.kind {
             OperationKind::Other => return Some(DEFAULT_DELAY),
             OperationKind::Read => &self.reads,
             OperationKind::Write => &self.writes,
         };
-        let usual = recent.hedge_delay(hedging.max).min(hedging.max).max(hedging.min);
+        let base_delay = recent.hedge_delay(hedging.max).min(hedging.max).max(hedging.min);
 
         // Allow the maximum delay once for the coordinator and once for each owner that it may be waiting for.
-        let usual = if size.exclusive { hedging.max * EXCLUSIVE_FACTOR } else { usual };
-        let items = u32::try_from(size.items.saturating_sub(1)).unwrap_or(u32::MAX);
-        Some(usual + ITEM_DELAY.saturating_mul(items) + Duration::from_nanos(bytes.saturating_mul(BYTE_NS)))
+        let base_delay = if shape.exclusive { hedging.max * EXCLUSIVE_FACTOR } else { base_delay };
+        let items = u32::try_from(shape.items.saturating_sub(1)).unwrap_or(u32::MAX);
+        Some(base_delay + ITEM_DELAY.saturating_mul(items) + Duration::from_nanos(bytes.saturating_mul(BYTE_NS)))
     }
 
     /// Tries to take one token per item from the hedge budget.
-    pub(crate) fn may_hedge(&self, size: RequestShape, now_us: u64) -> bool {
-        self.hedges.take(u64::try_from(size.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
+    pub(crate) fn try_spend_hedge(&self, shape: RequestShape, now_us: u64) -> bool {
+        self.hedges.take(u64::try_from(shape.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
     }
 
     /// Refunds a successful retry, so that retries continue for as long as they help.
@@ -146,7 +146,7 @@ impl HedgePolicy {
     }
 
     /// Tries to take a token from the retry budget.
-    pub(crate) fn may_retry(&self, now_us: u64) -> bool {
+    pub(crate) fn try_spend_retry(&self, now_us: u64) -> bool {
         self.retries.take(1, now_us / 1_000)
     }
 }
@@ -192,13 +192,13 @@ mod tests {
         let mut allowed = 0;
         for _ in 0..10_000 {
             policy.on_operation();
-            allowed += u64::from(policy.may_hedge(ONE, 0));
+            allowed += u64::from(policy.try_spend_hedge(ONE, 0));
         }
         assert!((1_000..=1_000 + HEDGE_BURST).contains(&allowed), "{allowed}");
-        assert!(!policy.may_hedge(RequestShape { items: 1_000, ..ONE }, 1_000_000));
-        assert!(policy.may_retry(0));
-        let none = HedgePolicy::new(None);
-        (0..1_000).for_each(|_| none.on_operation());
-        assert!(!none.may_hedge(ONE, 0));
+        assert!(!policy.try_spend_hedge(RequestShape { items: 1_000, ..ONE }, 1_000_000));
+        assert!(policy.try_spend_retry(0));
+        let disabled = HedgePolicy::new(None);
+        (0..1_000).for_each(|_| disabled.on_operation());
+        assert!(!disabled.try_spend_hedge(ONE, 0));
     }
 }

@@ -63,13 +63,13 @@ async fn poll_view_forever(routes: &Routes, cluster: Option<&ClusterName>, scope
 /// Long-polls a node for a new cluster view. Returns whether the view changed, or `None` if the poll failed or returned
 /// an unusable view.
 async fn poll_once(routes: &Routes, cluster: Option<&ClusterName>, node: &Target) -> Option<bool> {
-    let (known, version) = {
+    let (digest, version) = {
         let view = &routes.table()?.view;
         (view.digest(), view.version())
     };
 
     let timeout = limits::WATCH_MAX + GRACE;
-    let request = Traced::untraced(Request::Watch { known });
+    let request = Traced::untraced(Request::Watch { known: digest });
     let response = node.link.request(timeout, |frame| encode(&request, frame)).await.ok()?;
     let info = match blob::decode::<Reply>(&response).ok()? {
         Reply::View(info) => info,
@@ -128,14 +128,14 @@ pub enum MemberEvent {
 #[derive(Debug)]
 pub struct MemberEvents {
     client: Client,
-    known: BTreeMap<NodeName, (MemberInfo, bool)>,
+    snapshot: BTreeMap<NodeName, (MemberInfo, bool)>,
     ready: VecDeque<MemberEvent>,
 }
 
 impl MemberEvents {
     pub(crate) fn new(client: Client) -> Self {
-        let known = member_states(&client);
-        Self { client, known, ready: VecDeque::new() }
+        let snapshot = member_states(&client);
+        Self { client, snapshot, ready: VecDeque::new() }
     }
 
     /// Returns the next event, or `None` once the client is closed. This method is cancel-safe.
@@ -152,8 +152,8 @@ impl MemberEvents {
             }
 
             let current = member_states(&self.client);
-            self.ready = difference(&self.known, &current);
-            self.known = current;
+            self.ready = difference(&self.snapshot, &current);
+            self.snapshot = current;
             if self.ready.is_empty() {
                 tokio::select! {
                     biased;
@@ -178,13 +178,13 @@ fn difference(
     after: &BTreeMap<NodeName, (MemberInfo, bool)>,
 ) -> VecDeque<MemberEvent> {
     let mut events = VecDeque::new();
-    let gone = before.keys().filter(|name| !after.contains_key(*name));
-    events.extend(gone.cloned().map(MemberEvent::Left));
+    let removed = before.keys().filter(|name| !after.contains_key(*name));
+    events.extend(removed.cloned().map(MemberEvent::Left));
 
     for (name, (info, suspect)) in after {
         match before.get(name) {
             None => events.push_back(MemberEvent::Joined(name.clone())),
-            Some((known, _)) if known != info => events.push_back(MemberEvent::Changed(name.clone())),
+            Some((previous, _)) if previous != info => events.push_back(MemberEvent::Changed(name.clone())),
             Some(_) => {}
         }
 

@@ -17,7 +17,7 @@ pub(crate) enum OperationKind {
 /// Counts of one kind of operation. A batch counts once for each of its requests.
 #[derive(Debug, Default)]
 struct Operations {
-    done: Counter,
+    completed: Counter,
     failed: Counter,
     latency: Histogram,
 }
@@ -43,7 +43,7 @@ impl ClientCounters {
     pub(crate) fn record_operation<T>(&self, kind: OperationKind, latency: Duration, outcome: &Result<T, ClientError>) {
         let operations = &self.kinds[kind as usize];
         match outcome {
-            Ok(_) => operations.done.increment(),
+            Ok(_) => operations.completed.increment(),
             Err(_) => operations.failed.increment(),
         }
         operations.latency.record(latency);
@@ -52,7 +52,7 @@ impl ClientCounters {
     fn operations(&self, kind: OperationKind) -> OperationMetrics {
         let operations = &self.kinds[kind as usize];
         OperationMetrics {
-            done: operations.done.get(),
+            done: operations.completed.get(),
             failed: operations.failed.get(),
             latency: operations.latency.read(),
         }

@@ -155,10 +155,10 @@ struct Inner {
     /// The scope of this client's own background tasks.
     scope: Env,
     /// Random client ID. Together with `sequence`, it forms the unique request ID of each write.
-    session: u64,
+    client_id: u64,
     sequence: AtomicU64,
     /// Number of requests so far, from which trace IDs are derived.
-    count: AtomicU64,
+    trace_counter: AtomicU64,
     timeout: Duration,
     /// Default R and W for operations whose options do not set them.
     r: Option<Consistency>,
@@ -327,11 +327,11 @@ impl Client {
         if let Some(expected) = &self.inner.cluster
             && *expected != info.cluster
         {
-            let text = format!(
+            let message = format!(
                 "node {} belongs to cluster {}, not {expected}; check the cluster name and the node addresses",
                 info.node, info.cluster
             );
-            return Err(ClientError::Config(text));
+            return Err(ClientError::Config(message));
         }
 
         self.routes().install_view(info).await
@@ -347,14 +347,14 @@ impl Client {
     /// Like [`Client::close`], with an explicit timeout. Returns whether all operations finished in time. The remaining
     /// operations are aborted and fail as if no response had arrived.
     pub async fn close_within(self, timeout: Duration) -> bool {
-        let all = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
+        let all_permits = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
         let permits = &self.inner.calls.permits;
         // Holding every permit means that no operation is in flight. Acquiring fails immediately if another clone has
         // already closed the client, in which case that clone has done the waiting.
-        let held = tokio::time::timeout(timeout, permits.acquire_many(all)).await;
-        let drained = held.is_ok();
+        let acquired = tokio::time::timeout(timeout, permits.acquire_many(all_permits)).await;
+        let drained = acquired.is_ok();
         permits.close();
-        drop(held);
+        drop(acquired);
 
         self.inner.scope.stop();
         self.routes().endpoint().close(CLOSE_TIMEOUT).await;
@@ -372,15 +372,15 @@ impl Client {
     }
 
     fn call(&self, deadline: Instant) -> Call<'_> {
-        Call { calls: &self.inner.calls, deadline, trace: self.trace(), once: false }
+        Call { calls: &self.inner.calls, deadline, trace: self.next_trace_id(), once: false }
     }
 
     /// Returns the next trace ID. The sequence starts at a random value, which makes collisions between clients
     /// unlikely. The step is odd, so the sequence visits every `u64` before it repeats.
-    fn trace(&self) -> TraceId {
+    fn next_trace_id(&self) -> TraceId {
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-        let count = self.inner.count.fetch_add(1, Ordering::Relaxed);
-        TraceId(self.inner.session.wrapping_add(count.wrapping_mul(STEP)))
+        let count = self.inner.trace_counter.fetch_add(1, Ordering::Relaxed);
+        TraceId(self.inner.client_id.wrapping_add(count.wrapping_mul(STEP)))
     }
 
     /// Returns the order in which to try nodes for a request that any node can serve.

@@ -32,12 +32,12 @@ pub(crate) struct NodeOrder<'a> {
     /// Bitmask of the owners already returned, indexed by position in the preference list.
     returned: u32,
     /// The nodes to try after the owners, in reverse order. Computed on first use.
-    rest: Option<Vec<Arc<Target>>>,
+    non_owners: Option<Vec<Arc<Target>>>,
 }
 
 impl<'a> NodeOrder<'a> {
     pub(crate) fn new(routes: &'a Routes, targets: Targets<'a>, strategy: Strategy) -> Self {
-        Self { routes, targets, strategy, table: routes.table(), returned: 0, rest: None }
+        Self { routes, targets, strategy, table: routes.table(), returned: 0, non_owners: None }
     }
 
     /// Creates the order for a key's owners, or for any node if the cluster view is not known yet.
@@ -50,7 +50,7 @@ impl<'a> NodeOrder<'a> {
             strategy,
             table,
             returned: 0,
-            rest: None,
+            non_owners: None,
         }
     }
 
@@ -75,13 +75,13 @@ impl<'a> NodeOrder<'a> {
 
     /// Returns the best node that has not been returned in this round.
     pub(crate) fn next(&mut self) -> Option<Arc<Target>> {
-        if let Some(owner) = self.owner() {
+        if let Some(owner) = self.next_owner() {
             return Some(owner);
         }
-        if self.rest.is_none() {
-            self.rest = Some(self.others());
+        if self.non_owners.is_none() {
+            self.non_owners = Some(self.non_owners());
         }
-        self.rest.as_mut().and_then(Vec::pop)
+        self.non_owners.as_mut().and_then(Vec::pop)
     }
 
     /// Returns the round-trip time to the nearest remaining owner, or zero if there is none. Starts connecting to the
@@ -99,7 +99,7 @@ impl<'a> NodeOrder<'a> {
         links.filter_map(Link::rtt).min().or((!is_connecting).then_some(Duration::ZERO))
     }
 
-    fn owner(&mut self) -> Option<Arc<Target>> {
+    fn next_owner(&mut self) -> Option<Arc<Target>> {
         let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else { return None };
         let owners = table.owners(namespace, partition);
         let now_ms = self.routes.now_us() / 1_000;
@@ -112,12 +112,12 @@ impl<'a> NodeOrder<'a> {
         let candidates = &candidates[..owners.len()];
         let index = choose(candidates, self.strategy, self.routes.random())?;
 
-        if candidates.iter().flatten().any(|one| one.state == NodeState::Connecting)
+        if candidates.iter().flatten().any(|other| other.state == NodeState::Connecting)
             && candidates[index].is_some_and(|chosen| chosen.state == NodeState::Ready)
         {
             // Connect to the other owners in the background, so that later requests have a choice.
-            let targets = owners.iter().map(|owner| &table.targets[usize::from(*owner)].link);
-            targets.filter(|link| matches!(link.state(), LinkState::Idle)).for_each(Link::start);
+            let links = owners.iter().map(|owner| &table.targets[usize::from(*owner)].link);
+            links.filter(|link| matches!(link.state(), LinkState::Idle)).for_each(Link::start);
         }
 
         self.returned |= 1 << index;
@@ -125,7 +125,7 @@ impl<'a> NodeOrder<'a> {
     }
 
     /// Returns the eligible nodes other than the owners, best last.
-    fn others(&self) -> Vec<Arc<Target>> {
+    fn non_owners(&self) -> Vec<Arc<Target>> {
         let Some(table) = &self.table else { return self.routes.seeds().into_iter().rev().collect() };
         let owners = match self.targets {
             Targets::One(name) => return table.target_by_name(name).cloned().into_iter().collect(),
@@ -159,7 +159,7 @@ impl<'a> NodeOrder<'a> {
 
 fn candidate(table: &RoutingTable, index: usize, now_ms: u64) -> Candidate {
     let target = &table.targets[index];
-    let near = table.in_zone[index];
+    let in_zone = table.in_zone[index];
     let rtt_us = target.rtt_us(now_ms);
-    Candidate { state: target.state(), in_zone: near, rtt_us, cost: target.load.cost(now_ms) }
+    Candidate { state: target.state(), in_zone, rtt_us, cost: target.load.cost(now_ms) }
 }

@@ -73,7 +73,7 @@ impl Attempt {
     /// acknowledgement.
     fn is_silent(&self) -> bool {
         let (sampled_us, packets) = self.sample;
-        let quiet = || self.packets().is_none_or(|now| packets == Some(now));
+        let quiet = || self.packets().is_none_or(|current| packets == Some(current));
         !self.target.responded_since(sampled_us) && quiet()
     }
 
@@ -103,12 +103,12 @@ impl Race {
     }
 
     /// Returns whether an attempt at this node is in flight.
-    pub(crate) fn has(&self, target: &Target) -> bool {
+    pub(crate) fn contains(&self, target: &Target) -> bool {
         self.attempts().any(|attempt| attempt.target.id == target.id)
     }
 
     /// Returns how long the most recent attempt has been in flight.
-    pub(crate) fn waited(&self, now_us: u64) -> Duration {
+    pub(crate) fn since_last_attempt(&self, now_us: u64) -> Duration {
         let latest_us = self.attempts().map(|attempt| attempt.started_us).max().unwrap_or(0);
         Duration::from_micros(now_us.saturating_sub(latest_us))
     }
@@ -189,9 +189,9 @@ async fn send_attempt(
     let protocol = request.request.protocol();
     match target.link.request_with_protocol(protocol, deadline, |frame| encode(&request, frame)).await {
         Ok(bytes) => blob::decode::<Reply>(&bytes).map_err(|error| {
-            let text =
+            let message =
                 format!("failed to decode the reply from {}: {error}; upgrade the node or this client", target.label);
-            AttemptError::Permanent(ClientError::Protocol(text))
+            AttemptError::Permanent(ClientError::Protocol(message))
         }),
         Err(error @ NetError::TooLarge { .. }) => Err(AttemptError::Permanent(ClientError::Config(error.to_string()))),
         Err(error) => Err(AttemptError::Link(error)),

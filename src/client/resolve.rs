@@ -75,7 +75,7 @@ impl Resolve for UnionOfSets {
         let members = siblings.iter().flat_map(|sibling| self.members(&sibling.value)).collect();
         let expires_at = siblings.iter().map(|sibling| sibling.expires_at.unwrap_or(u64::MAX)).max();
         let last = siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-        let expires_at = expires_at.filter(|index| *index < u64::MAX);
+        let expires_at = expires_at.filter(|expiry| *expiry < u64::MAX);
         last.map(|last| Sibling { value: self.value(&members), expires_at, ..last }).into_iter().collect()
     }
 }
@@ -116,8 +116,8 @@ mod tests {
         let union = resolved(&UnionOfSets::default(), &siblings);
         assert_eq!(union[0].value, "apples\nmilk\npears");
         assert_eq!(union[0].expires_at, Some(7));
-        let lasting = [siblings[0].clone(), sibling("x", 3, None)];
-        assert_eq!(resolved(&UnionOfSets::default(), &lasting)[0].expires_at, None);
+        let never_expiring = [siblings[0].clone(), sibling("x", 3, None)];
+        assert_eq!(resolved(&UnionOfSets::default(), &never_expiring)[0].expires_at, None);
     }
 
     #[test]

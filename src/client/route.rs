@@ -31,11 +31,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Routes {
     endpoint: Endpoint,
-    links: LinkSettings,
+    link_settings: LinkSettings,
     pool: Pool,
     /// The scope of this client's background tasks.
     scope: Env,
-    addresses: Vec<String>,
+    seed_addresses: Vec<String>,
     zone: Option<Zone>,
     seeds: Mutex<Vec<Arc<Target>>>,
     table: RwLock<Option<Arc<RoutingTable>>>,
@@ -50,17 +50,17 @@ pub(crate) struct Routes {
 impl Routes {
     pub(crate) fn new(
         endpoint: Endpoint,
-        addresses: Vec<String>,
+        seed_addresses: Vec<String>,
         zone: Option<Zone>,
-        links: LinkSettings,
+        link_settings: LinkSettings,
         scope: &Env,
     ) -> Self {
         let routes = Self {
-            pool: Pool::new(&endpoint, links.clone(), scope),
+            pool: Pool::new(&endpoint, link_settings.clone(), scope),
             endpoint,
-            links,
+            link_settings,
             scope: scope.clone(),
-            addresses,
+            seed_addresses,
             zone,
             seeds: Mutex::default(),
             table: RwLock::default(),
@@ -109,7 +109,7 @@ impl Routes {
         self.seeds.lock().clone()
     }
 
-    fn target(&self, label: String, link: Link) -> Arc<Target> {
+    fn new_target(&self, label: String, link: Link) -> Arc<Target> {
         Arc::new(Target::new(self.next_target_id.fetch_add(1, Ordering::Relaxed), label, link))
     }
 
@@ -117,11 +117,16 @@ impl Routes {
     /// no member responds.
     fn reset_seeds(&self) {
         let seed = |address: &String| {
-            let link =
-                Link::new(&self.endpoint, Expect::AnyNode, vec![address.clone()], self.links.clone(), &self.scope);
-            self.target(address.clone(), link)
+            let link = Link::new(
+                &self.endpoint,
+                Expect::AnyNode,
+                vec![address.clone()],
+                self.link_settings.clone(),
+                &self.scope,
+            );
+            self.new_target(address.clone(), link)
         };
-        let seeds = self.addresses.iter().map(seed).collect();
+        let seeds = self.seed_addresses.iter().map(seed).collect();
         *self.seeds.lock() = seeds;
     }
 
@@ -135,11 +140,11 @@ impl Routes {
         };
         let view = self.scope.blocking(compute).await.ok_or(ClientError::Closed)??;
 
-        let before = self.table();
-        if let Some(before) = &before
-            && (before.view.digest() == view.digest() || before.view.version() > view.version())
+        let previous = self.table();
+        if let Some(previous) = &previous
+            && (previous.view.digest() == view.digest() || previous.view.version() > view.version())
         {
-            return Ok(before.view.clone());
+            return Ok(previous.view.clone());
         }
 
         let view = Arc::new(view);
@@ -151,8 +156,8 @@ impl Routes {
             let addresses: Vec<String> = members.get(name).map(|address| (*address).clone()).into_iter().collect();
             // This also updates the address of an existing link.
             let link = self.pool.link(name, &addresses);
-            let kept = before.as_ref().and_then(|before| before.target_by_name(name)).cloned();
-            kept.unwrap_or_else(|| self.target(name.to_string(), link))
+            let kept = previous.as_ref().and_then(|previous| previous.target_by_name(name)).cloned();
+            kept.unwrap_or_else(|| self.new_target(name.to_string(), link))
         });
 
         *self.table.write() = Some(Arc::new(table));
@@ -190,9 +195,9 @@ impl Routes {
         let mut rng = self.scope.rng("client-probe");
         for failures in 0_u32.. {
             tokio::time::sleep(delay.mul_f64(rng.random_range(0.5..1.0))).await;
-            let member =
+            let is_member =
                 self.table().is_some_and(|table| table.targets.iter().any(|current| Arc::ptr_eq(current, target)));
-            if !target.is_suspect() || !member {
+            if !target.is_suspect() || !is_member {
                 return;
             }
 

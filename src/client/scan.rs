@@ -56,7 +56,7 @@ pub struct Scan {
     options: ScanOptions,
     cursor: Option<ScanCursor>,
     started: bool,
-    ready: VecDeque<(Bytes, Found)>,
+    buffer: VecDeque<(Bytes, Found)>,
     /// The page request in flight.
     pending: Option<PageFuture>,
 }
@@ -66,12 +66,12 @@ type PageFuture = ReusableBoxFuture<'static, Result<ScanReply, ClientError>>;
 
 impl Scan {
     pub(crate) fn new(client: Client, prefix: Bytes, options: ScanOptions) -> Self {
-        Self { client, prefix, options, cursor: None, started: false, ready: VecDeque::new(), pending: None }
+        Self { client, prefix, options, cursor: None, started: false, buffer: VecDeque::new(), pending: None }
     }
 
     /// Returns the number of keys that [`Scan::next`] can return without sending a request.
     pub fn buffered(&self) -> usize {
-        self.ready.len()
+        self.buffer.len()
     }
 
     /// Returns the next key and its values, or `None` at the end of the scan. This method is cancel-safe.
@@ -89,12 +89,12 @@ impl Scan {
 
     /// Creates the request for the next page.
     fn request_next_page(&self) -> PageFuture {
-        let page = u32::try_from(limits::SCAN_PAGE_MAX).unwrap_or(u32::MAX);
+        let page_max = u32::try_from(limits::SCAN_PAGE_MAX).unwrap_or(u32::MAX);
         let request = ScanRequest {
             namespace: self.client.namespace.clone(),
             prefix: Blob(self.prefix.clone()),
             cursor: self.cursor.clone(),
-            limit: if self.options.page == 0 { page } else { self.options.page.min(page) },
+            limit: if self.options.page == 0 { page_max } else { self.options.page.min(page_max) },
             r: self.options.r.or(self.client.inner.r),
             keys_only: self.options.keys_only,
         };
@@ -104,18 +104,18 @@ impl Scan {
         ReusableBoxFuture::new(async move {
             let call = client.call(client.deadline(timeout));
             match call.send(client.any_node(), Request::Scan(request)).await? {
-                Reply::Scan(done) => Ok(done),
+                Reply::Scan(reply) => Ok(reply),
                 _ => Err(unexpected()),
             }
         })
     }
 
-    fn on_page(&mut self, done: ScanReply) {
+    fn on_page(&mut self, reply: ScanReply) {
         self.started = true;
-        self.cursor = done.next;
-        for (key, found) in done.items {
+        self.cursor = reply.next;
+        for (key, found) in reply.items {
             let found = resolve::apply(self.client.resolver.as_deref(), &key, found.into());
-            self.ready.push_back((key.0, found));
+            self.buffer.push_back((key.0, found));
         }
     }
 }
@@ -125,7 +125,7 @@ impl Stream for Scan {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(item) = self.ready.pop_front() {
+            if let Some(item) = self.buffer.pop_front() {
                 return Poll::Ready(Some(Ok(item)));
             }
             if self.started && self.cursor.is_none() {
@@ -134,7 +134,7 @@ impl Stream for Scan {
 
             let mut page = self.pending.take().unwrap_or_else(|| self.request_next_page());
             match page.poll(cx) {
-                Poll::Ready(Ok(done)) => self.on_page(done),
+                Poll::Ready(Ok(reply)) => self.on_page(reply),
                 Poll::Ready(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Poll::Pending => {
                     self.pending = Some(page);

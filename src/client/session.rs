@@ -30,14 +30,14 @@ pub struct Session {
     /// A client without the resolver, which must run only after the responses of several replicas are joined.
     client: Client,
     resolver: Option<Arc<dyn Resolve>>,
-    seen: Mutex<SessionState>,
+    state: Mutex<SessionState>,
 }
 
 #[derive(Debug, Default)]
 struct SessionState {
     keys: BTreeMap<Bytes, KeyState>,
     /// Keys ordered by last use, for LRU eviction.
-    uses: BTreeMap<u64, Bytes>,
+    lru: BTreeMap<u64, Bytes>,
     clock: u64,
 }
 
@@ -54,7 +54,7 @@ struct KeyState {
 impl Session {
     pub(crate) fn new(client: Client) -> Self {
         let resolver = client.resolver.clone();
-        Self { client: Client { resolver: None, ..client }, resolver, seen: Mutex::default() }
+        Self { client: Client { resolver: None, ..client }, resolver, state: Mutex::default() }
     }
 
     /// Reads a key like [`Client::get`], but never returns a state older than the session has seen.
@@ -171,7 +171,7 @@ impl Session {
     }
 
     fn lock(&self) -> MutexGuard<'_, SessionState> {
-        self.seen.lock()
+        self.state.lock()
     }
 }
 
@@ -183,9 +183,9 @@ impl SessionState {
     fn record_read(&mut self, key: &Bytes, found: &Found) {
         let entry = self.key_state(key);
         // A read that overlapped a write of this session may not include the write. Keep the write's context then.
-        let newer = found.context.0.context.includes(&entry.min_context);
+        let is_current = found.context.0.context.includes(&entry.min_context);
         entry.min_context.merge(&found.context.0.context);
-        if newer {
+        if is_current {
             entry.write_context = found.context.clone();
         }
     }
@@ -210,14 +210,14 @@ impl SessionState {
     fn key_state(&mut self, key: &Bytes) -> &mut KeyState {
         self.clock += 1;
         if let Some(entry) = self.keys.get(key) {
-            self.uses.remove(&entry.last_used);
+            self.lru.remove(&entry.last_used);
         } else if self.keys.len() >= limits::SESSION_KEYS_MAX
-            && let Some((_, oldest)) = self.uses.pop_first()
+            && let Some((_, oldest)) = self.lru.pop_first()
         {
             self.keys.remove(&oldest);
         }
 
-        self.uses.insert(self.clock, key.clone());
+        self.lru.insert(self.clock, key.clone());
         let entry = self.keys.entry(key.clone()).or_default();
         entry.last_used = self.clock;
         entry
@@ -243,45 +243,45 @@ mod tests {
 
     #[test]
     fn min_context_covers_reads_and_writes() {
-        let mut seen = SessionState::default();
+        let mut state = SessionState::default();
         let key = Bytes::from_static(b"k");
-        assert!(Context::new().includes(&seen.min_context(&key)));
-        seen.record_write(&key, &Written { context: context(&[dot(1, 1)]), dot: dot(2, 1), acks: 1 });
-        assert!(!context(&[dot(1, 1)]).0.context.includes(&seen.min_context(&key)));
-        assert!(context(&[dot(1, 1), dot(2, 3)]).0.context.includes(&seen.min_context(&key)));
-        seen.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1), dot(2, 3)]) });
-        assert!(!context(&[dot(1, 9), dot(2, 2)]).0.context.includes(&seen.min_context(&key)));
+        assert!(Context::new().includes(&state.min_context(&key)));
+        state.record_write(&key, &Written { context: context(&[dot(1, 1)]), dot: dot(2, 1), acks: 1 });
+        assert!(!context(&[dot(1, 1)]).0.context.includes(&state.min_context(&key)));
+        assert!(context(&[dot(1, 1), dot(2, 3)]).0.context.includes(&state.min_context(&key)));
+        state.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1), dot(2, 3)]) });
+        assert!(!context(&[dot(1, 9), dot(2, 2)]).0.context.includes(&state.min_context(&key)));
         // A delayed, stale response does not change the context.
-        let carried = seen.keys[&key].write_context.clone();
-        seen.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
-        assert_eq!(seen.keys[&key].write_context, carried);
+        let write_context = state.keys[&key].write_context.clone();
+        state.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
+        assert_eq!(state.keys[&key].write_context, write_context);
     }
 
     #[test]
     fn reset_keeps_concurrent_write() {
-        let mut seen = SessionState::default();
+        let mut state = SessionState::default();
         let key = Bytes::from_static(b"k");
-        seen.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
-        let before_write = seen.min_context(&key);
-        seen.record_write(&key, &Written { context: context(&[]), dot: dot(2, 1), acks: 1 });
-        seen.reset(&key, &before_write);
-        assert!(seen.min_context(&key).covers(dot(2, 1)));
+        state.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
+        let before_write = state.min_context(&key);
+        state.record_write(&key, &Written { context: context(&[]), dot: dot(2, 1), acks: 1 });
+        state.reset(&key, &before_write);
+        assert!(state.min_context(&key).covers(dot(2, 1)));
 
-        let after_write = seen.min_context(&key);
-        seen.reset(&key, &after_write);
-        assert_eq!(seen.min_context(&key), Context::new());
+        let after_write = state.min_context(&key);
+        state.reset(&key, &after_write);
+        assert_eq!(state.min_context(&key), Context::new());
     }
 
     #[test]
     fn least_recently_used_key_is_evicted() {
-        let mut seen = SessionState::default();
+        let mut state = SessionState::default();
         let key = |number: usize| Bytes::from(number.to_string());
         for number in 0..limits::SESSION_KEYS_MAX {
-            seen.key_state(&key(number));
+            state.key_state(&key(number));
         }
-        seen.key_state(&key(0));
-        seen.key_state(&key(limits::SESSION_KEYS_MAX));
-        assert_eq!((seen.keys.len(), seen.uses.len()), (limits::SESSION_KEYS_MAX, limits::SESSION_KEYS_MAX));
-        assert!(seen.keys.contains_key(&key(0)) && !seen.keys.contains_key(&key(1)));
+        state.key_state(&key(0));
+        state.key_state(&key(limits::SESSION_KEYS_MAX));
+        assert_eq!((state.keys.len(), state.lru.len()), (limits::SESSION_KEYS_MAX, limits::SESSION_KEYS_MAX));
+        assert!(state.keys.contains_key(&key(0)) && !state.keys.contains_key(&key(1)));
     }
 }

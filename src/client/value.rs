@@ -121,9 +121,9 @@ impl Found {
 }
 
 impl From<KeyRead> for Found {
-    fn from(done: KeyRead) -> Self {
-        let siblings = done.siblings.into_iter().map(Sibling::from).collect();
-        Self { siblings, context: CausalContext(done.context) }
+    fn from(read: KeyRead) -> Self {
+        let siblings = read.siblings.into_iter().map(Sibling::from).collect();
+        Self { siblings, context: CausalContext(read.context) }
     }
 }
 
@@ -151,8 +151,8 @@ pub struct Written {
 }
 
 impl From<PutAck> for Written {
-    fn from(done: PutAck) -> Self {
-        Self { context: CausalContext(done.context), dot: done.dot, acks: done.acks }
+    fn from(ack: PutAck) -> Self {
+        Self { context: CausalContext(ack.context), dot: ack.dot, acks: ack.acks }
     }
 }
 
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn contexts_have_a_text_form() {
+    fn context_round_trips_as_text() {
         let actor = Actor { node: NodeId(7), epoch: Epoch(8) };
         let context = Context::from_entries(vec![(actor, 3)]).unwrap();
         let context = CausalContext(KeyContext { position: 9, context, wrote: Vec::new() });

@@ -75,7 +75,7 @@ pub struct Resume(Arc<ResumeState>);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ResumeState {
     cluster: ClusterName,
-    moment: WatchPosition,
+    position: WatchPosition,
 }
 
 impl fmt::Display for Resume {
@@ -90,8 +90,8 @@ impl FromStr for Resume {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let bytes = Some(text).filter(|text| text.len() <= limits::RESUME_TOKEN_MAX);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let position = bytes.and_then(|bytes| postcard::from_bytes::<ResumeState>(&bytes).ok());
-        let position = position.filter(|position| position.moment.is_valid());
+        let state = bytes.and_then(|bytes| postcard::from_bytes::<ResumeState>(&bytes).ok());
+        let state = state.filter(|state| state.position.is_valid());
         let invalid = || {
             Invalid::new(
                 "resume token",
@@ -99,7 +99,7 @@ impl FromStr for Resume {
                 "a token returned by an earlier watch",
             )
         };
-        position.map(|position| Self(Arc::new(position))).ok_or_else(invalid)
+        state.map(|state| Self(Arc::new(state))).ok_or_else(invalid)
     }
 }
 
@@ -131,7 +131,7 @@ pub struct Watch {
     starting: Option<ReusableBoxFuture<'static, Result<ResumeState, ClientError>>>,
     /// The position after everything in `ready`. Requests to nodes carry this position.
     received: WatchPosition,
-    ready: VecDeque<Step>,
+    ready: VecDeque<QueueEntry>,
     recent: RecentChanges,
     view: Option<Arc<ClusterView>>,
     nodes: BTreeMap<NodeId, NodePoll>,
@@ -151,7 +151,7 @@ struct Poller {
 
 /// A queued change, or a cursor update that takes effect once the preceding changes have been returned.
 #[derive(Debug)]
-enum Step {
+enum QueueEntry {
     Change(Bytes, Box<Found>),
     NodeCursor(NodeCursor),
 }
@@ -160,11 +160,12 @@ enum Step {
 #[derive(Debug)]
 struct NodePoll {
     target: Arc<Target>,
-    /// The progress of the node's record scan, if the node is scanning instead of using its journal.
-    reading: Option<RecordScan>,
+    /// The progress of the node's scan of its stored records, if the node's change journal does not reach back far
+    /// enough.
+    record_scan: Option<RecordScan>,
     /// The backoff after a failed poll.
     backoff: Backoff,
-    reason: String,
+    last_error: String,
 }
 
 /// A node and the result of polling it.
@@ -194,17 +195,17 @@ impl Poller {
         position: Option<(WatchPosition, Option<RecordScan>)>,
         timeout: Duration,
     ) -> impl Future<Output = PollResult> + Send + use<> {
-        let (position, reading) = position.unzip();
+        let (position, record_scan) = position.unzip();
         let request = Request::Changes(ChangesRequest {
             namespace: self.client.namespace.clone(),
             prefix: Blob(self.prefix.clone()),
             known: position,
-            reading: reading.flatten(),
+            reading: record_scan.flatten(),
             keys_only: self.keys_only,
         });
 
         let target = target.clone();
-        let trace = self.client.trace();
+        let trace = self.client.next_trace_id();
         async move {
             let protocol = request.protocol();
             let deadline = Instant::now() + timeout;
@@ -240,27 +241,27 @@ impl Poller {
         }
 
         let Some(earliest) =
-            node_cursors.iter().filter_map(|node_cursor| node_cursor.reach).map(|reach| reach.stamp).min()
+            node_cursors.iter().filter_map(|node_cursor| node_cursor.reach).map(|watermark| watermark.stamp).min()
         else {
             return Err(ClientError::Unreachable(Unreachable { timed_out: false, maybe: false, tried, trace: None }));
         };
-        let moment = WatchPosition::new(earliest, node_cursors);
-        Ok(ResumeState { cluster: view.info().cluster.clone(), moment })
+        let position = WatchPosition::new(earliest, node_cursors);
+        Ok(ResumeState { cluster: view.info().cluster.clone(), position })
     }
 
     /// Rejects a resume token from another cluster, and a client that is pinned to one node.
     fn check(&self, resume: Option<&ResumeState>) -> Result<(), ClientError> {
         let view = self.client.view();
         let cluster = &view.info().cluster;
-        if let Some(position) = resume.filter(|position| position.cluster != *cluster) {
-            let text = format!("the resume token belongs to cluster {}, not {cluster}", position.cluster);
-            return Err(ClientError::Config(format!("{text}; start a new watch without the token")));
+        if let Some(state) = resume.filter(|state| state.cluster != *cluster) {
+            let message = format!("the resume token belongs to cluster {}, not {cluster}", state.cluster);
+            return Err(ClientError::Config(format!("{message}; start a new watch without the token")));
         }
 
         match &self.client.inner.pinned {
             Some(node) => {
-                let text = format!("a watch must poll all nodes, but this client is pinned to {node}");
-                Err(ClientError::Config(text))
+                let message = format!("a watch must poll all nodes, but this client is pinned to {node}");
+                Err(ClientError::Config(message))
             }
             None => Ok(()),
         }
@@ -273,7 +274,7 @@ impl Watch {
         let returned = resume.map(|resume| resume.0);
         Self {
             poller: Poller { client, prefix, keys_only },
-            received: returned.as_ref().map(|position| position.moment.clone()).unwrap_or_default(),
+            received: returned.as_ref().map(|state| state.position.clone()).unwrap_or_default(),
             returned,
             starting: None,
             ready: VecDeque::new(),
@@ -307,7 +308,7 @@ impl Watch {
 
     /// Returns whether [`Watch::next`] can return a change without waiting.
     pub fn is_ready(&self) -> bool {
-        self.ready.iter().any(|step| matches!(step, Step::Change(..)))
+        self.ready.iter().any(|step| matches!(step, QueueEntry::Change(..)))
     }
 
     /// Returns the token for resuming after all changes returned so far, or `None` if the watch has not started. The
@@ -326,8 +327,8 @@ impl Watch {
         if self.view.is_none() {
             self.poller.check(self.returned.as_deref())?;
         }
-        if let Some(position) = &self.returned {
-            return Poll::Ready(Ok(Resume(position.clone())));
+        if let Some(state) = &self.returned {
+            return Poll::Ready(Ok(Resume(state.clone())));
         }
 
         let poller = &self.poller;
@@ -336,10 +337,10 @@ impl Watch {
         let started = ready!(starting.poll(cx));
 
         self.starting = None;
-        let position = Arc::new(started?);
-        self.received = position.moment.clone();
-        self.returned = Some(position.clone());
-        Poll::Ready(Ok(Resume(position)))
+        let state = Arc::new(started?);
+        self.received = state.position.clone();
+        self.returned = Some(state.clone());
+        Poll::Ready(Ok(Resume(state)))
     }
 
     /// Pops the next queued change and applies the cursor updates that surround it.
@@ -347,17 +348,17 @@ impl Watch {
         let mut change = None;
         loop {
             match self.ready.front() {
-                Some(Step::Change(..)) if change.is_some() => break,
+                Some(QueueEntry::Change(..)) if change.is_some() => break,
                 None => break,
                 Some(_) => {}
             }
 
             match self.ready.pop_front()? {
-                Step::Change(key, found) => change = Some((key, found)),
+                QueueEntry::Change(key, found) => change = Some((key, found)),
                 // Cursor updates up to the following change are included in this change's resume token.
-                Step::NodeCursor(node_cursor) => {
-                    if let Some(position) = &mut self.returned {
-                        Arc::make_mut(position).moment.update(node_cursor);
+                QueueEntry::NodeCursor(node_cursor) => {
+                    if let Some(state) = &mut self.returned {
+                        Arc::make_mut(state).position.update(node_cursor);
                     }
                 }
             }
@@ -368,9 +369,9 @@ impl Watch {
     }
 
     /// Starts polling new members and stops polling removed members.
-    fn follow_members(&mut self) {
+    fn sync_members(&mut self) {
         let view = self.poller.client.view();
-        if self.view.as_ref().is_some_and(|position| Arc::ptr_eq(position, &view)) {
+        if self.view.as_ref().is_some_and(|current| Arc::ptr_eq(current, &view)) {
             return;
         }
 
@@ -383,7 +384,7 @@ impl Watch {
             }
 
             let backoff = Backoff::new(BACKOFF, BACKOFF_MAX);
-            self.nodes.insert(*node, NodePoll { target, reading: None, backoff, reason: String::new() });
+            self.nodes.insert(*node, NodePoll { target, record_scan: None, backoff, last_error: String::new() });
             self.schedule_poll(*node, Duration::ZERO);
         }
 
@@ -393,7 +394,7 @@ impl Watch {
     /// Polls a node after `delay`.
     fn schedule_poll(&mut self, node: NodeId, delay: Duration) {
         let Some(node_poll) = self.nodes.get(&node) else { return };
-        let position = Some((self.received.clone(), node_poll.reading.clone()));
+        let position = Some((self.received.clone(), node_poll.record_scan.clone()));
         let future = self.poller.poll_node(node, &node_poll.target, position, limits::WATCH_MAX + GRACE);
         self.polls.push(ReusableBoxFuture::new(async move {
             if !delay.is_zero() {
@@ -407,33 +408,33 @@ impl Watch {
     fn on_poll_result(&mut self, node: NodeId, response: Result<ChangesReply, PollError>) -> Result<(), ClientError> {
         let Some(node_poll) = self.nodes.get_mut(&node) else { return Ok(()) };
         match response {
-            Ok(done) => {
+            Ok(reply) => {
                 node_poll.backoff.reset();
                 self.last_response = Instant::now();
-                self.lacks_deletes |= done.lacks_deletes;
-                for (key, found) in done.items {
+                self.lacks_deletes |= reply.lacks_deletes;
+                for (key, found) in reply.items {
                     let found = Found::from(found);
                     if self.recent.record_if_new(&key.0, &found) {
                         let found = resolve::apply(self.poller.client.resolver.as_deref(), &key, found);
-                        self.ready.push_back(Step::Change(key.0, Box::new(found)));
+                        self.ready.push_back(QueueEntry::Change(key.0, Box::new(found)));
                     }
                 }
 
-                let node_cursor = match done.onward {
+                let node_cursor = match reply.onward {
                     Continuation::Told(node_cursor) => {
-                        node_poll.reading = None;
+                        node_poll.record_scan = None;
                         NodeCursor { node, ..node_cursor }
                     }
-                    Continuation::Read(reading) => {
-                        let reach = self.received.cursor(node).and_then(|node_cursor| node_cursor.reach);
-                        let place = reading.then.place;
-                        node_poll.reading = Some(reading);
-                        NodeCursor { node, reach, place, unread: true }
+                    Continuation::Read(record_scan) => {
+                        let watermark = self.received.cursor(node).and_then(|node_cursor| node_cursor.reach);
+                        let offset = record_scan.then.place;
+                        node_poll.record_scan = Some(record_scan);
+                        NodeCursor { node, reach: watermark, place: offset, unread: true }
                     }
                 };
 
                 self.received.update(node_cursor);
-                self.ready.push_back(Step::NodeCursor(node_cursor));
+                self.ready.push_back(QueueEntry::NodeCursor(node_cursor));
                 self.schedule_poll(node, Duration::ZERO);
                 Ok(())
             }
@@ -444,7 +445,7 @@ impl Watch {
             Err(PollError::Transient(reason)) => {
                 tracing::debug!(node = %node_poll.target.label, reason, "failed to poll node for changes; will retry");
                 let delay = node_poll.backoff.next(&mut self.poller.client.inner.env.rng("watch"));
-                node_poll.reason = reason;
+                node_poll.last_error = reason;
                 self.schedule_poll(node, delay);
                 self.unreachable_error().map_or(Ok(()), Err)
             }
@@ -453,13 +454,13 @@ impl Watch {
 
     /// Returns an error if all nodes are failing and none has responded within the operation timeout.
     fn unreachable_error(&mut self) -> Option<ClientError> {
-        let all = self.nodes.values().all(|node_poll| node_poll.backoff.has_failed());
-        if !all || self.last_response.elapsed() < self.poller.client.inner.timeout {
+        let all_failing = self.nodes.values().all(|node_poll| node_poll.backoff.has_failed());
+        if !all_failing || self.last_response.elapsed() < self.poller.client.inner.timeout {
             return None;
         }
 
         self.last_response = Instant::now();
-        let tried = self.nodes.values().map(|node_poll| (node_poll.target.label.clone(), node_poll.reason.clone()));
+        let tried = self.nodes.values().map(|node_poll| (node_poll.target.label.clone(), node_poll.last_error.clone()));
         Some(ClientError::Unreachable(Unreachable {
             timed_out: true,
             maybe: false,
@@ -484,7 +485,7 @@ impl Stream for Watch {
                 return Poll::Ready(Some(Err(error)));
             }
 
-            self.follow_members();
+            self.sync_members();
             let result = match ready!(Pin::new(&mut self.polls).poll_next(cx)) {
                 Some((node, response)) => self.on_poll_result(node, response),
                 None => Err(unexpected()),
@@ -507,7 +508,7 @@ fn decode_response(target: &Target, response: Result<Bytes, NetError>) -> Result
     };
 
     match blob::decode::<Reply>(&bytes) {
-        Ok(Reply::Changes(done)) => Ok(*done),
+        Ok(Reply::Changes(reply)) => Ok(*reply),
         Ok(Reply::Error(error)) if error.is_retryable() => Err(PollError::Transient(error.to_string())),
         Ok(Reply::Error(error)) => Err(PollError::Permanent(error.into())),
         Ok(_) | Err(_) => Err(PollError::Permanent(unexpected())),
@@ -560,7 +561,7 @@ mod tests {
     use crate::wire::changes::{JournalOffset, Watermark};
     use crate::wire::rpc::KeyContext;
 
-    fn seen(counts: &[(u64, u64)]) -> Found {
+    fn found_with(counts: &[(u64, u64)]) -> Found {
         let entry = |(node, count): &(u64, u64)| (Actor { node: NodeId(*node), epoch: Epoch(1) }, *count);
         let context = Seen::from_entries(counts.iter().map(entry).collect()).unwrap();
         Found { siblings: Vec::new(), context: CausalContext(KeyContext { context, ..KeyContext::default() }) }
@@ -570,13 +571,13 @@ mod tests {
     fn duplicate_and_stale_changes_are_dropped() {
         let mut recent = RecentChanges::default();
         let key = Bytes::from_static(b"k");
-        assert!(recent.record_if_new(&key, &seen(&[(1, 1)])));
-        assert!(!recent.record_if_new(&key, &seen(&[(1, 1)])), "another owner reports the same state");
-        assert!(recent.record_if_new(&key, &seen(&[(2, 1)])), "a concurrent write");
-        assert!(recent.record_if_new(&key, &seen(&[(1, 1), (2, 1)])), "the merged state");
-        assert!(!recent.record_if_new(&key, &seen(&[(2, 1)])));
+        assert!(recent.record_if_new(&key, &found_with(&[(1, 1)])));
+        assert!(!recent.record_if_new(&key, &found_with(&[(1, 1)])), "another owner reports the same state");
+        assert!(recent.record_if_new(&key, &found_with(&[(2, 1)])), "a concurrent write");
+        assert!(recent.record_if_new(&key, &found_with(&[(1, 1), (2, 1)])), "the merged state");
+        assert!(!recent.record_if_new(&key, &found_with(&[(2, 1)])));
         for number in 0..limits::WATCHED_KEYS_MAX {
-            assert!(recent.record_if_new(&number.to_string().into(), &seen(&[(1, 1)])));
+            assert!(recent.record_if_new(&number.to_string().into(), &found_with(&[(1, 1)])));
         }
         assert_eq!((recent.keys.len(), recent.reported_at.len()), (limits::WATCHED_KEYS_MAX, limits::WATCHED_KEYS_MAX));
     }
@@ -589,8 +590,8 @@ mod tests {
             place: JournalOffset { journal_id: u64::MAX, number: 1_000 },
             unread: false,
         };
-        let moment = WatchPosition::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
-        let resume = Resume(Arc::new(ResumeState { cluster: "demo".parse().unwrap(), moment }));
+        let position = WatchPosition::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
+        let resume = Resume(Arc::new(ResumeState { cluster: "demo".parse().unwrap(), position }));
         let text = resume.to_string();
         assert!(text.len() < 250, "{}", text.len());
         assert_eq!(text.parse(), Ok(resume));

@@ -90,7 +90,7 @@ impl Client {
 
             let put = BatchPut { key: key.clone(), value: value.clone(), context, ttl, condition };
             let puts = Puts { namespace: self.namespace.clone(), w: w.or(self.inner.w), sloppy, replaces };
-            let operation = BatchOperation::new(puts, [self.item(put)]);
+            let operation = BatchOperation::new(puts, [self.new_put_item(put)]);
             self.run_batch(operation, &key, strategy, deadline).await.pop().unwrap_or_else(|| Err(unexpected()))
         };
 
@@ -128,22 +128,22 @@ impl Client {
         let SetOptions { ttl, w, sloppy, timeout } = options;
         let deadline = self.deadline(timeout);
 
-        // Requests run concurrently, so duplicate keys would race. Keep only the last write of each key; `slots` maps
-        // each input to its entry in `puts`.
+        // Requests run concurrently, so duplicate keys would race. Keep only the last write of each key; `put_indices`
+        // maps each input to its entry in `puts`.
         let mut puts = Vec::new();
-        let mut slots = Vec::new();
-        let mut slot_by_key: BTreeMap<Bytes, usize> = BTreeMap::new();
+        let mut put_indices = Vec::new();
+        let mut index_by_key: BTreeMap<Bytes, usize> = BTreeMap::new();
         for set in sets {
             let BatchSet { key, value, ttl: item_ttl } = set.into();
-            let slot = *slot_by_key.entry(key.clone()).or_insert(puts.len());
+            let put_index = *index_by_key.entry(key.clone()).or_insert(puts.len());
             let context = CausalContext::default();
             let put = BatchPut { key, value, context, ttl: item_ttl.or(ttl), condition: None };
-            if slot < puts.len() {
-                puts[slot] = put
+            if put_index < puts.len() {
+                puts[put_index] = put
             } else {
                 puts.push(put)
             }
-            slots.push(slot);
+            put_indices.push(put_index);
         }
 
         let mut outcomes = BTreeMap::new();
@@ -169,7 +169,7 @@ impl Client {
             }
             outcomes = self.write_all(&puts, outcomes, false, w, sloppy, deadline).await;
         }
-        slots.into_iter().map(|slot| outcomes[&slot].clone()).collect()
+        put_indices.into_iter().map(|put_index| outcomes[&put_index].clone()).collect()
     }
 
     /// Writes the items that have no entry in `outcomes` yet, and returns the outcomes of all items by index.
@@ -187,9 +187,9 @@ impl Client {
             if outcomes.contains_key(&index) {
                 continue;
             }
-            let value = put.value.as_ref().map_or(0, Bytes::len);
-            match rpc::check_key(&put.key).and_then(|()| rpc::check_value(value)) {
-                Ok(()) => sendable.push((index, &put.key, put.key.len() + value)),
+            let value_len = put.value.as_ref().map_or(0, Bytes::len);
+            match rpc::check_key(&put.key).and_then(|()| rpc::check_value(value_len)) {
+                Ok(()) => sendable.push((index, &put.key, put.key.len() + value_len)),
                 Err(error) => drop(outcomes.insert(index, Err(error.into()))),
             }
         }
@@ -198,7 +198,8 @@ impl Client {
         let groups = self.group_by_owner(sendable.into_iter(), limits::BATCH_KEYS_MAX);
         let requests = groups.into_iter().map(|group| async move {
             let batch = Puts { namespace: self.namespace.clone(), w, sloppy, replaces };
-            let operation = BatchOperation::new(batch, group.iter().map(|index| self.item(puts[*index].clone())));
+            let operation =
+                BatchOperation::new(batch, group.iter().map(|index| self.new_put_item(puts[*index].clone())));
             let written = self.run_batch(operation, &puts[group[0]].key, Strategy::Same, deadline).await;
             group.into_iter().zip(written)
         });
@@ -210,10 +211,11 @@ impl Client {
         outcomes
     }
 
-    pub(super) fn item(&self, put: BatchPut) -> PutItem {
+    /// Converts a write to its wire format and assigns it a new request ID.
+    pub(super) fn new_put_item(&self, put: BatchPut) -> PutItem {
         let sequence = self.inner.sequence.fetch_add(1, Ordering::Relaxed);
         let mut context = put.context.0;
-        if context.wrote.iter().any(|name| name.is_sent_twice()) && self.routes().has_protocol_1_nodes() {
+        if context.wrote.iter().any(|request_id| request_id.is_sent_twice()) && self.routes().has_protocol_1_nodes() {
             context = context.without_retry_flags();
         }
 
@@ -221,7 +223,7 @@ impl Client {
             key: Blob(put.key),
             value: put.value.map(Blob),
             context,
-            request: RequestId { client: self.inner.session, sequence },
+            request: RequestId { client: self.inner.client_id, sequence },
             ttl: put.ttl,
             condition: put.condition,
         }

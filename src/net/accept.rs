@@ -69,10 +69,10 @@ pub(crate) async fn accept(
         let admission = admission.clone();
         let handler = handler.clone();
         let task_context = context.clone();
-        let expected = admission.offers.track_handshake(incoming.remote_address());
-        context
-            .env
-            .spawn("net/connection", async move { admission.admit(incoming, expected, handler, task_context).await });
+        let handshake_guard = admission.offers.track_handshake(incoming.remote_address());
+        context.env.spawn("net/connection", async move {
+            admission.admit(incoming, handshake_guard, handler, task_context).await
+        });
     }
 }
 
@@ -80,7 +80,7 @@ impl Admission {
     async fn admit(
         &self,
         incoming: quinn::Incoming,
-        expected: HandshakeGuard,
+        handshake_guard: HandshakeGuard,
         handler: impl Handler,
         context: ServeContext,
     ) {
@@ -106,7 +106,7 @@ impl Admission {
 
         let scope = context.env.child();
         let _offered = Duplex::upgrade(&established, &scope).and_then(|duplex| self.offers.offer_connection(duplex));
-        drop(expected);
+        drop(handshake_guard);
         Serving::new(established, scope, handler, context).run().await;
     }
 
@@ -135,7 +135,7 @@ impl RejectionLog {
     }
 
     fn record(&self, address: SocketAddr, kind: HandshakeFailure, reason: &str) {
-        self.counters.handshake_failed(kind);
+        self.counters.record_handshake_failure(kind);
         // These failures come from a path that broke or has just recovered. They are not rejections.
         if matches!(kind, HandshakeFailure::Timeout | HandshakeFailure::Other) {
             tracing::debug!(%address, kind = kind.label(), reason, "handshake did not complete");

@@ -15,9 +15,9 @@ const PRIORITY: i32 = -1;
 /// Reserves a share of the connection's send window. Large frames must not fill the window, or they would block the
 /// lanes.
 pub(crate) async fn acquire(window: &Semaphore, bytes: usize) -> Option<SemaphorePermit<'_>> {
-    let share = u32::try_from(bytes.min(limits::FRAME_MAX)).unwrap_or(u32::MAX);
+    let permits = u32::try_from(bytes.min(limits::FRAME_MAX)).unwrap_or(u32::MAX);
     // The semaphore is never closed, so this cannot fail.
-    window.acquire_many(share).await.ok()
+    window.acquire_many(permits).await.ok()
 }
 
 /// Writes the parts and finishes the stream. If the future is dropped or fails midway, the stream is reset and the peer
@@ -27,8 +27,8 @@ pub(crate) async fn send(
     parts: [Bytes; 2],
     write_timeout: Duration,
 ) -> Result<SendGuard, WriteFailed> {
-    let mut sent = SendGuard(Some(stream));
-    if let Some(stream) = sent.0.as_mut() {
+    let mut guard = SendGuard(Some(stream));
+    if let Some(stream) = guard.0.as_mut() {
         // Fails only if the stream is closed, which the write below reports.
         drop(stream.set_priority(PRIORITY));
         for part in parts {
@@ -36,7 +36,7 @@ pub(crate) async fn send(
         }
         drop(stream.finish());
     }
-    Ok(sent)
+    Ok(guard)
 }
 
 /// A frame in flight. Dropping this guard resets the stream, which discards unsent data that is no longer needed.

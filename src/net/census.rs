@@ -58,7 +58,7 @@ impl CensusEntry {
         lanes.push(Arc::downgrade(lane) as Weak<dyn LaneStats>);
     }
 
-    fn open(&self) -> Vec<Arc<dyn LaneStats>> {
+    fn live_lanes(&self) -> Vec<Arc<dyn LaneStats>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 }
@@ -89,7 +89,7 @@ pub struct Census(Mutex<BTreeMap<(Direction, String), Arc<CensusEntry>>>);
 
 impl Census {
     /// Registers a connection, which is counted for as long as it holds the result.
-    pub(crate) fn join(&self, direction: Direction, peer: &Identity) -> Arc<CensusEntry> {
+    pub(crate) fn register(&self, direction: Direction, peer: &Identity) -> Arc<CensusEntry> {
         let mut entries = self.0.lock();
         entries.retain(|_, census_entry| Arc::strong_count(census_entry) > 1);
         let name = match peer {
@@ -103,8 +103,8 @@ impl Census {
     /// Returns the current counts.
     pub fn read(&self) -> Vec<PeerConnectionStats> {
         let entries = self.0.lock();
-        let count = |((direction, peer), census_entry): (&(Direction, String), &Arc<CensusEntry>)| {
-            let lanes = census_entry.open();
+        let to_stats = |((direction, peer), census_entry): (&(Direction, String), &Arc<CensusEntry>)| {
+            let lanes = census_entry.live_lanes();
             PeerConnectionStats {
                 direction: *direction,
                 peer: peer.clone(),
@@ -115,7 +115,7 @@ impl Census {
             }
         };
 
-        entries.iter().map(count).filter(|count| count.connections > 0).collect()
+        entries.iter().map(to_stats).filter(|stats| stats.connections > 0).collect()
     }
 }
 
@@ -132,18 +132,18 @@ mod tests {
     async fn counts_nodes_by_name_and_aggregates_clients() {
         let census = Census::default();
         let (one, two) = (Identity::Admin("a".into()), Identity::Admin("b".into()));
-        let clients = [census.join(Direction::In, &one), census.join(Direction::In, &two)];
-        let peer = census.join(Direction::Out, &node("n2"));
+        let clients = [census.register(Direction::In, &one), census.register(Direction::In, &two)];
+        let peer = census.register(Direction::Out, &node("n2"));
         let lane = Arc::new(Lane::new(Arc::default()));
         peer.register_lane(&lane);
         lane.push(|buffer| buffer.extend_from_slice(b"frame")).await.unwrap();
-        let counted =
+        let find_stats =
             |peer: &str, direction| census.read().into_iter().find(|c| c.peer == peer && c.direction == direction);
-        assert_eq!(counted("clients", Direction::In).unwrap().connections, 2);
-        let out = counted("n2", Direction::Out).unwrap();
+        assert_eq!(find_stats("clients", Direction::In).unwrap().connections, 2);
+        let out = find_stats("n2", Direction::Out).unwrap();
         assert_eq!((out.connections, out.lanes, out.queued_bytes), (1, 1, 5));
         lane.close();
-        assert_eq!(counted("n2", Direction::Out).unwrap().lanes, 0);
+        assert_eq!(find_stats("n2", Direction::Out).unwrap().lanes, 0);
         drop((peer, clients));
         assert_eq!(census.read(), []);
     }
@@ -151,10 +151,10 @@ mod tests {
     #[test]
     fn distinct_names_are_bounded() {
         let census = Census::default();
-        let held: Vec<_> = (0..2 * limits::CONNECTION_COUNTERS_MAX)
-            .map(|number| census.join(Direction::In, &node(&format!("n{number}"))))
+        let entries: Vec<_> = (0..2 * limits::CONNECTION_COUNTERS_MAX)
+            .map(|number| census.register(Direction::In, &node(&format!("n{number}"))))
             .collect();
         assert_eq!(census.read().len(), limits::CONNECTION_COUNTERS_MAX + 1);
-        assert_eq!(census.read().iter().map(|count| count.connections).sum::<usize>(), held.len());
+        assert_eq!(census.read().iter().map(|count| count.connections).sum::<usize>(), entries.len());
     }
 }

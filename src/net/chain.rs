@@ -23,17 +23,17 @@ pub struct ChainLink {
 /// Other certificates in the CA file, which may be expired or not yet valid, are ignored. Certificates that cannot be
 /// parsed are skipped, since no peer would accept them.
 pub(crate) fn read(presented: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> Vec<ChainLink> {
-    let parsed = |der: &'_ CertificateDer<'_>| Some((names(der)?, dates(der)?));
+    let parse = |der: &'_ CertificateDer<'_>| Some((names(der)?, dates(der)?));
     let mut chain = Vec::new();
     let mut signer = None;
-    for (at, ((subject, issuer), (not_before_s, not_after_s))) in presented.iter().filter_map(parsed).enumerate() {
-        chain.push(ChainLink { subject, is_leaf: at == 0, not_before_s, not_after_s });
+    for (index, ((subject, issuer), (not_before_s, not_after_s))) in presented.iter().filter_map(parse).enumerate() {
+        chain.push(ChainLink { subject, is_leaf: index == 0, not_before_s, not_after_s });
         signer = Some(issuer);
     }
 
     let is_signer = |((subject, _), _): &((String, String), (i64, i64))| Some(subject) == signer.as_ref();
     // If the CA certificate was reissued, use the one that expires last, since it keeps the chain valid.
-    let root = roots.iter().filter_map(parsed).filter(is_signer).max_by_key(|(_, (_, not_after_s))| *not_after_s);
+    let root = roots.iter().filter_map(parse).filter(is_signer).max_by_key(|(_, (_, not_after_s))| *not_after_s);
     chain.extend(root.map(|((subject, _), (not_before_s, not_after_s))| ChainLink {
         subject,
         is_leaf: false,

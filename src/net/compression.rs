@@ -23,10 +23,10 @@ pub(crate) fn compress(body: Bytes, is_compressed: bool, saved: &Counter) -> (Op
     if !is_compressed {
         return (None, body);
     }
-    let plain = body.len();
-    let (length, rest) = try_compress(body);
-    saved.count(plain - rest.len());
-    (Some(length), rest)
+    let plain_len = body.len();
+    let (length, payload) = try_compress(body);
+    saved.count(plain_len - payload.len());
+    (Some(length), payload)
 }
 
 fn try_compress(body: Bytes) -> (u32, Bytes) {
@@ -78,10 +78,10 @@ mod tests {
     use crate::net::frame::LENGTH;
 
     fn compressed(body: &[u8]) -> Bytes {
-        let (length, rest) = compress(Bytes::copy_from_slice(body), true, &Counter::default());
+        let (length, payload) = compress(Bytes::copy_from_slice(body), true, &Counter::default());
         let mut buffer = BytesMut::new();
         put_length(&mut buffer, length);
-        buffer.put_slice(&rest);
+        buffer.put_slice(&payload);
         buffer.freeze()
     }
 
@@ -112,10 +112,10 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_refused_or_harmless(length in 0..2_000_u32, rest in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn garbage_is_rejected_or_harmless(length in 0..2_000_u32, payload in prop::collection::vec(any::<u8>(), 0..300)) {
             let mut garbage = BytesMut::new();
             put_length(&mut garbage, Some(length));
-            garbage.put_slice(&rest);
+            garbage.put_slice(&payload);
             if let Ok(body) = decompress(garbage.freeze(), true) {
                 prop_assert!(body.len() == usize::try_from(length).unwrap() || length == 0);
             }

@@ -20,14 +20,14 @@ use quinn_proto::RttEstimator;
 use crate::common::limits;
 use crate::net::policer::Policer;
 
-/// The path is queueing if the RTT exceeds its minimum by more than `1 / QUEUE_SHARE` of the minimum plus
+/// The path is queueing if the RTT exceeds its minimum by more than `1 / QUEUE_DIVISOR` of the minimum plus
 /// `QUEUE_SLACK`.
-const QUEUE_SHARE: u32 = 4;
+const QUEUE_DIVISOR: u32 = 4;
 /// Allowance for processing and scheduling delays, which increase the RTT without a queue.
 const QUEUE_SLACK: Duration = Duration::from_millis(5);
 /// RTT at or above which a path is far. On shorter paths Cubic sees every loss, because it recovers too quickly for the
 /// loss to matter.
-const FAR: Duration = Duration::from_millis(5);
+const FAR_RTT: Duration = Duration::from_millis(5);
 /// Paths change, so the minimum RTT covers only the last one to two periods of this length.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Highest loss rate, in bytes per thousand, that is tolerated when there is no sign of queueing.
@@ -39,11 +39,11 @@ const LOSS_WINDOW: u64 = 256 * 1_024;
 /// end inflate the other samples.
 pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     // Check quinn's estimate first, because the controller sees an updated RTT only with the next acknowledgement.
-    if connection.rtt() < FAR {
+    if connection.rtt() < FAR_RTT {
         return false;
     }
     let path = connection.congestion_state().into_any().downcast::<LossTolerant>();
-    path.is_ok_and(|path| path.stats.min_rtt().is_some_and(|rtt| rtt >= FAR))
+    path.is_ok_and(|path| path.stats.min_rtt().is_some_and(|rtt| rtt >= FAR_RTT))
 }
 
 /// Creates the congestion controllers of one endpoint.
@@ -73,13 +73,13 @@ struct PathStats {
     /// Like `min_smoothed`, but including the RTTs of individual packets. Busy processes inflate most samples, but not
     /// all.
     min_rtt: [Duration; 2],
-    since: Instant,
+    period_start: Instant,
     is_far: bool,
     /// Whether the RTT at the last acknowledgement indicated queueing.
     has_queue: bool,
     /// Whether persistent congestion was reported and nothing has been acknowledged since.
-    is_silent: bool,
-    on_ack: u64,
+    has_persistent_congestion: bool,
+    acked: u64,
     lost: u64,
 }
 
@@ -88,34 +88,34 @@ impl PathStats {
         Self {
             min_smoothed: [Duration::MAX; 2],
             min_rtt: [Duration::MAX; 2],
-            since: now,
+            period_start: now,
             is_far: false,
             has_queue: false,
-            is_silent: false,
-            on_ack: 0,
+            has_persistent_congestion: false,
+            acked: 0,
             lost: 0,
         }
     }
 
     /// Records an acknowledgement of `bytes` bytes that were sent at `sent`. `rtt` is the smoothed RTT.
     fn on_ack(&mut self, now: Instant, sent: Instant, rtt: Duration, bytes: u64) {
-        let age = now.saturating_duration_since(self.since);
+        let age = now.saturating_duration_since(self.period_start);
         if age > PERIOD {
             // After a long silence, the previous minimum is stale and is discarded.
-            let before = |periods: [Duration; 2]| if age > 2 * PERIOD { Duration::MAX } else { periods[0] };
-            self.min_smoothed = [Duration::MAX, before(self.min_smoothed)];
-            self.min_rtt = [Duration::MAX, before(self.min_rtt)];
-            self.since = now;
+            let previous = |periods: [Duration; 2]| if age > 2 * PERIOD { Duration::MAX } else { periods[0] };
+            self.min_smoothed = [Duration::MAX, previous(self.min_smoothed)];
+            self.min_rtt = [Duration::MAX, previous(self.min_rtt)];
+            self.period_start = now;
         }
 
         self.min_smoothed[0] = self.min_smoothed[0].min(rtt);
         self.min_rtt[0] = self.min_rtt[0].min(rtt).min(now.saturating_duration_since(sent));
         let min_smoothed = self.min_smoothed[0].min(self.min_smoothed[1]);
 
-        self.is_far = rtt >= FAR;
-        self.has_queue = rtt > min_smoothed + min_smoothed / QUEUE_SHARE + QUEUE_SLACK;
-        self.is_silent = false;
-        self.count(bytes, 0);
+        self.is_far = rtt >= FAR_RTT;
+        self.has_queue = rtt > min_smoothed + min_smoothed / QUEUE_DIVISOR + QUEUE_SLACK;
+        self.has_persistent_congestion = false;
+        self.record_bytes(bytes, 0);
     }
 
     /// Returns the recent minimum RTT, or `None` before the first sample.
@@ -123,10 +123,10 @@ impl PathStats {
         self.min_rtt.into_iter().min().filter(|rtt| *rtt < Duration::MAX)
     }
 
-    fn count(&mut self, acked: u64, lost: u64) {
-        (self.on_ack, self.lost) = (self.on_ack + acked, self.lost + lost);
-        if self.on_ack + self.lost > LOSS_WINDOW {
-            (self.on_ack, self.lost) = (self.on_ack / 2, self.lost / 2);
+    fn record_bytes(&mut self, acked: u64, lost: u64) {
+        (self.acked, self.lost) = (self.acked + acked, self.lost + lost);
+        if self.acked + self.lost > LOSS_WINDOW {
+            (self.acked, self.lost) = (self.acked / 2, self.lost / 2);
         }
     }
 
@@ -136,12 +136,12 @@ impl PathStats {
     }
 
     fn is_lossy(&self) -> bool {
-        self.lost * 1_000 > (self.on_ack + self.lost) * LOST_MAX
+        self.lost * 1_000 > (self.acked + self.lost) * LOST_MAX
     }
 
     /// Returns the lower bound of the congestion window.
     fn floor(&self) -> u64 {
-        if self.is_far && !self.is_silent && !self.is_lossy() { limits::INITIAL_WINDOW } else { 0 }
+        if self.is_far && !self.has_persistent_congestion && !self.is_lossy() { limits::INITIAL_WINDOW } else { 0 }
     }
 }
 
@@ -167,14 +167,14 @@ impl Controller for LossTolerant {
         self.stats.on_ack(now, sent, rtt.get(), bytes);
         self.policer.on_ack(now, rtt.get(), bytes, !app_limited && self.stats.is_far && !self.stats.has_queue);
         // While the ceiling limits sending, acknowledgements say nothing about spare capacity, so Cubic must not grow.
-        let is_held_back = self.cubic.window() >= self.ceiling();
-        self.cubic.on_ack(now, sent, bytes, app_limited || is_held_back, rtt);
+        let is_capped = self.cubic.window() >= self.ceiling();
+        self.cubic.on_ack(now, sent, bytes, app_limited || is_capped, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.stats.count(0, lost_bytes);
+        self.stats.record_bytes(0, lost_bytes);
         self.policer.on_loss(sent, lost_bytes);
-        self.stats.is_silent |= is_persistent;
+        self.stats.has_persistent_congestion |= is_persistent;
         // An event without lost bytes is an ECN mark: a router reports that its queue is growing.
         if is_persistent || lost_bytes == 0 || !self.stats.is_random_loss() {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);

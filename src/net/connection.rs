@@ -79,7 +79,7 @@ pub(crate) struct ConnectionShared {
     quic: quinn::Connection,
     peer: Arc<Peer>,
     pending: Pending,
-    bulk: Semaphore,
+    bulk_window: Semaphore,
     /// Number of lanes that the peer has not finished.
     lanes_open: AtomicUsize,
     /// Number of bulk requests awaiting a reply.
@@ -114,13 +114,13 @@ impl Connection {
         let Established { quic, peer, started, is_prompt, .. } = &*parts.established;
         let calibrations = if peer.is_timed() && !is_prompt { CALIBRATIONS } else { 0 };
 
-        let census_entry = parts.counters.census.join(Direction::Out, peer.identity());
+        let census_entry = parts.counters.census.register(Direction::Out, peer.identity());
         let shared = Arc::new(ConnectionShared {
             census_entry,
             quic: quic.clone(),
             peer: peer.clone(),
             pending: Pending::new(*started),
-            bulk: Semaphore::new(limits::FRAME_MAX),
+            bulk_window: Semaphore::new(limits::FRAME_MAX),
             lanes_open: AtomicUsize::new(0),
             bulk_pending: AtomicUsize::new(0),
             silence: Silence::default(),
@@ -172,7 +172,7 @@ impl Connection {
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
-        let timed_out = || shared.not_sent("the send buffer stayed full until the deadline");
+        let timed_out = || shared.not_sent_error("the send buffer stayed full until the deadline");
         let lane = self.lane(deadline).await?;
 
         let mut ticket = shared.pending.register()?;
@@ -181,8 +181,8 @@ impl Connection {
 
         let push = lane
             .push(|buffer| frame::put_request(buffer, RequestHead { id, deadline_ms: remaining_ms(deadline) }, encode));
-        let placed = timeout_at(deadline, push).await.map_err(|_| timed_out())?;
-        match placed.map_err(|_| shared.lane_closed_error())? {
+        let placement = timeout_at(deadline, push).await.map_err(|_| timed_out())?;
+        match placement.map_err(|_| shared.lane_closed_error())? {
             Placement::Lane => {}
             Placement::Bulk(body) => {
                 drop(ticket);
@@ -197,8 +197,8 @@ impl Connection {
         match timeout_at(deadline, ticket.reply()).await {
             Ok(Some(Ok((status, body)))) => shared.into_result(status, body),
             Ok(Some(Err(error))) => Err(error),
-            Ok(None) => Err(shared.lost("the connection was dropped")),
-            Err(_) => Err(shared.unanswered()),
+            Ok(None) => Err(shared.unanswered_error("the connection was dropped")),
+            Err(_) => Err(shared.on_request_timeout()),
         }
     }
 
@@ -213,7 +213,7 @@ impl Connection {
         }
 
         let guard = timeout_at(deadline, self.0.calibrating.lock()).await;
-        let _guard = guard.map_err(|_| self.0.shared.not_sent("no response before the deadline"))?;
+        let _guard = guard.map_err(|_| self.0.shared.not_sent_error("no response before the deadline"))?;
         while remaining.load(Ordering::Relaxed) > 0 {
             // Count the attempt before the reply arrives. Otherwise callers with short timeouts would never finish
             // calibrating.
@@ -264,7 +264,7 @@ impl Connection {
         let deadline = Instant::now() + timeout.min(limits::DEADLINE_MAX);
         // IDs are only needed to match replies on a lane, and this request has its own stream.
         let head = RequestHead { id: 0, deadline_ms: remaining_ms(deadline) };
-        let kind = if is_compressed { frame::PACKED } else { frame::BULK };
+        let kind = if is_compressed { frame::BULK_COMPRESSED } else { frame::BULK };
 
         let (length, body) = compression::compress(body, is_compressed, &self.0.shared.counters.compression_saved);
         let prefix = frame::bulk_prefix(kind, body.len(), |buffer| {
@@ -273,13 +273,13 @@ impl Connection {
         });
 
         let reply = self.send_bulk(prefix, body, deadline).await?;
-        compression::decompress(reply, is_compressed).map_err(|error| self.0.shared.lost(error.to_string()))
+        compression::decompress(reply, is_compressed).map_err(|error| self.0.shared.unanswered_error(error.to_string()))
     }
 
     /// Sends a request on a new bulk stream and reads the reply from the same stream.
     async fn send_bulk(&self, prefix: Bytes, body: Bytes, deadline: Instant) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
-        if let Some(error) = shared.pending.ended() {
+        if let Some(error) = shared.pending.end_error() {
             return Err(error.before_sending());
         }
 
@@ -289,28 +289,31 @@ impl Connection {
         // The peer cannot execute the request before its last byte is written, so errors up to that point mean that it
         // was not executed.
         let sent = timeout_at(deadline, async {
-            let permit = bulk::acquire(&shared.bulk, body.len()).await;
+            let permit = bulk::acquire(&shared.bulk_window, body.len()).await;
             let (send, receive) =
-                shared.quic.open_bi().await.map_err(|error| shared.lost_by(&error).before_sending())?;
+                shared.quic.open_bi().await.map_err(|error| shared.connection_error(&error).before_sending())?;
             let write = bulk::send(send, [prefix, body], limits::DEADLINE_MAX);
-            let sent = write.await.map_err(|error| shared.not_sent(error.to_string()))?;
+            let sent = write.await.map_err(|error| shared.not_sent_error(error.to_string()))?;
             Ok((permit, sent, receive))
         });
         let (_permit, sent, receive) =
-            sent.await.map_err(|_| shared.not_sent("the request was not written before its deadline"))??;
+            sent.await.map_err(|_| shared.not_sent_error("the request was not written before its deadline"))??;
 
         shared.counters.bulk_streams.increment();
         shared.counters.frames_sent.increment();
         let mut reader = FrameReader::bulk(receive);
         let reply = timeout_at(deadline, reader.read_frame()).await;
-        let mut reply = reply.map_err(|_| shared.unanswered())?.map_err(|error| {
-            shared.quic.close_reason().map_or_else(|| shared.lost(error.to_string()), |reason| shared.lost_by(&reason))
+        let mut reply = reply.map_err(|_| shared.on_request_timeout())?.map_err(|error| {
+            shared
+                .quic
+                .close_reason()
+                .map_or_else(|| shared.unanswered_error(error.to_string()), |reason| shared.connection_error(&reason))
         })?;
 
         drop(sent.disarm());
         shared.counters.frames_received.increment();
         shared.counters.bytes_received.count(reply.len());
-        let (_, status) = frame::take_reply(&mut reply).map_err(|error| shared.lost(error.to_string()))?;
+        let (_, status) = frame::take_reply(&mut reply).map_err(|error| shared.unanswered_error(error.to_string()))?;
         shared.answered.store(true, Ordering::Relaxed);
         shared.into_result(status, reply)
     }
@@ -324,7 +327,7 @@ impl Connection {
         }
 
         let opened = Box::pin(timeout_at(deadline, lanes[index].get_or_try_init(|| self.open_lane()))).await;
-        opened.map_err(|_| self.0.shared.not_sent("no lane opened before the deadline"))?
+        opened.map_err(|_| self.0.shared.not_sent_error("no lane opened before the deadline"))?
     }
 
     /// Returns the index of the lane for the next request.
@@ -351,18 +354,18 @@ impl Connection {
     async fn open_lane(&self) -> Result<Arc<Lane>, NetError> {
         let shared = &self.0.shared;
         let opened = shared.quic.open_bi().await;
-        let (send, receive) = opened.map_err(|error| shared.lost_by(&error).before_sending())?;
+        let (send, receive) = opened.map_err(|error| shared.connection_error(&error).before_sending())?;
 
         let lane = Arc::new(Lane::new(shared.counters.clone()));
         shared.census_entry.register_lane(&lane);
         lane.push(|buffer| buffer.put_u8(frame::LANE)).await.map_err(|_| shared.lane_closed_error())?;
 
         let writer = shared.clone();
-        let writing = lane.clone();
+        let writer_lane = lane.clone();
         self.0.env.spawn("net/lane-writer", async move {
             // The write timeout is long because a busy peer may stop reading for a while. Requests have their own
             // deadlines, and QUIC reports when the peer is gone.
-            match writing.write(send, limits::DEADLINE_MAX).await {
+            match writer_lane.write(send, limits::DEADLINE_MAX).await {
                 Ok(()) => {}
                 // The peer has stopped reading, but still answers the requests that it has read.
                 Err(WriteFailed::Stream(WriteError::Stopped(_))) => writer.drain().await,
@@ -371,14 +374,14 @@ impl Connection {
         });
 
         let reader = shared.clone();
-        let read = lane.clone();
+        let reader_lane = lane.clone();
         shared.lanes_open.fetch_add(1, Ordering::Relaxed);
         self.0.env.spawn("net/lane-reader", async move {
             match reader.read_replies(receive).await {
                 Ok(()) => drop(tokio::join!(reader.drain(), reader.lane_ended())),
                 Err(error) => reader.fail(CloseCode::Protocol, &error.to_string()),
             }
-            read.close();
+            reader_lane.close();
         });
 
         Ok(lane)
@@ -395,14 +398,14 @@ impl Connection {
     }
 
     /// Returns the reason why the connection no longer accepts requests, or `None` if it still does.
-    pub fn ended(&self) -> Option<NetError> {
-        self.0.shared.pending.ended()
+    pub fn end_error(&self) -> Option<NetError> {
+        self.0.shared.pending.end_error()
     }
 
     /// Waits until the connection is closed and returns the reason.
     pub async fn closed(&self) -> NetError {
         let error = self.0.shared.quic.closed().await;
-        self.ended().unwrap_or_else(|| self.0.shared.lost_by(&error))
+        self.end_error().unwrap_or_else(|| self.0.shared.connection_error(&error))
     }
 
     /// Returns whether any reply has been received on this connection.
@@ -424,7 +427,7 @@ impl Connection {
 
     /// Closes the connection. Pending requests fail with `Unanswered`.
     pub fn close(&self) {
-        self.0.shared.pending.end(self.0.shared.lost("this side closed the connection"));
+        self.0.shared.pending.end(self.0.shared.unanswered_error("this side closed the connection"));
         self.0.shared.quic.close(CloseCode::Done.code(), b"no longer needed");
     }
 }
@@ -472,47 +475,48 @@ impl Monitored for ConnectionShared {
         }
     }
 
-    fn close_silent(&self, silent: Duration) {
+    fn close_silent(&self, silent_for: Duration) {
         if self.quic.close_reason().is_none() {
-            self.pending.end(self.lost(format!("no packets received for {:.1} s", silent.as_secs_f64())));
+            self.pending
+                .end(self.unanswered_error(format!("no packets received for {:.1} s", silent_for.as_secs_f64())));
             self.quic.close(CloseCode::Done.code(), b"keepalive timeout");
         }
     }
 }
 
 impl ConnectionShared {
-    fn not_sent(&self, reason: impl AsRef<str>) -> NetError {
+    fn not_sent_error(&self, reason: impl AsRef<str>) -> NetError {
         NetError::not_sent(self.peer.label(), reason)
     }
 
-    fn lost(&self, reason: impl AsRef<str>) -> NetError {
+    fn unanswered_error(&self, reason: impl AsRef<str>) -> NetError {
         NetError::unanswered(self.peer.label(), reason)
     }
 
     /// Returns the error for a request that timed out, and marks the peer as suspect.
-    fn unanswered(&self) -> NetError {
+    fn on_request_timeout(&self) -> NetError {
         // Keep timing the silence after the request is gone. Otherwise requests with short timeouts would never detect
         // a dead peer.
-        self.silence.keep_counting(self, Instant::now());
-        self.lost("no reply before the deadline")
+        self.silence.keep_monitoring(self, Instant::now());
+        self.unanswered_error("no reply before the deadline")
     }
 
-    fn lost_by(&self, error: &quinn::ConnectionError) -> NetError {
+    fn connection_error(&self, error: &quinn::ConnectionError) -> NetError {
         connection_lost(self.peer.label(), error)
     }
 
     /// Returns the error for a request that found its lane closed.
     fn lane_closed_error(&self) -> NetError {
-        self.pending.ended().unwrap_or_else(|| self.lost("the lane is closed")).before_sending()
+        self.pending.end_error().unwrap_or_else(|| self.unanswered_error("the lane is closed")).before_sending()
     }
 
     /// Converts a reply's status and body into the caller's result.
     fn into_result(&self, status: Status, body: Bytes) -> Result<Bytes, NetError> {
         match status {
             Status::Done => Ok(body),
-            Status::Expired => Err(self.not_sent("the deadline passed before the request was started")),
-            Status::ReplyTooLarge => Err(self.lost("the reply exceeds the maximum frame size")),
-            Status::Aborted => Err(self.lost("the request handler was aborted")),
+            Status::Expired => Err(self.not_sent_error("the deadline passed before the request was started")),
+            Status::ReplyTooLarge => Err(self.unanswered_error("the reply exceeds the maximum frame size")),
+            Status::Aborted => Err(self.unanswered_error("the request handler was aborted")),
         }
     }
 
@@ -523,9 +527,9 @@ impl ConnectionShared {
             || {
                 self.counters.peers_disconnected.increment();
                 tracing::warn!(peer = %self.peer.label(), reason, "closing the connection to a misbehaving peer");
-                self.lost(reason)
+                self.unanswered_error(reason)
             },
-            |close_reason| self.lost_by(&close_reason),
+            |close_reason| self.connection_error(&close_reason),
         );
 
         self.pending.end(error);
@@ -537,7 +541,7 @@ impl ConnectionShared {
     /// The peer closes the connection once it has answered the requests it accepted and has received the replies to its
     /// own requests. If that takes too long, this side closes the connection.
     async fn drain(&self) {
-        self.pending.drain(self.not_sent("the peer is shutting down"));
+        self.pending.drain(self.not_sent_error("the peer is shutting down"));
         if tokio::time::timeout(self.write_timeout, self.quic.closed()).await.is_err() {
             self.quic.close(CloseCode::Done.code(), b"no longer needed");
         }
@@ -549,7 +553,7 @@ impl ConnectionShared {
         if self.lanes_open.fetch_sub(1, Ordering::Relaxed) == 1 {
             // Large replies have arrived by now, but other tasks may still be reading them.
             tokio::time::sleep(LARGE_REPLY_GRACE).await;
-            self.pending.end(self.lost("the peer is shutting down"));
+            self.pending.end(self.unanswered_error("the peer is shutting down"));
         }
     }
 
@@ -606,7 +610,7 @@ async fn accept_large_replies(shared: Arc<ConnectionShared>, env: Env) {
                 });
             }
             Err(error) => {
-                shared.pending.end(shared.lost_by(&error));
+                shared.pending.end(shared.connection_error(&error));
                 return;
             }
         }

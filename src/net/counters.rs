@@ -94,7 +94,7 @@ impl NetCounters {
         self.handshakes_failed[kind as usize].get()
     }
 
-    pub(crate) fn handshake_failed(&self, kind: HandshakeFailure) {
+    pub(crate) fn record_handshake_failure(&self, kind: HandshakeFailure) {
         self.handshakes_failed[kind as usize].increment();
     }
 }

@@ -67,7 +67,7 @@ pub enum CredentialError {
     Untrusted(NodeName, String),
     /// The proof is not a valid signature by the certificate's key.
     #[error("the key of node {0} is not signed by its certificate")]
-    Unproven(NodeName),
+    InvalidProof(NodeName),
 }
 
 impl Credential {
@@ -80,7 +80,7 @@ impl Credential {
     ///
     /// # Errors
     /// Returns a [`CredentialError`] for the first check that fails.
-    pub fn check(
+    pub fn verify(
         &self,
         cluster: &ClusterName,
         material: &TlsMaterial,
@@ -94,7 +94,10 @@ impl Credential {
         };
 
         if self.chain.len() > CHAIN_MAX {
-            return Err(CredentialError::Untrusted(node, format!("its chain has {} certificates", self.chain.len())));
+            return Err(CredentialError::Untrusted(
+                node,
+                format!("the chain is too long ({} certificates)", self.chain.len()),
+            ));
         }
 
         let chain: Vec<CertificateDer<'_>> = self.chain.iter().map(|der| der.as_slice().into()).collect();
@@ -103,7 +106,7 @@ impl Credential {
 
         let message = proof_message(cluster, &certificate.fingerprint, &self.key);
         if !is_signed(leaf, SignatureScheme::from(self.scheme), &message, &self.proof, provider) {
-            return Err(CredentialError::Unproven(node));
+            return Err(CredentialError::InvalidProof(node));
         }
         Ok(VerifiedCredential { node, certificate, key: self.key })
     }
@@ -178,7 +181,7 @@ fn is_signed(leaf: &[u8], scheme: SignatureScheme, message: &[u8], proof: &[u8],
     }
     let Ok((_, parsed)) = X509Certificate::from_der(leaf) else { return false };
     let key = &parsed.public_key().subject_public_key.data;
-    let known = provider.signature_verification_algorithms.mapping.iter().find(|(candidate, _)| *candidate == scheme);
-    let algorithms = known.map(|(_, algorithms)| *algorithms).unwrap_or_default();
+    let entry = provider.signature_verification_algorithms.mapping.iter().find(|(candidate, _)| *candidate == scheme);
+    let algorithms = entry.map(|(_, algorithms)| *algorithms).unwrap_or_default();
     algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, proof).is_ok())
 }

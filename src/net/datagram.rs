@@ -51,7 +51,7 @@ pub trait Datagrams: fmt::Debug + Send + Sync + 'static {
 #[derive(Debug)]
 pub struct Udp {
     socket: UdpSocket,
-    dual: bool,
+    is_dual_stack: bool,
 }
 
 impl Udp {
@@ -60,15 +60,15 @@ impl Udp {
     /// # Errors
     /// Returns a [`BindError`] that names the address.
     pub fn bind(address: SocketAddr) -> Result<Self, BindError> {
-        let failed = |source: io::Error| match source.kind() {
+        let to_error = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => BindError::InUse(address),
             _ => BindError::Socket { address: address.to_string(), source },
         };
 
-        let dual = address.is_ipv6() && address.ip().is_unspecified();
+        let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified();
         let open = || {
             let socket = socket2::Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-            if dual {
+            if is_dual_stack {
                 socket.set_only_v6(false)?;
             }
             socket.set_recv_buffer_size(limits::GOSSIP_SOCKET_BUFFER)?;
@@ -78,14 +78,14 @@ impl Udp {
             UdpSocket::from_std(socket.into())
         };
 
-        Ok(Self { socket: open().map_err(failed)?, dual })
+        Ok(Self { socket: open().map_err(to_error)?, is_dual_stack })
     }
 }
 
 impl Datagrams for Udp {
     fn send(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
         let to = match to {
-            SocketAddr::V4(v4) if self.dual => SocketAddr::from((v4.ip().to_ipv6_mapped(), v4.port())),
+            SocketAddr::V4(v4) if self.is_dual_stack => SocketAddr::from((v4.ip().to_ipv6_mapped(), v4.port())),
             other => other,
         };
         // Bypass tokio, which does not send until it has observed that the socket is writable.
@@ -150,12 +150,12 @@ mod tests {
     async fn wildcard_socket_is_dual_stack() {
         let Ok(dual) = Udp::bind("[::]:0".parse().unwrap()) else { return };
         let port = dual.local_addr().unwrap().port();
-        let four = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        four.send((Ipv4Addr::LOCALHOST, port).into(), b"to six").unwrap();
+        let ipv4 = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        ipv4.send((Ipv4Addr::LOCALHOST, port).into(), b"to six").unwrap();
         let (bytes, from) = receive(&dual).await;
-        assert_eq!((bytes.as_slice(), from), (b"to six".as_slice(), four.local_addr().unwrap()));
+        assert_eq!((bytes.as_slice(), from), (b"to six".as_slice(), ipv4.local_addr().unwrap()));
         dual.send(from, b"to four").unwrap();
-        assert_eq!(receive(&four).await.0, b"to four");
+        assert_eq!(receive(&ipv4).await.0, b"to four");
     }
 
     #[tokio::test]
@@ -171,8 +171,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_in_use_is_named() {
-        let taken = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let error = Udp::bind(taken.local_addr().unwrap()).unwrap_err();
+        let bound = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let error = Udp::bind(bound.local_addr().unwrap()).unwrap_err();
         assert!(matches!(error, BindError::InUse(_)), "{error}");
     }
 }

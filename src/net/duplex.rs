@@ -34,7 +34,7 @@ use crate::net::peer::canonical;
 
 /// Maximum wait for an incoming handshake that may become an offer, measured from its first packet. The wait is bounded
 /// because anyone can start a handshake.
-const HEAD_START: Duration = Duration::from_millis(500);
+const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// A connection on which both sides send requests.
 #[derive(Clone)]
@@ -81,8 +81,8 @@ impl Offers {
     /// Returns the slot for a node's offers, creating it if necessary.
     pub(super) fn slot(&self, node: &NodeName) -> Arc<Offer> {
         let mut nodes = lock(&self.nodes);
-        if let Some(known) = nodes.get(node).and_then(Weak::upgrade) {
-            return known;
+        if let Some(existing) = nodes.get(node).and_then(Weak::upgrade) {
+            return existing;
         }
 
         nodes.retain(|_, offer| offer.strong_count() > 0);
@@ -94,11 +94,11 @@ impl Offers {
     /// Offers a connection until the returned guard is dropped, replacing any earlier offer from the same node.
     pub(super) fn offer_connection(&self, duplex: Duplex) -> Option<OfferGuard> {
         let Identity::Node(node) = duplex.established.peer.identity() else { return None };
-        let offered = OfferGuard { offer: self.slot(node), established: duplex.established.clone() };
+        let guard = OfferGuard { offer: self.slot(node), established: duplex.established.clone() };
 
-        *lock(&offered.offer.latest) = Some(duplex);
-        offered.offer.wait_for_offer.notify_one();
-        Some(offered)
+        *lock(&guard.offer.latest) = Some(duplex);
+        guard.offer.offered.notify_one();
+        Some(guard)
     }
 
     /// Records an incoming handshake from an address until the returned guard is dropped.
@@ -109,10 +109,10 @@ impl Offers {
     }
 
     /// Waits briefly for an incoming handshake from this address to finish, if one is in progress.
-    pub(super) async fn after_handshake(&self, from: SocketAddr) {
+    pub(super) async fn wait_for_handshake(&self, from: SocketAddr) {
         let Some((started, ended)) = lock(&self.handshakes).get(&canonical(from)).cloned() else { return };
         // The caller checks for an offer next, whether or not the wait timed out.
-        drop(timeout_at(started + HEAD_START, ended.cancelled()).await);
+        drop(timeout_at(started + HANDSHAKE_WAIT_MAX, ended.cancelled()).await);
     }
 }
 
@@ -120,14 +120,14 @@ impl Offers {
 #[derive(Default)]
 pub(crate) struct Offer {
     latest: Mutex<Option<Duplex>>,
-    wait_for_offer: Notify,
+    offered: Notify,
 }
 
 impl Offer {
     /// Takes the offered connection if it is still open and comes from this address.
     pub(super) fn take(&self, from: SocketAddr) -> Option<Duplex> {
         // Consume any pending notification, since the caller is about to see the latest offer.
-        self.wait_for_offer.notified().now_or_never();
+        self.offered.notified().now_or_never();
         lock(&self.latest).take_if(|latest| latest.is_open_from(from))
     }
 
@@ -138,7 +138,7 @@ impl Offer {
 
     /// Waits for an offer made since the last call to `take` or `wait_for_offer`.
     pub(super) async fn wait_for_offer(&self) {
-        self.wait_for_offer.notified().await;
+        self.offered.notified().await;
     }
 }
 

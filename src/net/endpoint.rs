@@ -15,7 +15,7 @@ use crate::common::limits;
 use crate::model::types::NodeName;
 use crate::net::accept::ConnectionSources;
 use crate::net::chain::ChainLink;
-use crate::net::connection::{Connection, ConnectionParts, ConnectionShared as Connected};
+use crate::net::connection::{Connection, ConnectionParts, ConnectionShared};
 use crate::net::counters::NetCounters;
 use crate::net::duplex::{Duplex, Offers};
 use crate::net::error::{CloseCode, NetError, connection_lost, handshake_failure};
@@ -108,7 +108,7 @@ struct EndpointShared {
     /// The chain from the certificate in use up to the CA.
     chain: Mutex<Arc<[ChainLink]>>,
     /// Sources of connections to serve. Taken when `serve` is called.
-    unserved: Mutex<Option<ConnectionSources>>,
+    sources: Mutex<Option<ConnectionSources>>,
     /// Hands outgoing duplex connections to the accept loop, which serves them.
     outgoing: mpsc::Sender<Duplex>,
     offers: Arc<Offers>,
@@ -116,7 +116,7 @@ struct EndpointShared {
     inputs: ConfigInputs,
     counters: Arc<NetCounters>,
     /// Monitors the connections on which this side sends requests.
-    keepalive: Arc<Keepalive<Connected>>,
+    keepalive: Arc<Keepalive<ConnectionShared>>,
     /// Scope of the tasks that serve requests.
     serving: Env,
     /// Scope of the tasks that send requests, and of quinn's own tasks.
@@ -151,10 +151,14 @@ impl Endpoint {
         let endpoint = quinn::Endpoint::new_with_abstract_socket(quic.endpoint.clone(), None, socket, runtime)
             .map_err(|source| BindError::Socket { address: "given socket".to_owned(), source })?;
 
-        let monitor = Arc::new(Keepalive::default());
+        let keepalive_monitor = Arc::new(Keepalive::default());
         let keep_alive = inputs.settings.keep_alive;
         let idle_timeout = inputs.settings.idle_timeout;
-        let task = monitor.clone().run(keepalive::scan_interval(keep_alive, idle_timeout), idle_timeout, scope.clone());
+        let task = keepalive_monitor.clone().run(
+            keepalive::scan_interval(keep_alive, idle_timeout),
+            idle_timeout,
+            scope.clone(),
+        );
         scope.spawn("net/keepalive", task);
 
         let offers = Arc::new(Offers::default());
@@ -165,13 +169,13 @@ impl Endpoint {
             quic: endpoint,
             config: Mutex::new(quic),
             certificate: Mutex::new(material.certificate().clone()),
-            chain: Mutex::new(material.links().clone()),
-            unserved: Mutex::new(Some(sources)),
+            chain: Mutex::new(material.chain_links().clone()),
+            sources: Mutex::new(Some(sources)),
             outgoing,
             offers,
             inputs,
             counters: Arc::default(),
-            keepalive: monitor,
+            keepalive: keepalive_monitor,
             serving: scope.child(),
             env: scope,
         })))
@@ -179,14 +183,14 @@ impl Endpoint {
 
     /// Starts accepting connections and passing their requests to `handler`. Only the first call has an effect.
     pub fn serve(&self, handler: impl Handler) {
-        let Some(sources) = self.0.unserved.lock().take() else { return };
+        let Some(sources) = self.0.sources.lock().take() else { return };
         self.0.quic.set_server_config(Some(self.config().server));
 
         let context = ServeContext {
             counters: self.0.counters.clone(),
             write_timeout: self.0.inputs.settings.idle_timeout,
             env: self.0.serving.clone(),
-            budget: Arc::default(),
+            bulk_budget: Arc::default(),
         };
         self.0.serving.spawn("net/accept", accept::accept(sources, handler, context));
     }
@@ -238,7 +242,7 @@ impl Endpoint {
         };
 
         let quic = connecting.await.map_err(|error| {
-            self.0.counters.handshake_failed(handshake_failure(&error));
+            self.0.counters.record_handshake_failure(handshake_failure(&error));
             connection_lost(&label, &error).before_sending()
         })?;
         let established =
@@ -279,12 +283,12 @@ impl Endpoint {
     /// Fails if the certificates cannot be used, in which case the old ones remain in use.
     pub fn reload(&self, material: &TlsMaterial) -> Result<(), TlsError> {
         let fresh = self.0.inputs.build(material, &self.0.env)?;
-        if self.0.unserved.lock().is_none() {
+        if self.0.sources.lock().is_none() {
             self.0.quic.set_server_config(Some(fresh.server.clone()));
         }
         *self.0.config.lock() = fresh;
         *self.0.certificate.lock() = material.certificate().clone();
-        *self.0.chain.lock() = material.links().clone();
+        *self.0.chain.lock() = material.chain_links().clone();
         Ok(())
     }
 
@@ -335,13 +339,13 @@ impl Endpoint {
     /// and then waits briefly for the peers to be notified.
     pub async fn close(&self, grace: Duration) -> usize {
         self.0.quic.set_server_config(None);
-        let dropped = self.0.serving.shutdown(grace).await;
+        let aborted = self.0.serving.shutdown(grace).await;
         self.0.quic.close(CloseCode::Done.code(), b"shutting down");
         let idle = tokio::time::timeout(LINGER, self.0.quic.wait_idle()).await;
         if idle.is_err() {
             tracing::debug!("some peers did not acknowledge the connection close");
         }
-        dropped
+        aborted
     }
 
     fn config(&self) -> QuicConfig {

@@ -98,7 +98,7 @@ impl CloseCode {
     fn from_code(code: VarInt) -> Option<Self> {
         [Self::Done, Self::Role, Self::Protocol, Self::SlowReader, Self::Internal]
             .into_iter()
-            .find(|known| known.code() == code)
+            .find(|candidate| candidate.code() == code)
     }
 }
 
@@ -113,8 +113,8 @@ fn alert(error: &ConnectionError) -> Option<(u8, String, bool)> {
     };
 
     // Strip the wrapper that rustls puts around the errors of our own verifier.
-    let own = reason.strip_prefix("invalid peer certificate: Other(OtherError(");
-    let reason = own.and_then(|text| text.strip_suffix("))")).unwrap_or(&reason).to_owned();
+    let unwrapped = reason.strip_prefix("invalid peer certificate: Other(OtherError(");
+    let reason = unwrapped.and_then(|text| text.strip_suffix("))")).unwrap_or(&reason).to_owned();
 
     // RFC 9001 section 4.8: a TLS alert is encoded as 0x100 plus the alert number.
     let number = u64::from(code).checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok())?;
@@ -175,10 +175,10 @@ pub(crate) fn connection_lost(peer: &str, error: &ConnectionError) -> NetError {
     let reason = describe(error);
     // A client may consider the connection established while the server is still verifying the client's certificate.
     // The server executes nothing until then, so a TLS alert guarantees that no request was executed.
-    let refused = alert(error).is_some();
+    let has_alert = alert(error).is_some();
 
     match error {
-        _ if refused => NetError::refused(peer, reason),
+        _ if has_alert => NetError::refused(peer, reason),
         ConnectionError::VersionMismatch => NetError::refused(peer, reason),
         ConnectionError::ApplicationClosed(close)
             if CloseCode::from_code(close.error_code) == Some(CloseCode::Role) =>

@@ -34,8 +34,8 @@ impl Established {
     }
 
     fn new(quic: quinn::Connection, started: Instant, first_packet_at: Instant) -> Result<Arc<Self>, IdentityError> {
-        let refuse = |error: &IdentityError| quic.close(CloseCode::Role.code(), error.to_string().as_bytes());
-        let peer = Arc::new(Peer::from_connection(&quic).inspect_err(refuse)?);
+        let reject = |error: &IdentityError| quic.close(CloseCode::Role.code(), error.to_string().as_bytes());
+        let peer = Arc::new(Peer::from_connection(&quic).inspect_err(reject)?);
         let is_prompt = transit::is_prompt(started.elapsed(), quic.rtt());
         Ok(Arc::new(Self { quic, peer, started, first_packet_at, is_prompt }))
     }

@@ -22,7 +22,7 @@ pub(crate) const LANE: u8 = 1;
 /// First byte of a bulk stream.
 pub(crate) const BULK: u8 = 2;
 /// First byte of a bulk stream whose request and reply bodies use the compressed encoding of `compression`.
-pub(crate) const PACKED: u8 = 3;
+pub(crate) const BULK_COMPRESSED: u8 = 3;
 
 /// Size of a length prefix, both of a frame and of a compressed body.
 pub(crate) const LENGTH: usize = size_of::<u32>();
@@ -89,8 +89,8 @@ pub(crate) fn put_request(buffer: &mut BytesMut, head: RequestHead, encode: impl
 /// Appends a reply frame to the buffer. The caller must ensure that the body fits on a lane.
 pub(crate) fn put_reply(buffer: &mut BytesMut, id: u64, status: Status, body: &[u8]) {
     buffer.reserve(LENGTH + REPLY_HEAD + body.len());
-    let placed = put(buffer, |buffer| put_reply_head(buffer, id, status).put_slice(body));
-    debug_assert_eq!(placed, Placement::Lane, "large replies must use their own stream");
+    let placement = put(buffer, |buffer| put_reply_head(buffer, id, status).put_slice(body));
+    debug_assert_eq!(placement, Placement::Lane, "large replies must use their own stream");
 }
 
 /// Appends a reply frame whose body is written by `encode`. If the frame is too large for a lane, returns `false` and
@@ -99,14 +99,14 @@ pub(crate) fn put_reply_if_small(buffer: &mut BytesMut, id: u64, encode: impl Fn
     put(buffer, |buffer| encode(put_reply_head(buffer, id, Status::Done))) == Placement::Lane
 }
 
-/// Returns the start of a bulk stream: the `kind` byte, the frame length, and the header written by `head`. `body` is
-/// the number of bytes that will follow.
-pub(crate) fn bulk_prefix(kind: u8, body: usize, head: impl FnOnce(&mut BytesMut)) -> Bytes {
+/// Returns the start of a bulk stream: the `kind` byte, the frame length, and the header written by `head`. `body_len`
+/// is the number of bytes that will follow.
+pub(crate) fn bulk_prefix(kind: u8, body_len: usize, head: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut prefix = BytesMut::with_capacity(1 + LENGTH + HEAD_MAX);
     prefix.put_u8(kind);
     prefix.put_u32_le(0);
     head(&mut prefix);
-    let length = prefix.len() - 1 - LENGTH + body;
+    let length = prefix.len() - 1 - LENGTH + body_len;
     prefix[1..=LENGTH].copy_from_slice(&length_bytes(length));
     prefix.freeze()
 }
@@ -162,8 +162,8 @@ pub(crate) fn take_reply(frame: &mut Bytes) -> Result<(u64, Status), FrameError>
     }
     let id = frame.get_u64_le();
     let code = frame.get_u8();
-    let known = [Status::Done, Status::Expired, Status::ReplyTooLarge, Status::Aborted];
-    let status = known.into_iter().find(|status| *status as u8 == code).ok_or(FrameError::Malformed)?;
+    let statuses = [Status::Done, Status::Expired, Status::ReplyTooLarge, Status::Aborted];
+    let status = statuses.into_iter().find(|status| *status as u8 == code).ok_or(FrameError::Malformed)?;
     Ok((id, status))
 }
 
@@ -207,8 +207,8 @@ impl FrameReader {
     }
 
     /// Returns the length of the next frame, if its length prefix has arrived.
-    pub(crate) fn announced(&self) -> Option<usize> {
-        self.splitter.announced()
+    pub(crate) fn next_frame_len(&self) -> Option<usize> {
+        self.splitter.next_frame_len()
     }
 
     /// Waits for the next complete frame.
@@ -242,7 +242,7 @@ impl Splitter {
         Self { buffer: BytesMut::new(), max }
     }
 
-    fn announced(&self) -> Option<usize> {
+    fn next_frame_len(&self) -> Option<usize> {
         let length = self.buffer.first_chunk::<LENGTH>()?;
         usize::try_from(u32::from_le_bytes(*length)).ok()
     }
@@ -250,7 +250,7 @@ impl Splitter {
     /// Reserves space for the rest of a partly received frame, or for a normal read. A length above the limit is
     /// ignored, so a peer cannot force a large allocation.
     fn reserve(&mut self) {
-        let missing = match self.announced() {
+        let missing = match self.next_frame_len() {
             Some(length) if length <= self.max => (LENGTH + length).saturating_sub(self.buffer.len()),
             _ => 0,
         };
@@ -260,7 +260,7 @@ impl Splitter {
     }
 
     fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
-        let Some(length) = self.announced() else { return Ok(None) };
+        let Some(length) = self.next_frame_len() else { return Ok(None) };
         if length > self.max {
             return Err(FrameError::Oversize { length, max: self.max });
         }
@@ -322,7 +322,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn frames_survive_any_cutting_of_the_stream(
+        fn frames_survive_arbitrary_chunking(
             bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 1..20),
             cuts in prop::collection::vec(1usize..50, 1..10),
         ) {
@@ -331,7 +331,7 @@ mod tests {
                 request(&mut stream, id, body);
             }
             let mut splitter = Splitter::new(1000);
-            let mut seen = Vec::new();
+            let mut received = Vec::new();
             let mut cuts = cuts.iter().cycle();
             while !stream.is_empty() {
                 let cut = (*cuts.next().unwrap()).min(stream.len());
@@ -339,11 +339,11 @@ mod tests {
                 splitter.buffer.put(stream.split_to(cut));
                 while let Some(mut frame) = splitter.next().unwrap() {
                     let head = take_request(&mut frame).unwrap();
-                    prop_assert_eq!(head, RequestHead { id: seen.len() as u64, deadline_ms: 7 });
-                    seen.push(frame.to_vec());
+                    prop_assert_eq!(head, RequestHead { id: received.len() as u64, deadline_ms: 7 });
+                    received.push(frame.to_vec());
                 }
             }
-            prop_assert_eq!(seen, bodies);
+            prop_assert_eq!(received, bodies);
         }
 
         #[test]

@@ -54,49 +54,52 @@ impl FromStr for Permission {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         Self::ALL
             .into_iter()
-            .find(|verb| verb.to_string() == text)
-            .ok_or_else(|| Invalid::new("verb", text, "get, put, delete or scan"))
+            .find(|permission| permission.to_string() == text)
+            .ok_or_else(|| Invalid::new("permission", text, "get, put, delete or scan"))
     }
 }
 
 /// A set of permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Verbs(u8);
+pub struct Permissions(u8);
 
-impl Verbs {
+impl Permissions {
     /// The set of all permissions.
     pub const ALL: Self = Self(15);
 
     /// Creates a set from the given permissions.
-    pub fn from_permissions(verbs: &[Permission]) -> Self {
-        Self(verbs.iter().fold(0, |bits, verb| bits | verb.bit()))
+    pub fn from_permissions(permissions: &[Permission]) -> Self {
+        Self(permissions.iter().fold(0, |bits, permission| bits | permission.bit()))
     }
 
     /// Returns whether the set contains the permission.
-    pub fn contains(self, verb: Permission) -> bool {
-        self.0 & verb.bit() != 0
+    pub fn contains(self, permission: Permission) -> bool {
+        self.0 & permission.bit() != 0
     }
 }
 
-impl fmt::Display for Verbs {
+impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Self::ALL {
             return f.write_str("*");
         }
-        let names: Vec<_> =
-            Permission::ALL.into_iter().filter(|verb| self.contains(*verb)).map(|v| v.to_string()).collect();
+        let names: Vec<_> = Permission::ALL
+            .into_iter()
+            .filter(|permission| self.contains(*permission))
+            .map(|v| v.to_string())
+            .collect();
         f.write_str(&names.join("+"))
     }
 }
 
-impl FromStr for Verbs {
+impl FromStr for Permissions {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
         if text == "*" {
             return Ok(Self::ALL);
         }
-        let verbs = text.split('+').map(Permission::from_str).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self::from_permissions(&verbs))
+        let permissions = text.split('+').map(Permission::from_str).collect::<Result<Vec<_>, _>>()?;
+        Ok(Self::from_permissions(&permissions))
     }
 }
 
@@ -106,22 +109,22 @@ pub struct Grant {
     /// The namespace, or `None` for all namespaces.
     pub namespace: Option<Namespace>,
     /// The allowed operations.
-    pub verbs: Verbs,
+    pub permissions: Permissions,
     /// The required key prefix. An empty prefix matches every key.
     pub prefix: Vec<u8>,
 }
 
 impl Grant {
-    fn covers(&self, verb: Permission, namespace: &Namespace) -> bool {
-        self.verbs.contains(verb) && self.namespace.as_ref().is_none_or(|granted| granted == namespace)
+    fn covers(&self, permission: Permission, namespace: &Namespace) -> bool {
+        self.permissions.contains(permission) && self.namespace.as_ref().is_none_or(|granted| granted == namespace)
     }
 }
 
-/// Formats the grant as its certificate URI: `dynamomini://grant/NAMESPACE/VERBS/PREFIX`.
+/// Formats the grant as its certificate URI: `dynamomini://grant/NAMESPACE/PERMISSIONS/PREFIX`.
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let namespace = self.namespace.as_ref().map_or("*", Namespace::as_str);
-        write!(f, "{GRANT_URI}{namespace}/{}/{}", self.verbs, percent_encode(&self.prefix))
+        write!(f, "{GRANT_URI}{namespace}/{}/{}", self.permissions, percent_encode(&self.prefix))
     }
 }
 
@@ -129,17 +132,17 @@ impl FromStr for Grant {
     type Err = Invalid;
 
     fn from_str(uri: &str) -> Result<Self, Invalid> {
-        let form = || Invalid::new("grant", uri, format!("{GRANT_URI}NAMESPACE-or-*/VERBS-or-*/KEY-PREFIX"));
-        let rest = uri.strip_prefix(GRANT_URI).ok_or_else(form)?;
+        let malformed = || Invalid::new("grant", uri, format!("{GRANT_URI}NAMESPACE-or-*/PERMISSIONS-or-*/KEY-PREFIX"));
+        let rest = uri.strip_prefix(GRANT_URI).ok_or_else(malformed)?;
         let mut parts = rest.split('/');
-        let (Some(namespace), Some(verbs), Some(prefix), None) =
+        let (Some(namespace), Some(permissions), Some(prefix), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(form());
+            return Err(malformed());
         };
 
         let namespace = if namespace == "*" { None } else { Some(Namespace::new(namespace)?) };
-        Ok(Self { namespace, verbs: verbs.parse()?, prefix: percent_decode(prefix)? })
+        Ok(Self { namespace, permissions: permissions.parse()?, prefix: percent_decode(prefix)? })
     }
 }
 
@@ -171,8 +174,8 @@ impl Grants {
     }
 
     /// Returns whether the operation is allowed on this key.
-    pub fn allows(&self, verb: Permission, namespace: &Namespace, key: &[u8]) -> bool {
-        self.0.iter().any(|grant| grant.covers(verb, namespace) && key.starts_with(&grant.prefix))
+    pub fn allows(&self, permission: Permission, namespace: &Namespace, key: &[u8]) -> bool {
+        self.0.iter().any(|grant| grant.covers(permission, namespace) && key.starts_with(&grant.prefix))
     }
 
     /// Returns whether the client may list all keys with this prefix.
@@ -181,7 +184,7 @@ impl Grants {
     }
 
     /// Returns the error message for a denied request.
-    pub fn denial_message(&self, client: &str, verb: Permission, namespace: &Namespace) -> String {
+    pub fn denial_message(&self, client: &str, permission: Permission, namespace: &Namespace) -> String {
         if self.is_empty() {
             return format!(
                 "client {client} has no permissions: its certificate contains no {GRANT_URI}… name; issue one with \
@@ -190,7 +193,7 @@ impl Grants {
         }
         let granted: Vec<_> = self.0.iter().map(Grant::to_string).collect();
         format!(
-            "client {client} may not {verb} this key in namespace {namespace}; its grants are {}",
+            "client {client} may not {permission} this key in namespace {namespace}; its grants are {}",
             granted.join(", ")
         )
     }
@@ -250,11 +253,11 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_covers_its_namespace_verbs_and_prefix_only() {
+    fn grant_covers_only_its_namespace_permissions_and_prefix() {
         let grants = grants(&["dynamomini://grant/app/get+scan/user%2F"]);
         let app = Namespace::new("app").unwrap();
         assert!(grants.allows(Permission::Get, &app, b"user/1"));
-        assert!(!grants.allows(Permission::Put, &app, b"user/1"), "the verb was not granted");
+        assert!(!grants.allows(Permission::Put, &app, b"user/1"), "the permission was not granted");
         assert!(!grants.allows(Permission::Get, &app, b"users"), "the key lies outside the prefix");
         assert!(!grants.allows(Permission::Get, &Namespace::default(), b"user/1"), "the namespace was not granted");
         assert!(grants.allows_scan(&app, b"user/1"));
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_grants_are_refused() {
+    fn malformed_grants_are_rejected() {
         for bad in [
             "dynamomini://grant/app",
             "dynamomini://grant/app/get",
@@ -291,8 +294,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn a_grant_reads_back_as_it_was_written(bits in 1u8..16, prefix in prop::collection::vec(any::<u8>(), 0..40)) {
-            let grant = Grant { namespace: None, verbs: Verbs(bits), prefix };
+        fn grant_round_trips(bits in 1u8..16, prefix in prop::collection::vec(any::<u8>(), 0..40)) {
+            let grant = Grant { namespace: None, permissions: Permissions(bits), prefix };
             prop_assert_eq!(grant.to_string().parse::<Grant>().unwrap(), grant);
         }
     }

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_reads_back_from_its_uris() {
+    fn identity_round_trips_through_uris() {
         let grants = Grants::new(vec!["dynamomini://grant/*/get/a".parse().unwrap()]).unwrap();
         for identity in [
             Identity::Node(NodeName::new("n1").unwrap()),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_grants_are_refused() {
+    fn too_many_grants_are_rejected() {
         let uris = vec!["dynamomini://grant/*/*/"; limits::GRANTS_MAX + 1];
         let uris = uris.into_iter().chain(["dynamomini://client/a"]);
         assert!(matches!(Identity::from_uris(uris), Err(IdentityError::Invalid(_))));

@@ -33,8 +33,8 @@ pub(crate) trait Monitored: Send + Sync {
     fn packets_received(&self) -> u64;
     /// Sends a probe that the peer must acknowledge.
     fn probe(&self);
-    /// Closes the connection because nothing has been received for `silent`.
-    fn close_silent(&self, silent: Duration);
+    /// Closes the connection because nothing has been received for `silent_for`.
+    fn close_silent(&self, silent_for: Duration);
 }
 
 /// Tracks how long one connection has been silent.
@@ -57,39 +57,39 @@ impl Silence {
 
     /// Marks the peer as suspect and probes it immediately. The connection is closed if it does not respond in time.
     pub(crate) fn mark_suspect(&self, connection: &impl Monitored, now: Instant) {
-        self.keep_counting(connection, now);
+        self.keep_monitoring(connection, now);
         connection.probe();
     }
 
     /// Keeps timing the silence until another packet arrives, even if no request is pending.
-    pub(crate) fn keep_counting(&self, connection: &impl Monitored, now: Instant) {
+    pub(crate) fn keep_monitoring(&self, connection: &impl Monitored, now: Instant) {
         let packets_received = connection.packets_received();
-        let mut silent = self.lock();
-        silent.suspect = true;
-        silent.since = silent.since.filter(|(before, _)| *before == packets_received).or(Some((packets_received, now)));
+        let mut state = self.lock();
+        state.suspect = true;
+        state.since = state.since.filter(|(before, _)| *before == packets_received).or(Some((packets_received, now)));
     }
 
     /// Probes a monitored connection, or closes it if it has been silent for `idle_timeout`. Returns whether the
     /// connection needed monitoring.
     fn check(&self, connection: &impl Monitored, now: Instant, idle_timeout: Duration) -> bool {
-        let mut silent = self.lock();
-        if !silent.suspect && !connection.has_pending() {
-            silent.since = None;
+        let mut state = self.lock();
+        if !state.suspect && !connection.has_pending() {
+            state.since = None;
             return false;
         }
 
         let packets_received = connection.packets_received();
-        let silent_for = match silent.since {
+        let silent_for = match state.since {
             Some((before, since)) if before == packets_received => now.saturating_duration_since(since),
             since => {
                 if since.is_some() {
-                    silent.suspect = false;
+                    state.suspect = false;
                 }
-                silent.since = Some((packets_received, now));
+                state.since = Some((packets_received, now));
                 Duration::ZERO
             }
         };
-        drop(silent);
+        drop(state);
 
         if silent_for >= idle_timeout {
             connection.close_silent(silent_for);
@@ -196,16 +196,16 @@ impl<C: Monitored + AsRef<Silence> + 'static> Keepalive<C> {
     fn check(&self, keepalive_due: bool, idle_timeout: Duration) -> bool {
         let connections: Vec<Arc<C>> = self.lock().iter().filter_map(Weak::upgrade).collect();
         let now = Instant::now();
-        let mut any = false;
+        let mut any_monitored = false;
 
         for connection in connections {
             let monitored = connection.as_ref().as_ref().check(&*connection, now, idle_timeout);
-            any |= monitored;
+            any_monitored |= monitored;
             if keepalive_due && !monitored && connection.is_initiator() {
                 connection.probe();
             }
         }
-        any
+        any_monitored
     }
 }
 
@@ -254,10 +254,10 @@ mod tests {
     }
 
     impl Fake {
-        /// Runs a check `seconds` after `began`. Returns the number of probes so far, and whether the connection was
+        /// Runs a check `seconds` after `start`. Returns the number of probes so far, and whether the connection was
         /// closed.
-        fn after(&self, began: Instant, seconds: u64) -> (u64, bool) {
-            self.silence.check(self, began + Duration::from_secs(seconds), Duration::from_secs(3));
+        fn check_after(&self, start: Instant, seconds: u64) -> (u64, bool) {
+            self.silence.check(self, start + Duration::from_secs(seconds), Duration::from_secs(3));
             (self.probes.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed))
         }
     }
@@ -265,13 +265,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_connection_with_pending_request_is_closed() {
         let fake = Fake::default();
-        let began = Instant::now();
-        assert_eq!(fake.after(began, 100), (0, false));
+        let start = Instant::now();
+        assert_eq!(fake.check_after(start, 100), (0, false));
         fake.has_pending.store(true, Ordering::Relaxed);
-        assert_eq!([101, 102, 103].map(|at| fake.after(began, at)), [(1, false), (2, false), (3, false)]);
+        assert_eq!(
+            [101, 102, 103].map(|seconds| fake.check_after(start, seconds)),
+            [(1, false), (2, false), (3, false)]
+        );
         fake.packets_received.store(7, Ordering::Relaxed);
-        assert_eq!([104, 106].map(|at| fake.after(began, at)), [(4, false), (5, false)]);
-        assert_eq!(fake.after(began, 107), (5, true));
+        assert_eq!([104, 106].map(|seconds| fake.check_after(start, seconds)), [(4, false), (5, false)]);
+        assert_eq!(fake.check_after(start, 107), (5, true));
     }
 
     #[tokio::test(start_paused = true)]
@@ -288,7 +291,7 @@ mod tests {
         assert_eq!(probes(), 0, "it scanned without being woken");
         keepalive.wakeup().notify();
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!(probes() > 1 && fake.ended.load(Ordering::Relaxed), "called {} times", probes());
+        assert!(probes() > 1 && fake.ended.load(Ordering::Relaxed), "probed {} times", probes());
         fake.has_pending.store(false, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(5)).await;
         let before = probes();
@@ -301,38 +304,38 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_time_is_not_counted_as_silence() {
         let fake = Fake::default();
-        let began = Instant::now();
+        let start = Instant::now();
         fake.has_pending.store(true, Ordering::Relaxed);
-        fake.after(began, 0);
+        fake.check_after(start, 0);
         fake.has_pending.store(false, Ordering::Relaxed);
-        fake.after(began, 2);
+        fake.check_after(start, 2);
         fake.has_pending.store(true, Ordering::Relaxed);
-        assert_eq!(fake.after(began, 60), (2, false), "idle time does not count as silence");
+        assert_eq!(fake.check_after(start, 60), (2, false), "idle time does not count as silence");
     }
 
     #[tokio::test(start_paused = true)]
     async fn earlier_packets_do_not_clear_suspicion() {
         let fake = Fake::default();
-        let began = Instant::now();
+        let start = Instant::now();
         fake.has_pending.store(true, Ordering::Relaxed);
-        fake.after(began, 0);
+        fake.check_after(start, 0);
         fake.packets_received.store(7, Ordering::Relaxed);
         fake.has_pending.store(false, Ordering::Relaxed);
-        fake.silence.keep_counting(&fake, began);
-        assert_eq!([1, 3].map(|at| fake.after(began, at).1), [false, true]);
+        fake.silence.keep_monitoring(&fake, start);
+        assert_eq!([1, 3].map(|seconds| fake.check_after(start, seconds).1), [false, true]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn suspicion_ends_with_a_packet_or_a_close() {
         let fake = Fake::default();
-        let began = Instant::now();
-        fake.silence.mark_suspect(&fake, began);
+        let start = Instant::now();
+        fake.silence.mark_suspect(&fake, start);
         assert_eq!(fake.probes.load(Ordering::Relaxed), 1);
         fake.packets_received.store(1, Ordering::Relaxed);
-        fake.after(began, 1);
-        let probes = fake.after(began, 2).0;
-        assert_eq!(fake.after(began, 50), (probes, false), "the peer is no longer suspect");
-        fake.silence.mark_suspect(&fake, began + Duration::from_secs(60));
-        assert!(fake.after(began, 63).1);
+        fake.check_after(start, 1);
+        let probes = fake.check_after(start, 2).0;
+        assert_eq!(fake.check_after(start, 50), (probes, false), "the peer is no longer suspect");
+        fake.silence.mark_suspect(&fake, start + Duration::from_secs(60));
+        assert!(fake.check_after(start, 63).1);
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Lane {
 struct Buffer {
     bytes: BytesMut,
     /// Size of the previous batch in bytes.
-    last: usize,
+    last_batch_len: usize,
     closed: bool,
 }
 
@@ -73,7 +73,7 @@ impl Lane {
             // Retry after registering for notification, so that no wakeup is missed.
             match self.try_push(put) {
                 Ok(result) => return result,
-                Err(again) => put = again,
+                Err(returned) => put = returned,
             }
             space.await;
         }
@@ -98,7 +98,7 @@ impl Lane {
         let was_empty = buffer.bytes.is_empty();
         if was_empty {
             // Reserve space based on the previous batch, to avoid repeated reallocation as the buffer grows.
-            let expected = (2 * buffer.last).min(limits::LANE_FRAME_MAX);
+            let expected = (2 * buffer.last_batch_len).min(limits::LANE_FRAME_MAX);
             buffer.bytes.reserve(expected);
         }
         let result = put(&mut buffer.bytes);
@@ -116,7 +116,8 @@ impl Lane {
         self.space.notify_waiters();
     }
 
-    fn take(&self) -> Option<Bytes> {
+    /// Removes the buffered frames, which may be none. Returns `None` once the lane is closed and drained.
+    fn take_batch(&self) -> Option<Bytes> {
         let mut buffer = self.lock();
         if buffer.bytes.is_empty() {
             return if buffer.closed { None } else { Some(Bytes::new()) };
@@ -124,7 +125,7 @@ impl Lane {
 
         let was_full = buffer.bytes.len() >= limits::LANE_BUFFER_MAX;
         let batch = buffer.bytes.split().freeze();
-        buffer.last = batch.len();
+        buffer.last_batch_len = batch.len();
         drop(buffer);
         if was_full {
             self.space.notify_waiters();
@@ -149,7 +150,7 @@ impl Lane {
     }
 
     async fn write_batches(&self, stream: &mut SendStream, write_timeout: Duration) -> Result<(), WriteFailed> {
-        while let Some(batch) = self.take() {
+        while let Some(batch) = self.take_batch() {
             if batch.is_empty() {
                 self.ready.notified().await;
                 // Let other runnable senders append first, so that a single write carries all of their frames.
@@ -203,12 +204,12 @@ mod tests {
         let lane = Arc::new(Lane::new(Arc::default()));
         lane.push(|buffer| buffer.put_bytes(1, limits::LANE_BUFFER_MAX)).await.unwrap();
         let mut waiting = Box::pin(lane.push(|buffer| buffer.put_u8(2)));
-        let full = futures_poll(&mut waiting).await;
+        let full = poll_once(&mut waiting).await;
         assert!(full.is_none(), "the lane exceeded its buffer limit");
         assert_eq!(lane.counters.lane_full_waits.get(), 1);
-        assert_eq!(lane.take().unwrap().len(), limits::LANE_BUFFER_MAX);
+        assert_eq!(lane.take_batch().unwrap().len(), limits::LANE_BUFFER_MAX);
         waiting.await.unwrap();
-        assert_eq!(&lane.take().unwrap()[..], [2]);
+        assert_eq!(&lane.take_batch().unwrap()[..], [2]);
     }
 
     #[tokio::test]
@@ -216,24 +217,24 @@ mod tests {
         let lane = Lane::new(Arc::default());
         lane.push(|buffer| buffer.put_bytes(1, limits::LANE_BUFFER_MAX)).await.unwrap();
         let mut waiting = Box::pin(lane.push(|buffer| buffer.put_u8(2)));
-        assert!(futures_poll(&mut waiting).await.is_none());
+        assert!(poll_once(&mut waiting).await.is_none());
         drop(waiting);
-        assert_eq!(lane.take().unwrap().len(), limits::LANE_BUFFER_MAX);
-        assert!(lane.take().unwrap().is_empty());
+        assert_eq!(lane.take_batch().unwrap().len(), limits::LANE_BUFFER_MAX);
+        assert!(lane.take_batch().unwrap().is_empty());
     }
 
     #[tokio::test]
-    async fn a_closed_lane_refuses_senders_and_still_drains() {
+    async fn closed_lane_rejects_senders_and_drains() {
         let lane = Lane::new(Arc::default());
         lane.push(|buffer| buffer.put_u8(1)).await.unwrap();
         lane.close();
         assert_eq!(lane.push(|buffer| buffer.put_u8(2)).await, Err(LaneClosed));
-        assert_eq!(&lane.take().unwrap()[..], [1]);
-        assert!(lane.take().is_none());
+        assert_eq!(&lane.take_batch().unwrap()[..], [1]);
+        assert!(lane.take_batch().is_none());
     }
 
     /// Polls the future once.
-    async fn futures_poll<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
+    async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
         std::future::poll_fn(|cx| match std::pin::Pin::new(&mut *future).poll(cx) {
             std::task::Poll::Ready(output) => std::task::Poll::Ready(Some(output)),
             std::task::Poll::Pending => std::task::Poll::Ready(None),

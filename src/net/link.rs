@@ -108,7 +108,7 @@ struct LinkCore {
     addresses: Mutex<Vec<String>>,
     phase: PhaseCell,
     retry: Notify,
-    moved: Notify,
+    addresses_changed: Notify,
     /// Whether the peer is known to be down. See `Link::set_peer_down`.
     peer_down: AtomicBool,
 }
@@ -154,7 +154,7 @@ impl Link {
             addresses: Mutex::new(addresses),
             phase: PhaseCell::default(),
             retry: Notify::new(),
-            moved: Notify::new(),
+            addresses_changed: Notify::new(),
             peer_down: AtomicBool::new(false),
         };
         Self(Arc::new(LinkHandle { core: Arc::new(core), started: AtomicBool::new(false), scope: env.child() }))
@@ -198,7 +198,8 @@ impl Link {
         let connection = self.connection(deadline).await?;
         let negotiated = connection.peer().protocol();
         if negotiated < protocol {
-            let reason = format!("it supports protocol {negotiated}, but this request needs {protocol}; upgrade it");
+            let reason =
+                format!("the node supports protocol {negotiated}, but this request needs {protocol}; upgrade it");
             return Err(NetError::refused(&self.0.core.label(), reason));
         }
 
@@ -230,13 +231,13 @@ impl Link {
     /// # Errors
     /// `NotSent`, `Refused` or `Closed`.
     pub async fn connection(&self, deadline: Instant) -> Result<Connection, NetError> {
-        if let Some(settled) = self.0.core.phase.lock().settled() {
-            return settled;
+        if let Some(outcome) = self.0.core.phase.lock().outcome() {
+            return outcome;
         }
 
         self.start();
-        let settled = Box::pin(timeout_at(deadline, self.0.core.phase.settled())).await;
-        settled.unwrap_or_else(|_| {
+        let outcome = Box::pin(timeout_at(deadline, self.0.core.phase.wait_for_outcome())).await;
+        outcome.unwrap_or_else(|_| {
             Err(NetError::not_sent(&self.0.core.label(), "no connection was established before the deadline"))
         })
     }
@@ -327,7 +328,7 @@ impl Link {
         drop(current);
 
         if is_new {
-            self.0.core.moved.notify_one();
+            self.0.core.addresses_changed.notify_one();
             self.retry_now();
         }
     }
@@ -372,15 +373,15 @@ impl PhaseCell {
     }
 
     /// Waits until the link is up or down, and returns the connection or the error.
-    async fn settled(&self) -> Result<Connection, NetError> {
+    async fn wait_for_outcome(&self) -> Result<Connection, NetError> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Register before reading the phase, so that no change is missed.
             changed.as_mut().enable();
 
-            let settled = self.lock().settled();
-            match settled {
-                Some(settled) => return settled,
+            let outcome = self.lock().outcome();
+            match outcome {
+                Some(outcome) => return outcome,
                 None => changed.await,
             }
         }
@@ -389,7 +390,7 @@ impl PhaseCell {
 
 impl Phase {
     /// Returns the connection or error for a request in this phase, or `None` if the request should wait.
-    fn settled(&self) -> Option<Result<Connection, NetError>> {
+    fn outcome(&self) -> Option<Result<Connection, NetError>> {
         match self {
             Self::Up(connection) => Some(Ok(connection.clone())),
             Self::Down { error, .. } => Some(Err(error.clone())),
@@ -423,8 +424,8 @@ impl LinkCore {
         let mut connections: u64 = 0;
 
         loop {
-            let used = self.addresses();
-            let error = match self.attempt().await {
+            let addresses_in_use = self.addresses();
+            let error = match self.try_connect().await {
                 Ok(connection) => {
                     down_since = None;
                     connections += 1;
@@ -433,7 +434,7 @@ impl LinkCore {
                     }
 
                     scope.record_activity();
-                    let (connection, error) = self.stay_up(connection, used).await;
+                    let (connection, error) = self.run_connected(connection, addresses_in_use).await;
                     scope.record_activity();
                     tracing::debug!(peer = %self.label(), %error, "link lost");
                     let is_replaced =
@@ -466,7 +467,11 @@ impl LinkCore {
 
     /// Keeps the link up until its connection is lost, and returns that connection with the error. Switches to new
     /// addresses, or to a connection offered by the peer, without interruption.
-    async fn stay_up(&self, mut connection: Connection, mut used: Vec<String>) -> (Connection, NetError) {
+    async fn run_connected(
+        &self,
+        mut connection: Connection,
+        mut addresses_in_use: Vec<String>,
+    ) -> (Connection, NetError) {
         loop {
             self.phase.set(Phase::Up(connection.clone()));
             tokio::select! {
@@ -476,17 +481,17 @@ impl LinkCore {
                     connection = self.choose_connection(connection);
                     continue;
                 }
-                () = self.moved.notified() => {}
+                () = self.addresses_changed.notified() => {}
             }
 
             let addresses = self.addresses();
-            if addresses == used {
+            if addresses == addresses_in_use {
                 continue;
             }
 
             // On failure, keep the old connection. The new addresses are tried again when it ends.
-            match self.attempt().await {
-                Ok(fresh) => (connection, used) = (fresh, addresses),
+            match self.try_connect().await {
+                Ok(fresh) => (connection, addresses_in_use) = (fresh, addresses),
                 Err(error) => {
                     tracing::debug!(peer = %self.label(), %error, "failed to connect to the peer's new address; keeping the old connection")
                 }
@@ -513,14 +518,15 @@ impl LinkCore {
 
     /// Chooses between the current connection and one that the peer has just opened. The current connection is kept if
     /// it is duplex and this node's name sorts first, or if the offer cannot be taken.
-    fn choose_connection(&self, own: Connection) -> Connection {
-        let is_first = self.endpoint.certificate().identity.name() < own.peer().identity().name();
-        let theirs = if is_first && own.peer().is_duplex() { None } else { self.take_offer(own.peer().address()) };
+    fn choose_connection(&self, current: Connection) -> Connection {
+        let is_first = self.endpoint.certificate().identity.name() < current.peer().identity().name();
+        let offered_connection =
+            if is_first && current.peer().is_duplex() { None } else { self.take_offer(current.peer().address()) };
 
-        theirs.unwrap_or_else(|| {
+        offered_connection.unwrap_or_else(|| {
             // Unless both sides connected simultaneously, the peer reconnected because it lost this connection.
-            own.mark_suspect();
-            own
+            current.mark_suspect();
+            current
         })
     }
 
@@ -531,8 +537,8 @@ impl LinkCore {
             return endpoint.connect(address, expect, settings.lanes).await;
         }
 
-        endpoint.offers().after_handshake(address).await;
-        let mut own = std::pin::pin!(endpoint.connect_duplex(address, expect, settings.lanes));
+        endpoint.offers().wait_for_handshake(address).await;
+        let mut outgoing = std::pin::pin!(endpoint.connect_duplex(address, expect, settings.lanes));
         loop {
             if let Some(connection) = self.take_offer(address) {
                 return Ok(connection);
@@ -540,14 +546,14 @@ impl LinkCore {
             // Prefer our own connection: once its handshake is complete, the peer may send requests on it.
             tokio::select! {
                 biased;
-                result = &mut own => return result,
+                result = &mut outgoing => return result,
                 () = self.offered() => {}
             }
         }
     }
 
     /// Tries each address once and returns the first connection that succeeds.
-    async fn attempt(&self) -> Result<Connection, NetError> {
+    async fn try_connect(&self) -> Result<Connection, NetError> {
         let deadline = Instant::now() + self.settings.connect_timeout;
         let mut failure = NetError::not_sent(&self.label(), "no address is configured");
         let addresses = self.addresses();
@@ -570,9 +576,9 @@ impl LinkCore {
             };
 
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let share = remaining / u32::try_from(resolved.len().max(1)).unwrap_or(u32::MAX);
+            let attempt_timeout = remaining / u32::try_from(resolved.len().max(1)).unwrap_or(u32::MAX);
             for address in resolved {
-                failure = match timeout(share, self.connect(address)).await {
+                failure = match timeout(attempt_timeout, self.connect(address)).await {
                     Ok(Ok(connection)) => return Ok(connection),
                     Ok(Err(error)) => error,
                     Err(_) => NetError::not_sent(&self.label(), format!("no response from {address}")),

@@ -22,11 +22,11 @@ pub(crate) struct Pending(Mutex<PendingState>);
 struct PendingState {
     /// Start of the connection's handshake. The timestamps in request IDs are relative to it.
     started: Instant,
-    count: u32,
+    sequence: u32,
     replies: BTreeMap<u64, oneshot::Sender<ReplyOutcome>>,
     /// Error returned to new requests once the connection is draining or has ended.
-    ended: Option<NetError>,
-    /// Whether pending requests may still get replies although `ended` is set.
+    end_error: Option<NetError>,
+    /// Whether pending requests may still get replies although `end_error` is set.
     draining: bool,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Ticket<'a> {
 impl Pending {
     pub(crate) fn new(started: Instant) -> Self {
         let replies = BTreeMap::new();
-        Self(Mutex::new(PendingState { started, count: 0, replies, ended: None, draining: false }))
+        Self(Mutex::new(PendingState { started, sequence: 0, replies, end_error: None, draining: false }))
     }
 
     fn lock(&self) -> MutexGuard<'_, PendingState> {
@@ -52,12 +52,12 @@ impl Pending {
     pub(crate) fn register(&self) -> Result<Ticket<'_>, NetError> {
         let (sender, reply) = oneshot::channel();
         let mut state = self.lock();
-        if let Some(error) = &state.ended {
+        if let Some(error) = &state.end_error {
             return Err(error.clone().before_sending());
         }
 
-        state.count = state.count.wrapping_add(1);
-        let id = transit::request_id(state.count, state.started);
+        state.sequence = state.sequence.wrapping_add(1);
+        let id = transit::request_id(state.sequence, state.started);
         state.replies.insert(id, sender);
         Ok(Ticket { pending: self, id, reply, answered: false })
     }
@@ -81,12 +81,12 @@ impl Pending {
     /// Fails all pending and future requests. The error of the first call is kept; it replaces an error set by `drain`.
     pub(crate) fn end(&self, error: NetError) {
         let mut state = self.lock();
-        let reason = match state.ended.clone() {
+        let reason = match state.end_error.clone() {
             Some(first) if !state.draining => first,
             _ => error,
         };
 
-        state.ended = Some(reason.clone());
+        state.end_error = Some(reason.clone());
         state.draining = false;
         let abandoned = std::mem::take(&mut state.replies);
         drop(state);
@@ -100,15 +100,15 @@ impl Pending {
     /// Rejects new requests, while pending requests may still get replies.
     pub(crate) fn drain(&self, error: NetError) {
         let mut state = self.lock();
-        if state.ended.is_none() {
-            state.ended = Some(error);
+        if state.end_error.is_none() {
+            state.end_error = Some(error);
             state.draining = true;
         }
     }
 
     /// Returns the error for new requests if the connection is draining or has ended.
-    pub(crate) fn ended(&self) -> Option<NetError> {
-        self.lock().ended.clone()
+    pub(crate) fn end_error(&self) -> Option<NetError> {
+        self.lock().end_error.clone()
     }
 
     /// Returns the number of pending requests.
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn replies_find_their_requests_in_any_order() {
+    async fn replies_are_matched_in_any_order() {
         let pending = Pending::new(Instant::now());
         let (mut first, mut second) = (pending.register().unwrap(), pending.register().unwrap());
         let reply = |id, text| (id, Status::Done, Bytes::from_static(text));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_request_leaves_nothing() {
+    fn dropped_request_is_removed() {
         let pending = Pending::new(Instant::now());
         drop(pending.register().unwrap());
         assert_eq!(pending.len(), 0);

@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 /// Length of a sample, in round trips.
 const SAMPLE_TRIPS: u32 = 3;
 /// Loss rate, in bytes per thousand, above which a sample counts as lossy.
-const SUSPICIOUS: u64 = 80;
+const LOSSY_PER_MILLE: u64 = 80;
 /// Number of consecutive lossy samples that are left to Cubic, because a sender overshoots once when it starts.
 const LOSSY_SAMPLES: u32 = 2;
 /// Highest loss rate, in bytes per thousand, at which a ceiling is considered effective.
-const TOLERATED: u64 = 20;
+const TOLERATED_PER_MILLE: u64 = 20;
 /// Minimum lost bytes for a sample to count as lossy, because a few packets can be lost together by chance.
 const LOST_MIN: u64 = 8 * 1_024;
 /// Number of ceilings that are tried before giving up. The first sample overestimates the rate, because it includes the
@@ -35,14 +35,14 @@ const CEILING_LIFETIME: Duration = Duration::from_secs(10);
 pub(super) struct Policer {
     sample: Sample,
     /// Number of consecutive lossy samples.
-    lossy: u32,
+    lossy_samples: u32,
     estimate: Option<Estimate>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     since: Instant,
-    on_ack: u64,
+    acked: u64,
     lost: u64,
 }
 
@@ -51,22 +51,22 @@ struct Estimate {
     /// Maximum bytes in flight, or `None` if limiting them did not stop the losses.
     ceiling: Option<u64>,
     tries: u32,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl Sample {
     fn new(since: Instant) -> Self {
-        Self { since, on_ack: 0, lost: 0 }
+        Self { since, acked: 0, lost: 0 }
     }
 
     fn loss_exceeds(self, per_mille: u64) -> bool {
-        self.lost * 1_000 > (self.on_ack + self.lost) * per_mille
+        self.lost * 1_000 > (self.acked + self.lost) * per_mille
     }
 }
 
 impl Policer {
     pub(super) fn new(now: Instant) -> Self {
-        Self { sample: Sample::new(now), lossy: 0, estimate: None }
+        Self { sample: Sample::new(now), lossy_samples: 0, estimate: None }
     }
 
     /// Returns the maximum bytes in flight, or `u64::MAX` if there is no ceiling.
@@ -77,7 +77,7 @@ impl Policer {
     /// Records the loss of bytes that were sent at `sent`.
     pub(super) fn on_loss(&mut self, sent: Instant, bytes: u64) {
         // Packets sent before the current ceiling was set say nothing about its effect.
-        if self.estimate.is_none_or(|estimate| sent + CEILING_LIFETIME >= estimate.until) {
+        if self.estimate.is_none_or(|estimate| sent + CEILING_LIFETIME >= estimate.expires_at) {
             self.sample.lost += bytes;
         }
     }
@@ -85,7 +85,7 @@ impl Policer {
     /// Records acknowledged bytes. `is_window_limited` means that the sender had more data to send, and that no queue explains
     /// its losses.
     pub(super) fn on_ack(&mut self, now: Instant, rtt: Duration, bytes: u64, is_window_limited: bool) {
-        self.estimate = self.estimate.filter(|estimate| now < estimate.until);
+        self.estimate = self.estimate.filter(|estimate| now < estimate.expires_at);
         let age = now.saturating_duration_since(self.sample.since);
         // A sample that includes a pause would underestimate the rate, so start a new one.
         if !is_window_limited || age > (SAMPLE_TRIPS + 1) * rtt {
@@ -93,7 +93,7 @@ impl Policer {
             return;
         }
 
-        self.sample.on_ack += bytes;
+        self.sample.acked += bytes;
         if age >= SAMPLE_TRIPS * rtt {
             let sample = std::mem::replace(&mut self.sample, Sample::new(now));
             self.evaluate(sample, now);
@@ -101,12 +101,12 @@ impl Policer {
     }
 
     fn evaluate(&mut self, sample: Sample, now: Instant) {
-        let is_lossy = sample.lost >= LOST_MIN && sample.loss_exceeds(SUSPICIOUS);
-        self.lossy = if is_lossy { self.lossy + 1 } else { 0 };
+        let is_lossy = sample.lost >= LOST_MIN && sample.loss_exceeds(LOSSY_PER_MILLE);
+        self.lossy_samples = if is_lossy { self.lossy_samples + 1 } else { 0 };
 
         let tries = match self.estimate {
-            None if self.lossy > LOSSY_SAMPLES => 1,
-            Some(Estimate { ceiling: Some(_), tries, .. }) if sample.loss_exceeds(TOLERATED) => tries + 1,
+            None if self.lossy_samples > LOSSY_SAMPLES => 1,
+            Some(Estimate { ceiling: Some(_), tries, .. }) if sample.loss_exceeds(TOLERATED_PER_MILLE) => tries + 1,
             Some(estimate) => {
                 // Probe upwards: the ceiling is too low if Cubic was also limiting the rate when it was measured.
                 let ceiling = estimate.ceiling.map(|ceiling| ceiling.saturating_add(ceiling / RISE));
@@ -115,8 +115,11 @@ impl Policer {
             }
             None => return,
         };
-        let bytes_per_rtt = (sample.on_ack / u64::from(SAMPLE_TRIPS)).max(LOST_MIN);
-        self.estimate =
-            Some(Estimate { ceiling: (tries <= TRIES).then_some(bytes_per_rtt), tries, until: now + CEILING_LIFETIME });
+        let bytes_per_rtt = (sample.acked / u64::from(SAMPLE_TRIPS)).max(LOST_MIN);
+        self.estimate = Some(Estimate {
+            ceiling: (tries <= TRIES).then_some(bytes_per_rtt),
+            tries,
+            expires_at: now + CEILING_LIFETIME,
+        });
     }
 }

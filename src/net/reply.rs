@@ -29,7 +29,7 @@ pub(crate) struct Replies {
     pub(super) write_timeout: Duration,
     pub(super) env: Env,
     /// Limits the bytes of large replies that the peer has not yet acknowledged.
-    pub(super) large: Semaphore,
+    pub(super) large_reply_window: Semaphore,
 }
 
 impl Replies {
@@ -38,7 +38,7 @@ impl Replies {
         let prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
             frame::put_reply_head(buffer, id, status);
         });
-        let _share = bulk::acquire(&self.large, body.len()).await;
+        let _permit = bulk::acquire(&self.large_reply_window, body.len()).await;
         match self.quic.open_uni().await {
             Ok(send) => self.write_large(send, [prefix, body]).await,
             Err(error) => {
@@ -89,7 +89,7 @@ impl Deref for Replies {
 }
 
 /// Returns the status and body to send for a handler's reply, replacing an oversized reply with an error status.
-pub(super) fn framed(body: Bytes) -> (Status, Bytes) {
+pub(super) fn status_and_body(body: Bytes) -> (Status, Bytes) {
     if body.len() > limits::FRAME_MAX { (Status::ReplyTooLarge, Bytes::new()) } else { (Status::Done, body) }
 }
 
@@ -117,8 +117,8 @@ impl Responder {
 
     /// Sends `body` as the reply, without waiting.
     pub fn send(self, body: Bytes) {
-        let (status, body) = framed(body);
-        self.send_as(status, body);
+        let (status, body) = status_and_body(body);
+        self.send_with_status(status, body);
     }
 
     /// Sends a reply of about `size` bytes that is written by `encode`, directly into the lane's buffer if possible.
@@ -143,17 +143,17 @@ impl Responder {
         replies.run(Box::pin(body.map(|body| self.send(body))));
     }
 
-    pub(super) fn send_as(mut self, status: Status, body: Bytes) {
+    pub(super) fn send_with_status(mut self, status: Status, body: Bytes) {
         self.is_answered = true;
         self.replies.counters.frames_sent.increment();
 
         let fits = body.len() <= limits::LANE_FRAME_MAX;
         if !fits || !self.lane.push_unless_full(|buffer| frame::put_reply(buffer, self.id, status, &body)) {
-            self.replies.clone().run(Box::pin(self.send_waiting(status, body)));
+            self.replies.clone().run(Box::pin(self.send_when_ready(status, body)));
         }
     }
 
-    async fn send_waiting(self, status: Status, body: Bytes) {
+    async fn send_when_ready(self, status: Status, body: Bytes) {
         if body.len() > limits::LANE_FRAME_MAX {
             return self.replies.send_on_own_stream(self.id, status, body).await;
         }

@@ -25,7 +25,7 @@ use crate::net::frame::{FrameError, FrameReader, RequestHead, Status};
 use crate::net::identity::Identity;
 use crate::net::lane::Lane;
 use crate::net::peer::Peer;
-use crate::net::reply::{Replies, Responder, framed};
+use crate::net::reply::{Replies, Responder, status_and_body};
 use crate::net::transit::Transit;
 use crate::net::{bulk, compression, frame};
 
@@ -51,7 +51,7 @@ pub struct Incoming {
     /// Time of arrival.
     pub arrived: Instant,
     /// Estimated delay in transit, relative to the fastest recent request on the connection. Zero if unknown.
-    pub late: Duration,
+    pub transit_delay: Duration,
     /// Time at which the caller stops waiting.
     pub deadline: Instant,
     /// The request body.
@@ -72,7 +72,7 @@ pub(crate) struct Serving<H> {
     handler: H,
     /// Census entry that counts this connection under its peer.
     census_entry: Arc<CensusEntry>,
-    budget: Arc<BulkBudget>,
+    bulk_budget: Arc<BulkBudget>,
     limits: ConnectionLimits,
     transit: Transit,
     /// No more requests are accepted once this scope stops. The tasks themselves run in the endpoint's serving scope,
@@ -99,19 +99,17 @@ impl<H: Handler> Serving<H> {
     pub(crate) fn new(established: Arc<Established>, scope: Env, handler: H, context: ServeContext) -> Arc<Self> {
         let limits = ConnectionLimits { budget: Arc::new(Semaphore::new(BUDGET)), lanes: Gauge::default() };
 
-        let census_entry = context.counters.census.join(Direction::In, established.peer.identity());
-        let ServeContext { counters, write_timeout, env, budget: bulk_budget } = context;
+        let census_entry = context.counters.census.register(Direction::In, established.peer.identity());
+        let ServeContext { counters, write_timeout, env, bulk_budget } = context;
         let transit = Transit::new(established.first_packet_at);
-        let replies = Replies { established, counters, write_timeout, env, large: Semaphore::new(limits::FRAME_MAX) };
-        Arc::new(Self {
-            replies: Arc::new(replies),
-            handler,
-            census_entry,
-            budget: bulk_budget,
-            limits,
-            transit,
-            scope,
-        })
+        let replies = Replies {
+            established,
+            counters,
+            write_timeout,
+            env,
+            large_reply_window: Semaphore::new(limits::FRAME_MAX),
+        };
+        Arc::new(Self { replies: Arc::new(replies), handler, census_entry, bulk_budget, limits, transit, scope })
     }
 
     /// Accepts streams until the connection ends or the scope stops.
@@ -130,14 +128,14 @@ impl<H: Handler> Serving<H> {
 
             let serving = self.clone();
             self.env.spawn("net/serve-stream", async move {
-                if let Err(error) = serving.clone().stream(send, receive).await {
+                if let Err(error) = serving.clone().serve_stream(send, receive).await {
                     serving.fail(CloseCode::Protocol, &error.to_string());
                 }
             });
         }
     }
 
-    async fn stream(self: Arc<Self>, send: SendStream, mut receive: RecvStream) -> Result<(), FrameError> {
+    async fn serve_stream(self: Arc<Self>, send: SendStream, mut receive: RecvStream) -> Result<(), FrameError> {
         let kind = tokio::select! {
             biased;
             () = self.scope.stopped() => return Ok(()),
@@ -147,32 +145,32 @@ impl<H: Handler> Serving<H> {
         match ignore_reset(kind)?.flatten() {
             None => Ok(()),
             Some(frame::LANE) => {
-                let held = self.limits.lanes.hold_within(limits::LANES_MAX as usize, 1);
-                let _held = held.ok_or(FrameError::Malformed)?;
+                let lane_guard = self.limits.lanes.hold_within(limits::LANES_MAX as usize, 1);
+                let _lane_guard = lane_guard.ok_or(FrameError::Malformed)?;
                 let lane = Arc::new(Lane::new(self.counters.clone()));
                 self.census_entry.register_lane(&lane);
 
                 let serving = self.clone();
-                let writing = lane.clone();
+                let writer_lane = lane.clone();
                 self.env.spawn("net/reply-writer", async move {
-                    if let Err(error) = writing.write(send, serving.write_timeout).await {
+                    if let Err(error) = writer_lane.write(send, serving.write_timeout).await {
                         serving.fail(CloseCode::SlowReader, &error.to_string());
                     }
                 });
 
-                let result = self.clone().lane(&lane, receive).await;
+                let result = self.clone().serve_lane(&lane, receive).await;
                 lane.close();
                 result
             }
-            Some(kind @ (frame::BULK | frame::PACKED)) => {
-                ignore_reset(self.bulk(send, receive, kind == frame::PACKED).await).map(drop)
+            Some(kind @ (frame::BULK | frame::BULK_COMPRESSED)) => {
+                ignore_reset(self.serve_bulk(send, receive, kind == frame::BULK_COMPRESSED).await).map(drop)
             }
             Some(_) => Err(FrameError::Malformed),
         }
     }
 
     /// Reads requests from a lane until it ends or the scope stops, then waits for the requests in flight.
-    async fn lane(self: Arc<Self>, lane: &Arc<Lane>, receive: RecvStream) -> Result<(), FrameError> {
+    async fn serve_lane(self: Arc<Self>, lane: &Arc<Lane>, receive: RecvStream) -> Result<(), FrameError> {
         let mut reader = FrameReader::lane(receive);
         let stopped = self.scope.stopped();
         tokio::pin!(stopped);
@@ -189,19 +187,19 @@ impl<H: Handler> Serving<H> {
 
             let arrived = Instant::now();
             while let Some(frame) = reader.next()? {
-                self.start(lane, frame, arrived).await?;
+                self.start_request(lane, frame, arrived).await?;
             }
         }
 
-        let all = u32::try_from(BUDGET).unwrap_or(u32::MAX);
+        let whole_budget = u32::try_from(BUDGET).unwrap_or(u32::MAX);
         // The whole budget becomes available once every request is answered. The semaphore is never closed, so this
         // cannot fail.
-        drop(self.limits.budget.acquire_many(all).await);
+        drop(self.limits.budget.acquire_many(whole_budget).await);
         Ok(())
     }
 
     /// Waits for budget, then dispatches one request from a lane.
-    async fn start(&self, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
+    async fn start_request(&self, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
         self.counters.frames_received.increment();
         self.counters.bytes_received.count(frame.len());
         let head = frame::take_request(&mut frame)?;
@@ -209,8 +207,8 @@ impl<H: Handler> Serving<H> {
         let request = self.incoming(head, arrived, frame);
 
         let responder = Responder::new(self.replies.clone(), lane.clone(), request.id, permit);
-        if self.is_expired(&request) {
-            responder.send_as(Status::Expired, Bytes::new());
+        if self.check_expired(&request) {
+            responder.send_with_status(Status::Expired, Bytes::new());
         } else {
             self.replies.catch_panic(|| self.handler.dispatch(request, responder));
         }
@@ -218,9 +216,9 @@ impl<H: Handler> Serving<H> {
     }
 
     fn incoming(&self, head: RequestHead, arrived: Instant, body: Bytes) -> Incoming {
-        let late = if self.peer.is_timed() { self.transit.delay(head.id, arrived) } else { Duration::ZERO };
+        let transit_delay = if self.peer.is_timed() { self.transit.delay(head.id, arrived) } else { Duration::ZERO };
         let wait = Duration::from_millis(head.deadline_ms.into()).min(limits::DEADLINE_MAX);
-        Incoming { peer: self.peer.clone(), arrived, late, deadline: arrived + wait, body, id: head.id }
+        Incoming { peer: self.peer.clone(), arrived, transit_delay, deadline: arrived + wait, body, id: head.id }
     }
 
     async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
@@ -232,7 +230,8 @@ impl<H: Handler> Serving<H> {
         }
     }
 
-    fn is_expired(&self, request: &Incoming) -> bool {
+    /// Returns whether the request's deadline has passed, and counts the request as expired if so.
+    fn check_expired(&self, request: &Incoming) -> bool {
         let is_expired = Instant::now() >= request.deadline;
         if is_expired {
             self.counters.requests_expired.increment();
@@ -241,14 +240,14 @@ impl<H: Handler> Serving<H> {
     }
 
     /// Reads the single request of a bulk stream and replies on the same stream.
-    async fn bulk(
+    async fn serve_bulk(
         self: Arc<Self>,
         send: SendStream,
         receive: RecvStream,
         is_compressed: bool,
     ) -> Result<(), FrameError> {
         let mut reader = FrameReader::bulk(receive);
-        while reader.announced().is_none() {
+        while reader.next_frame_len().is_none() {
             if !reader.fill().await? {
                 return Err(FrameError::Truncated);
             }
@@ -257,10 +256,10 @@ impl<H: Handler> Serving<H> {
         // Read the rest only once both the connection's and the endpoint's budgets cover the whole request, including
         // its largest possible decompressed size.
         let decompressed = if is_compressed { limits::COMPRESSED_FRAME_MAX } else { 0 };
-        let size = reader.announced().unwrap_or(0).saturating_add(decompressed).min(limits::FRAME_MAX);
+        let size = reader.next_frame_len().unwrap_or(0).saturating_add(decompressed).min(limits::FRAME_MAX);
         let permit = self.reserve(size).await;
         let _bulk_permit =
-            self.budget.for_peer(self.peer.identity()).acquire_many(u32::try_from(size).unwrap_or(u32::MAX)).await;
+            self.bulk_budget.for_peer(self.peer.identity()).acquire_many(u32::try_from(size).unwrap_or(u32::MAX)).await;
 
         // No caller waits longer than `DEADLINE_MAX`.
         let received = tokio::time::timeout(limits::DEADLINE_MAX, reader.read_frame()).await;
@@ -273,9 +272,9 @@ impl<H: Handler> Serving<H> {
         let frame = compression::decompress(frame, is_compressed)?;
         let request = self.incoming(head, arrived, frame);
 
-        let (status, body) = match self.is_expired(&request) {
+        let (status, body) = match self.check_expired(&request) {
             true => (Status::Expired, Bytes::new()),
-            false => framed(self.handler.handle(request).await),
+            false => status_and_body(self.handler.handle(request).await),
         };
         drop(permit);
         self.counters.frames_sent.increment();
@@ -288,7 +287,7 @@ impl<H: Handler> Serving<H> {
         // Omit the kind byte, which only the side that opened the stream sends.
         let prefix = prefix.split_off(1);
 
-        let _share = bulk::acquire(&self.large, body.len()).await;
+        let _window_permit = bulk::acquire(&self.large_reply_window, body.len()).await;
         self.write_large(send, [prefix, body]).await;
         Ok(())
     }
@@ -317,7 +316,7 @@ pub(crate) struct ServeContext {
     pub(crate) counters: Arc<NetCounters>,
     pub(crate) write_timeout: Duration,
     pub(crate) env: Env,
-    pub(crate) budget: Arc<BulkBudget>,
+    pub(crate) bulk_budget: Arc<BulkBudget>,
 }
 
 /// Endpoint-wide byte budgets for requests on bulk streams. Nodes have a separate budget because client requests wait
@@ -325,13 +324,13 @@ pub(crate) struct ServeContext {
 #[derive(Debug)]
 pub(crate) struct BulkBudget {
     nodes: Semaphore,
-    others: Semaphore,
+    clients: Semaphore,
 }
 
 impl Default for BulkBudget {
     fn default() -> Self {
         let budget = || Semaphore::new(limits::BULK_REQUEST_BYTES_MAX);
-        Self { nodes: budget(), others: budget() }
+        Self { nodes: budget(), clients: budget() }
     }
 }
 
@@ -339,7 +338,7 @@ impl BulkBudget {
     fn for_peer(&self, peer: &Identity) -> &Semaphore {
         match peer {
             Identity::Node(_) => &self.nodes,
-            Identity::Client { .. } | Identity::Admin(_) => &self.others,
+            Identity::Client { .. } | Identity::Admin(_) => &self.clients,
         }
     }
 }

@@ -120,11 +120,11 @@ impl<'a> QuicSource<'a> {
     pub(crate) fn build(&self) -> Result<QuicConfig, TlsError> {
         let mut seeds = self.env.rng("net/quic");
         let clock = Arc::new(WallClock(self.env.clone()));
-        let setup = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
+        let setup_error = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
 
         let with_duplex = [DUPLEX, self.alpn].concat();
         let tls = self.material.server(self.provider, clock.clone(), &with_duplex)?;
-        let crypto = QuicServerConfig::try_from(tls).map_err(|error| setup(&error))?;
+        let crypto = QuicServerConfig::try_from(tls).map_err(|error| setup_error(&error))?;
         let mut token_key = [0; 64];
         seeds.fill_bytes(&mut token_key);
         let token_key = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&token_key);
@@ -134,15 +134,15 @@ impl<'a> QuicSource<'a> {
 
         let transport = Arc::new(self.transport(Side::Client)?);
         let ids = initial_ids(seed(&mut seeds));
-        let proposing = |alpn| -> Result<_, TlsError> {
+        let client_config = |alpn| -> Result<_, TlsError> {
             let tls = self.material.client(self.provider, clock.clone(), alpn)?;
-            let crypto = QuicClientConfig::try_from(tls).map_err(|error| setup(&error))?;
+            let crypto = QuicClientConfig::try_from(tls).map_err(|error| setup_error(&error))?;
             let mut client = quinn::ClientConfig::new(Arc::new(crypto));
             client.transport_config(transport.clone()).initial_dst_cid_provider(ids.clone());
             Ok(client)
         };
 
-        let (client, duplex) = (proposing(self.alpn)?, proposing(&with_duplex)?);
+        let (client, duplex) = (client_config(self.alpn)?, client_config(&with_duplex)?);
         Ok(QuicConfig { endpoint: self.endpoint(&mut seeds)?, server, client, duplex })
     }
 
@@ -224,9 +224,9 @@ struct KeyedIdGenerator {
 }
 
 impl KeyedIdGenerator {
-    fn mark(&self, nonce: &[u8]) -> [u8; ID_LEN - ID_NONCE] {
-        let mark = SipHasher13::new_with_key(&self.key).hash(nonce).to_le_bytes();
-        [mark[0], mark[1], mark[2], mark[3]]
+    fn tag(&self, nonce: &[u8]) -> [u8; ID_LEN - ID_NONCE] {
+        let tag = SipHasher13::new_with_key(&self.key).hash(nonce).to_le_bytes();
+        [tag[0], tag[1], tag[2], tag[3]]
     }
 }
 
@@ -234,14 +234,14 @@ impl ConnectionIdGenerator for KeyedIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut id = [0; ID_LEN];
         self.rng.fill_bytes(&mut id[..ID_NONCE]);
-        let mark = self.mark(&id[..ID_NONCE]);
-        id[ID_NONCE..].copy_from_slice(&mark);
+        let tag = self.tag(&id[..ID_NONCE]);
+        id[ID_NONCE..].copy_from_slice(&tag);
         ConnectionId::new(&id)
     }
 
     fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
-        let (nonce, mark) = id.split_at(ID_NONCE.min(id.len()));
-        if mark == self.mark(nonce) { Ok(()) } else { Err(InvalidCid) }
+        let (nonce, tag) = id.split_at(ID_NONCE.min(id.len()));
+        if tag == self.tag(nonce) { Ok(()) } else { Err(InvalidCid) }
     }
 
     fn cid_len(&self) -> usize {

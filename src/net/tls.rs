@@ -22,7 +22,7 @@ use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore,
 use crate::model::types::NodeName;
 use crate::net::chain::ChainLink;
 use crate::net::identity::{Certificate, Identity, IdentityError};
-use crate::net::pem::separated;
+use crate::net::pem::separate_blocks;
 use crate::net::{chain, identity, record_key};
 
 /// The protocol versions that this build supports, newest first. The newest common version is negotiated.
@@ -49,7 +49,7 @@ pub struct PemFile<'a> {
 
 impl PemFile<'_> {
     fn text(&self) -> String {
-        separated(&String::from_utf8_lossy(self.bytes))
+        separate_blocks(&String::from_utf8_lossy(self.bytes))
     }
 }
 
@@ -103,7 +103,7 @@ pub struct TlsMaterial {
     roots: Arc<RootCertStore>,
     certificate: Certificate,
     /// Validity periods of the chain up to the CA.
-    links: Arc<[ChainLink]>,
+    chain_links: Arc<[ChainLink]>,
     /// Seed of the key that signs this node's records.
     record_seed: [u8; 32],
 }
@@ -154,12 +154,12 @@ impl TlsMaterial {
         certificate.not_after_ms = expiries.min().unwrap_or(certificate.not_after_ms);
 
         let authorities = read_certificates(roots)?;
-        let links = chain::read(&certificates, &authorities).into();
+        let chain_links = chain::read(&certificates, &authorities).into();
 
         let der = read_key(key)?;
         let record_seed = record_key::seed(der.secret_der());
-        let file_problem = |error| file_error(key, format!("the key cannot be used: {error}"));
-        let signer = provider.key_provider.load_private_key(der).map_err(file_problem)?;
+        let to_error = |error| file_error(key, format!("the key cannot be used: {error}"));
+        let signer = provider.key_provider.load_private_key(der).map_err(to_error)?;
         let certified = CertifiedKey::new(certificates, signer);
         certified
             .keys_match()
@@ -167,10 +167,10 @@ impl TlsMaterial {
 
         let mut store = RootCertStore::empty();
         for root in authorities {
-            let file_problem = |error| file_error(roots, format!("a root certificate cannot be used: {error}"));
-            store.add(root).map_err(file_problem)?;
+            let to_error = |error| file_error(roots, format!("a root certificate cannot be used: {error}"));
+            store.add(root).map_err(to_error)?;
         }
-        Ok(Self { key: Arc::new(certified), roots: Arc::new(store), certificate, links, record_seed })
+        Ok(Self { key: Arc::new(certified), roots: Arc::new(store), certificate, chain_links, record_seed })
     }
 
     /// Returns this process's identity.
@@ -189,8 +189,8 @@ impl TlsMaterial {
     }
 
     /// Returns the chain up to the CA, leaf first, with validity periods.
-    pub(crate) fn links(&self) -> &Arc<[ChainLink]> {
-        &self.links
+    pub(crate) fn chain_links(&self) -> &Arc<[ChainLink]> {
+        &self.chain_links
     }
 
     /// Returns the certificate's private key.
@@ -224,14 +224,14 @@ impl TlsMaterial {
         time: Arc<dyn TimeProvider>,
         alpn: &[&[u8]],
     ) -> Result<rustls::ServerConfig, TlsError> {
-        let setup = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
+        let setup_error = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider.clone())
             .build()
-            .map_err(|error| setup(&error))?;
+            .map_err(|error| setup_error(&error))?;
 
         let mut config = rustls::ServerConfig::builder_with_details(provider.clone(), time)
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| setup(&error))?
+            .map_err(|error| setup_error(&error))?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(self.key.clone())));
 

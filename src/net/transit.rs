@@ -35,8 +35,8 @@ const TIME_BITS: u32 = 32;
 
 /// Returns the ID for a request that is sent now on a connection started at `started`. The timestamp is at least 1,
 /// because 0 means that the send time is unknown.
-pub(crate) fn request_id(count: u32, started: Instant) -> u64 {
-    (u64::from(wrapping_ms(started.elapsed()).max(1)) << TIME_BITS) | u64::from(count)
+pub(crate) fn request_id(sequence: u32, started: Instant) -> u64 {
+    (u64::from(wrapping_ms(started.elapsed()).max(1)) << TIME_BITS) | u64::from(sequence)
 }
 
 /// Returns whether an exchange was fast enough to rule out a retransmission, which would have added a round trip.
@@ -57,19 +57,19 @@ pub(crate) struct Transit {
     baseline: Mutex<Baseline>,
 }
 
-/// The smallest difference between arrival and send timestamps, in milliseconds, in the current window (`now`) and the
-/// previous window (`before`).
+/// The smallest difference between arrival and send timestamps, in milliseconds, in the current and the previous
+/// window.
 #[derive(Debug)]
 struct Baseline {
     since: Instant,
-    now: i32,
-    before: i32,
+    current: i32,
+    previous: i32,
 }
 
 impl Transit {
     /// Creates the estimator for a connection whose first packet arrived at `started`.
     pub(crate) fn new(started: Instant) -> Self {
-        Self { started, baseline: Mutex::new(Baseline { since: started, now: 0, before: 0 }) }
+        Self { started, baseline: Mutex::new(Baseline { since: started, current: 0, previous: 0 }) }
     }
 
     /// Returns how much longer the request took than the fastest recent request, or zero if its ID has no timestamp.
@@ -87,12 +87,12 @@ impl Transit {
             // Carry over the old baseline, relaxed by the maximum drift. Even after a long silence, it then reveals a
             // stall that drift cannot explain.
             let drift = wrapping_ms((age - WINDOW) / DRIFT).cast_signed();
-            let before = baseline.now.saturating_add(drift);
-            *baseline = Baseline { since: arrived, now: difference, before };
+            let previous = baseline.current.saturating_add(drift);
+            *baseline = Baseline { since: arrived, current: difference, previous };
         }
 
-        baseline.now = baseline.now.min(difference);
-        let delay = difference.saturating_sub(baseline.now.min(baseline.before));
+        baseline.current = baseline.current.min(difference);
+        let delay = difference.saturating_sub(baseline.current.min(baseline.previous));
         Duration::from_millis(delay.unsigned_abs().into())
     }
 }
@@ -107,21 +107,24 @@ mod tests {
         tokio::time::advance(Duration::from_millis(12_345)).await;
         let transit = Transit::new(Instant::now());
         let mut count = 0;
-        let mut takes = async |ms: u64| {
+        let mut delay_after = async |ms: u64| {
             count += 1;
             let id = request_id(count, sender);
             tokio::time::advance(Duration::from_millis(ms)).await;
             transit.delay(id, Instant::now()).as_millis()
         };
-        assert_eq!([takes(50).await, takes(20).await, takes(20).await, takes(320).await], [0, 0, 0, 300]);
+        assert_eq!(
+            [delay_after(50).await, delay_after(20).await, delay_after(20).await, delay_after(320).await],
+            [0, 0, 0, 300]
+        );
         // From here on, the path is slower.
-        assert_eq!(takes(100).await, 80);
+        assert_eq!(delay_after(100).await, 80);
         tokio::time::advance(WINDOW).await;
-        assert_eq!(takes(100).await, 80);
+        assert_eq!(delay_after(100).await, 80);
         tokio::time::advance(WINDOW).await;
-        assert_eq!([takes(100).await, takes(110).await], [0, 10]);
+        assert_eq!([delay_after(100).await, delay_after(110).await], [0, 10]);
         tokio::time::advance(11 * WINDOW).await;
-        assert_eq!([takes(300).await, transit.delay(7, Instant::now()).as_millis()], [0, 0]);
+        assert_eq!([delay_after(300).await, transit.delay(7, Instant::now()).as_millis()], [0, 0]);
     }
 
     #[tokio::test(start_paused = true)]

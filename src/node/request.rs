@@ -38,7 +38,7 @@ pub(crate) struct Caller<'a> {
 
 impl<'a> Caller<'a> {
     pub(super) fn of(incoming: &'a Incoming) -> Self {
-        let Incoming { peer, arrived, late, deadline, body, .. } = incoming;
+        let Incoming { peer, arrived, transit_delay: late, deadline, body, .. } = incoming;
         Self {
             identity: peer.identity(),
             label: peer.label(),

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::net::grants::{Grant, Verbs};
+use crate::net::grants::{Grant, Permissions};
 use crate::net::{Grants, Identity, TlsFiles};
 use crate::node::{Local, Principal};
 use crate::resp::interpreter::interpret;
@@ -176,7 +176,7 @@ fn loopback_identity(server: &Server) -> Option<Identity> {
     match &server.settings.users {
         Some(users) => users.anonymous().cloned(),
         None => {
-            let everything = Grant { namespace: None, verbs: Verbs::ALL, prefix: Vec::new() };
+            let everything = Grant { namespace: None, permissions: Permissions::ALL, prefix: Vec::new() };
             Identity::client(ANONYMOUS_NAME, Grants::new(vec![everything]).ok()?).ok()
         }
     }

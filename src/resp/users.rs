@@ -1,7 +1,7 @@
 //! The users file: names, password hashes and grants for `AUTH`.
 //!
 //! Each line holds a user's name, the SHA-256 of the password in hexadecimal or `nopass`, and grants in the format of
-//! `dynamomini certs client`: `NAMESPACE:VERBS[:PREFIX]`. Clients that give no name are the user `default`. A `#`
+//! `dynamomini certs client`: `NAMESPACE:PERMISSIONS[:PREFIX]`. Clients that give no name are the user `default`. A `#`
 //! starts a comment only at the start of a field.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub enum UsersError {
     #[error("redis.users {0}: {1}")]
     Unreadable(String, std::io::Error),
     /// A line is invalid.
-    #[error("redis.users, line {line}: {problem}; expected NAME SHA256|nopass NAMESPACE:VERBS[:PREFIX]...")]
+    #[error("redis.users, line {line}: {problem}; expected NAME SHA256|nopass NAMESPACE:PERMISSIONS[:PREFIX]...")]
     Line {
         /// The 1-based line number.
         line: usize,

@@ -154,7 +154,8 @@ async fn watch_reports_nodes_that_are_too_old() {
     let result = output(watch).await;
     assert_eq!(result.status.code(), Some(1));
     for node in 0..cluster.size() {
-        let reason = format!("{}: it supports protocol 1, but this request needs 2; upgrade it", cluster.name(node));
+        let reason =
+            format!("{}: the node supports protocol 1, but this request needs 2; upgrade it", cluster.name(node));
         assert!(stderr(&result).contains(&reason), "{}", stderr(&result));
     }
 }

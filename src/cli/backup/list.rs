@@ -8,7 +8,7 @@ use crate::backup::directory::{Backup, list};
 use crate::cli::table::row;
 use crate::cli::{Context, table};
 use crate::common::meter::quantity;
-use crate::net::certs::describe::date;
+use crate::net::certs::describe::format_date;
 
 /// Arguments of `backup list`.
 #[derive(Debug, clap::Args)]
@@ -54,7 +54,7 @@ fn text(backups: &[Backup]) -> String {
         };
         row([
             &backup.number.to_string(),
-            &date(i64::try_from(manifest.metadata.begun_ms / 1_000).unwrap_or(i64::MAX)),
+            &format_date(i64::try_from(manifest.metadata.begun_ms / 1_000).unwrap_or(i64::MAX)),
             &kind,
             &manifest.keys().to_string(),
             &manifest.removed().to_string(),

@@ -114,17 +114,17 @@ async fn read_from(
 fn join(left: Found, right: Found, last_wins: bool) -> Found {
     // A write that was coordinated twice has two dots, which only its request ID links. If one result knows all request
     // IDs of the other, the other's siblings are duplicates or superseded, and are ignored.
-    let knows = |left: &Found, right: &Found| {
+    let has_all_request_ids = |left: &Found, right: &Found| {
         let (left, right) = (&left.context.0.wrote, &right.context.0.wrote);
         !right.is_empty() && right.iter().all(|write| left.contains(write))
     };
     let dots = |found: &Found| found.siblings.iter().map(|sibling| sibling.dot).collect::<Vec<_>>();
-    let (keep_left, keep_right) = match (knows(&left, &right), knows(&right, &left)) {
+    let (keep_left, keep_right) = match (has_all_request_ids(&left, &right), has_all_request_ids(&right, &left)) {
         (true, true) => (dots(&left) <= dots(&right), dots(&left) > dots(&right)),
         (left_knows, right_knows) => (!right_knows, !left_knows),
     };
 
-    let survives = |dot, peer: &Found| dots(peer).contains(&dot) || !peer.context.0.context.covers(dot);
+    let survives = |dot, other: &Found| dots(other).contains(&dot) || !other.context.0.context.covers(dot);
     let from_left = left.siblings.iter().filter(|sibling| keep_left && survives(sibling.dot, &right));
     let mut siblings: Vec<Sibling> = from_left.cloned().collect();
     let from_right = right.siblings.iter().filter(|sibling| keep_right && survives(sibling.dot, &left));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     /// Builds a read result from the siblings' `(node, counter)` dots, further covered dots, and request IDs.
-    fn found(values: &[(u64, u64)], seen: &[(u64, u64)], wrote: &[u64]) -> Found {
+    fn found(values: &[(u64, u64)], seen: &[(u64, u64)], request_ids: &[u64]) -> Found {
         let mut context = Context::new();
         values.iter().chain(seen).for_each(|(node, counter)| context.add(dot(*node, *counter)));
         let sibling = |(node, counter): &(u64, u64)| Sibling {
@@ -164,8 +164,8 @@ mod tests {
             dot: dot(*node, *counter),
             stamp: Stamp(*counter),
         };
-        let wrote = wrote.iter().map(|sequence| RequestId { client: 1, sequence: *sequence }).collect();
-        let context = CausalContext(KeyContext { position: 0, context, wrote });
+        let request_ids = request_ids.iter().map(|sequence| RequestId { client: 1, sequence: *sequence }).collect();
+        let context = CausalContext(KeyContext { position: 0, context, wrote: request_ids });
         Found { siblings: values.iter().map(sibling).collect(), context }
     }
 

@@ -435,7 +435,7 @@ fn client_config_is_validated() {
     assert_eq!(
         problems_of("k2", &text.replace("[\"n1\", 3]", "[\"n1:7400\"]").replace("web.", "n1.")),
         [
-            "D/k2.toml:6: tls.cert: D/n1.crt is the certificate of node n1, not of a client; run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that certificate",
+            "D/k2.toml:6: tls.cert: D/n1.crt is the certificate of node n1, not of a client; run: dynamomini certs client NAME --grant NAMESPACE:PERMISSIONS, and use that certificate",
         ]
     );
 }

@@ -165,7 +165,7 @@ impl Authority {
         }
 
         let root = CertificateDer::from_pem_slice(self.cert_pem.as_bytes()).map_err(|error| {
-            CertsError::refused(format!("failed to parse the CA certificate: {error}"), "restore it from a backup")
+            CertsError::rejected(format!("failed to parse the CA certificate: {error}"), "restore it from a backup")
         })?;
         if !verify::is_signed_by(&der, &root) {
             let fix = "renew it with the CA that issued it, or specify that CA's directory with --dir";
@@ -283,12 +283,12 @@ fn authority_params(name: &str) -> CertificateParams {
     params
 }
 
-/// Sets the validity period, capped at `latest`, and a random serial number.
+/// Sets the validity period, which ends at `not_after_max` at the latest, and a random serial number.
 fn set_validity_and_serial(
     params: &mut CertificateParams,
     env: &Env,
     days: u32,
-    latest: Option<OffsetDateTime>,
+    not_after_max: Option<OffsetDateTime>,
 ) -> Result<(), CertsError> {
     if days == 0 || days > limits::CERTIFICATE_DAYS_MAX {
         let allowed = format!("1 to {} days", limits::CERTIFICATE_DAYS_MAX);
@@ -297,16 +297,16 @@ fn set_validity_and_serial(
 
     let seconds = i64::try_from(env.wall_ms() / 1000).unwrap_or(i64::MAX);
     let now = OffsetDateTime::from_unix_timestamp(seconds)
-        .map_err(|error| CertsError::refused(format!("the clock is out of range: {error}"), "set the clock"))?;
+        .map_err(|error| CertsError::rejected(format!("the clock is out of range: {error}"), "set the clock"))?;
     let end = now + Duration::days(i64::from(days));
 
-    if latest.is_some_and(|latest| latest <= now) {
+    if not_after_max.is_some_and(|not_after_max| not_after_max <= now) {
         let fix = "run `dynamomini certs renew DIR/ca.crt`, and distribute ca.crt to all nodes and clients";
-        return Err(CertsError::refused("the CA certificate has expired", fix));
+        return Err(CertsError::rejected("the CA certificate has expired", fix));
     }
 
     params.not_before = now - CLOCK_SLACK;
-    params.not_after = latest.map_or(end, |latest| latest.min(end));
+    params.not_after = not_after_max.map_or(end, |not_after_max| not_after_max.min(end));
 
     let mut serial = [0u8; 16];
     env.rng("certificate serial").fill_bytes(&mut serial);

@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::net::identity::Identity;
-use crate::net::pem::separated;
+use crate::net::pem::separate_blocks;
 
 /// One block of a PEM file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -98,16 +98,16 @@ pub fn is_authority(der: &[u8]) -> bool {
 }
 
 /// Formats a Unix timestamp as a UTC date and time.
-pub fn date(seconds: i64) -> String {
+pub fn format_date(seconds: i64) -> String {
     let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
-    let moment = OffsetDateTime::from_unix_timestamp(seconds).ok();
-    moment.and_then(|moment| moment.format(format).ok()).unwrap_or_else(|| format!("second {seconds}"))
+    let time = OffsetDateTime::from_unix_timestamp(seconds).ok();
+    time.and_then(|time| time.format(format).ok()).unwrap_or_else(|| format!("second {seconds}"))
 }
 
 /// Describes every block of a PEM text. Returns an empty list if the text has no blocks.
 pub fn describe(pem: &str, now_ms: u64) -> Vec<Described> {
     let mut blocks = Vec::new();
-    for block in Pem::iter_from_buffer(separated(pem).as_bytes()) {
+    for block in Pem::iter_from_buffer(separate_blocks(pem).as_bytes()) {
         blocks.push(match block {
             Ok(block) => describe_block(&block.label, &block.contents, now_ms),
             Err(error) => Described::Unreadable { what: format!("malformed PEM: {error}") },
@@ -135,7 +135,9 @@ fn describe_block(label: &str, der: &[u8], now_ms: u64) -> Described {
             }
             Err(error) => malformed(&error),
         },
-        form if form.ends_with("PRIVATE KEY") => Described::Key { algorithm: form.to_owned(), public_key: None },
+        label_text if label_text.ends_with("PRIVATE KEY") => {
+            Described::Key { algorithm: label_text.to_owned(), public_key: None }
+        }
         other => Described::Unreadable { what: format!("unsupported block type {other}") },
     }
 }
@@ -155,8 +157,8 @@ fn certificate(parsed: &X509Certificate<'_>, der: &[u8], now_ms: u64) -> Describ
         authority: parsed.is_ca(),
         subject: parsed.subject().to_string(),
         issuer: parsed.issuer().to_string(),
-        not_before: date(dates.not_before.timestamp()),
-        not_after: date(dates.not_after.timestamp()),
+        not_before: format_date(dates.not_before.timestamp()),
+        not_after: format_date(dates.not_after.timestamp()),
         days_left: dates.not_after.timestamp().saturating_sub(now).div_euclid(86_400),
         fingerprint: fingerprint(der),
         public_key: fingerprint(parsed.public_key().raw),
@@ -183,7 +185,7 @@ fn read_names(names: &[GeneralName<'_>]) -> Names {
         match name {
             GeneralName::URI(uri) => uris.push(*uri),
             GeneralName::DNSName(name) => result.hosts.push((*name).to_owned()),
-            GeneralName::IPAddress(octets) => result.hosts.push(address(octets)),
+            GeneralName::IPAddress(octets) => result.hosts.push(format_address(octets)),
             other => result.hosts.push(format!("{other:?}")),
         }
     }
@@ -199,7 +201,7 @@ fn read_names(names: &[GeneralName<'_>]) -> Names {
     result
 }
 
-fn address(octets: &[u8]) -> String {
+fn format_address(octets: &[u8]) -> String {
     let v4 = <[u8; 4]>::try_from(octets).map(std::net::IpAddr::from);
     let address = v4.or_else(|_| <[u8; 16]>::try_from(octets).map(std::net::IpAddr::from));
     address.map_or_else(|_| "malformed address".to_owned(), |address| address.to_string())

@@ -34,21 +34,21 @@ pub fn read_private(path: &Path) -> Result<String, FileError> {
     read(path, true)
 }
 
-/// Returns whether a secret's permissions are too broad. `own` is whether the current user owns the file.
+/// Returns whether a secret's permissions are too broad. `is_owner` is whether the current user owns the file.
 ///
 /// Normally only the owner may have access. Group read access is also allowed for secrets provided by the system:
 /// Kubernetes secrets and systemd credentials are owned by root and readable by the service's group, and the service
 /// can change neither. The same applies to a key that root has shared with a service's group, even if root runs the
 /// check.
-fn is_exposed(mode: u32, owner: u32, group: u32, own: bool) -> bool {
-    let provided = owner == 0 && (!own || group != 0 || mode & 0o200 == 0);
-    mode & if provided { 0o037 } else { 0o077 } != 0
+fn is_exposed(mode: u32, owner: u32, group: u32, is_owner: bool) -> bool {
+    let is_system_secret = owner == 0 && (!is_owner || group != 0 || mode & 0o200 == 0);
+    mode & if is_system_secret { 0o037 } else { 0o077 } != 0
 }
 
 fn read(path: &Path, private: bool) -> Result<String, FileError> {
     let path_text = path.display();
     let file_error = |message: String, fix: &str| FileError { message, fix: fix.to_owned(), is_missing: false };
-    let failed = |error: std::io::Error| match error.kind() {
+    let io_error = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::NotFound => {
             let message = format!("file {path_text} does not exist");
             FileError { is_missing: true, ..file_error(message, "correct the path, or create the file") }
@@ -61,20 +61,20 @@ fn read(path: &Path, private: bool) -> Result<String, FileError> {
     };
 
     // Read the mode and the contents from one open handle, so that both belong to the same file.
-    let mut file = std::fs::File::open(path).map_err(failed)?;
-    let metadata = file.metadata().map_err(failed)?;
+    let mut file = std::fs::File::open(path).map_err(io_error)?;
+    let metadata = file.metadata().map_err(io_error)?;
     if !metadata.is_file() {
         return Err(file_error(format!("{path_text} is not a file"), "specify a regular file"));
     }
 
     let mode = metadata.mode() & 0o777;
-    let own = metadata.uid() == rustix::process::geteuid().as_raw();
-    if private && is_exposed(mode, metadata.uid(), metadata.gid(), own) {
+    let is_owner = metadata.uid() == rustix::process::geteuid().as_raw();
+    if private && is_exposed(mode, metadata.uid(), metadata.gid(), is_owner) {
         let message = format!("{path_text} is accessible to users other than its owner (mode {mode:04o})");
         // On a read-only mount not even the owner can run `chmod`, so do not suggest it.
         let is_read_only = rustix::fs::fstatvfs(&file)
             .is_ok_and(|system| system.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY));
-        let fix = if own && mode & 0o200 != 0 && !is_read_only {
+        let fix = if is_owner && mode & 0o200 != 0 && !is_read_only {
             format!("run: chmod 600 {path_text}")
         } else {
             "have its provider restrict it to the owner and group (mode 0440, which is defaultMode for a Kubernetes \
@@ -89,7 +89,7 @@ fn read(path: &Path, private: bool) -> Result<String, FileError> {
     }
 
     let mut text = String::new();
-    file.by_ref().take(limits::PEM_FILE_MAX).read_to_string(&mut text).map_err(failed)?;
+    file.by_ref().take(limits::PEM_FILE_MAX).read_to_string(&mut text).map_err(io_error)?;
     Ok(text)
 }
 

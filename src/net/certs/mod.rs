@@ -44,7 +44,7 @@ pub enum CertsError {
     },
     /// The operation was rejected.
     #[error("{message}; {fix}")]
-    Refused {
+    Rejected {
         /// A description of the problem.
         message: String,
         /// The suggested fix.
@@ -52,7 +52,7 @@ pub enum CertsError {
     },
     /// A client certificate was requested without any grant.
     #[error(
-        "client {0} would have no permissions; add --grant NAMESPACE:VERBS[:PREFIX], such as --grant orders:get+put, or --all for everything"
+        "client {0} would have no permissions; add --grant NAMESPACE:PERMISSIONS[:PREFIX], such as --grant orders:get+put, or --all for everything"
     )]
     NoGrant(String),
     /// A name or number is not valid.
@@ -68,7 +68,7 @@ impl CertsError {
         Self::File { path: path.into(), message: message.into(), fix: fix.into() }
     }
 
-    pub(crate) fn refused(message: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self::Refused { message: message.into(), fix: fix.into() }
+    pub(crate) fn rejected(message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self::Rejected { message: message.into(), fix: fix.into() }
     }
 }

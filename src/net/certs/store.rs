@@ -16,7 +16,7 @@ const PUBLIC: u32 = 0o644;
 /// # Errors
 /// Fails if the file is missing, unreadable or too large.
 pub fn read(path: &Path) -> Result<String, CertsError> {
-    files::read_public(path).map_err(|file_problem| CertsError::refused(file_problem.message, file_problem.fix))
+    files::read_public(path).map_err(|error| CertsError::rejected(error.message, error.fix))
 }
 
 /// Reads a key file.
@@ -24,7 +24,7 @@ pub fn read(path: &Path) -> Result<String, CertsError> {
 /// # Errors
 /// Like `read`, and also fails if the file's permissions are too broad.
 pub fn read_private(path: &Path) -> Result<String, CertsError> {
-    files::read_private(path).map_err(|file_problem| CertsError::refused(file_problem.message, file_problem.fix))
+    files::read_private(path).map_err(|error| CertsError::rejected(error.message, error.fix))
 }
 
 /// Writes a certificate (or request) and its key. Unless `force` is set, neither is written if either exists.
@@ -62,7 +62,7 @@ pub fn write_private(path: &Path, text: &str, force: bool) -> Result<(), CertsEr
     TempFile::write(path, text, PRIVATE)?.persist(force)
 }
 
-fn unwritable(path: &Path, error: &io::Error) -> CertsError {
+fn write_error(path: &Path, error: &io::Error) -> CertsError {
     let fix = match error.kind() {
         ErrorKind::AlreadyExists => return CertsError::Exists(path.to_owned()),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free up disk space, or choose another directory",
@@ -83,19 +83,19 @@ struct TempFile<'a> {
 
 impl<'a> TempFile<'a> {
     fn write(target: &'a Path, text: &str, mode: u32) -> Result<Self, CertsError> {
-        let failed = |error| unwritable(target, &error);
+        let to_error = |error| write_error(target, &error);
         let path = target.with_added_extension(format!("draft-{}", std::process::id()));
-        fs::create_dir_all(parent_dir(target)).map_err(failed)?;
+        fs::create_dir_all(parent_dir(target)).map_err(to_error)?;
 
         // A killed process with the same PID may have left a stale temporary file.
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(to_error(error)),
             _ => {}
         }
 
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path).map_err(failed)?;
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path).map_err(to_error)?;
         let temp = Self { path, target };
-        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
+        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(to_error)?;
         Ok(temp)
     }
 
@@ -104,7 +104,7 @@ impl<'a> TempFile<'a> {
         let installed =
             if force { fs::rename(&self.path, self.target) } else { fs::hard_link(&self.path, self.target) };
         let synced = installed.and_then(|()| fs::File::open(parent_dir(self.target))?.sync_all());
-        synced.map_err(|error| unwritable(self.target, &error))
+        synced.map_err(|error| write_error(self.target, &error))
     }
 }
 
@@ -130,8 +130,8 @@ mod tests {
         let key = dir.path().join("n1.key");
         write_private(&key, "old", false).unwrap();
 
-        let nowhere = key.join("n1.crt");
-        assert!(write_pair((&nowhere, "certificate"), (&key, "new"), true).is_err());
+        let unwritable_path = key.join("n1.crt");
+        assert!(write_pair((&unwritable_path, "certificate"), (&key, "new"), true).is_err());
         assert_eq!(fs::read_to_string(&key).unwrap(), "old");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
     }

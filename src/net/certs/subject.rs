@@ -91,13 +91,13 @@ impl Subject {
                 SanType::IpAddress(address) => hosts.push(Host::Ip(*address)),
                 other => {
                     let message = format!("unsupported type of subject alternative name: {other:?}");
-                    return Err(CertsError::refused(message, "remove it; only URI, DNS and IP names are supported"));
+                    return Err(CertsError::rejected(message, "remove it; only URI, DNS and IP names are supported"));
                 }
             }
         }
 
         let identity = Identity::from_uris(uris).map_err(|error| {
-            CertsError::refused(error.to_string(), "see `dynamomini certs request --help` for the required names")
+            CertsError::rejected(error.to_string(), "see `dynamomini certs request --help` for the required names")
         })?;
         Ok(Self { identity, hosts })
     }
@@ -144,18 +144,19 @@ impl Subject {
     }
 }
 
-/// Parses a grant written as `NAMESPACE:VERBS[:PREFIX]`. Verbs are joined by `+`, and `*` matches every namespace or
-/// verb. The prefix is taken literally, including any colons.
+/// Parses a grant written as `NAMESPACE:PERMISSIONS[:PREFIX]`. Permissions are joined by `+`, and `*` matches every
+/// namespace or permission. The prefix is taken literally, including any colons.
 ///
 /// # Errors
 /// Fails if the text does not have that format.
 pub fn parse_grant(text: &str) -> Result<Grant, Invalid> {
-    let form = || Invalid::new("grant", text, "NAMESPACE:VERBS[:PREFIX], such as orders:get+put:user/ or *:get");
-    let (namespace, rest) = text.split_once(':').ok_or_else(form)?;
-    let (verbs, prefix) = rest.split_once(':').unwrap_or((rest, ""));
+    let malformed =
+        || Invalid::new("grant", text, "NAMESPACE:PERMISSIONS[:PREFIX], such as orders:get+put:user/ or *:get");
+    let (namespace, rest) = text.split_once(':').ok_or_else(malformed)?;
+    let (permissions, prefix) = rest.split_once(':').unwrap_or((rest, ""));
     if prefix.len() > limits::KEY_MAX {
         return Err(Invalid::new("key prefix", prefix, format!("at most {} bytes", limits::KEY_MAX)));
     }
     let namespace = if namespace == "*" { None } else { Some(Namespace::new(namespace)?) };
-    Ok(Grant { namespace, verbs: verbs.parse()?, prefix: prefix.as_bytes().to_vec() })
+    Ok(Grant { namespace, permissions: permissions.parse()?, prefix: prefix.as_bytes().to_vec() })
 }

@@ -32,9 +32,9 @@ fn node(name: &str) -> Subject {
 }
 
 fn describe_one(pem: &str) -> Described {
-    let mut all = describe(pem, now().wall_ms());
-    assert_eq!(all.len(), 1, "{all:?}");
-    all.remove(0)
+    let mut blocks = describe(pem, now().wall_ms());
+    assert_eq!(blocks.len(), 1, "{blocks:?}");
+    blocks.remove(0)
 }
 
 /// Returns a certificate's identity, grants, hosts, days until expiry and public key fingerprint.
@@ -76,7 +76,7 @@ fn client_certificate_requires_grants() {
     assert_eq!(grants, ["dynamomini://grant/orders/get+put/us%20er%2F", "dynamomini://grant/*/scan/"]);
     assert_eq!(
         Subject::client("web", Vec::new()).unwrap_err().to_string(),
-        "client web would have no permissions; add --grant NAMESPACE:VERBS[:PREFIX], such as --grant orders:get+put, or --all for everything"
+        "client web would have no permissions; add --grant NAMESPACE:PERMISSIONS[:PREFIX], such as --grant orders:get+put, or --all for everything"
     );
     for bad in ["orders", "orders:fly", "A:get", ":get", "orders:"] {
         assert!(parse_grant(bad).is_err(), "{bad:?} was accepted");
@@ -154,7 +154,7 @@ fn validity_is_capped_by_ca() {
     let issued = authority().issue(&now(), &node("n1"), 3000).unwrap();
     assert_eq!(parts(&issued.cert_pem).3, 100);
     for days in [0, limits::CERTIFICATE_DAYS_MAX + 1] {
-        assert!(authority().issue(&now(), &node("n1"), days).is_err(), "{days} days were taken");
+        assert!(authority().issue(&now(), &node("n1"), days).is_err(), "{days} days were accepted");
     }
 }
 
@@ -169,8 +169,8 @@ fn signs_certificate_request() {
     assert_eq!(identity.to_string(), "node n7");
     let signed = parts(&cert_pem);
     assert_eq!((signed.0.as_str(), signed.4), ("node n7", public_key));
-    let damaged = requested.csr_pem.replace("MII", "MIJ").replace("MIH", "MIJ");
-    assert!(ca.sign_request(&env, Path::new("n7.csr"), &damaged, 30).is_err(), "a damaged request was signed");
+    let corrupt = requested.csr_pem.replace("MII", "MIJ").replace("MIH", "MIJ");
+    assert!(ca.sign_request(&env, Path::new("n7.csr"), &corrupt, 30).is_err(), "a corrupt request was signed");
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn external_ca_signs_requests() {
 /// Mimics cert-manager, which produces RSA and ECDSA keys in the traditional formats and an empty subject.
 #[test]
 fn reads_traditional_key_formats() {
-    for (kind, form) in [("rsa:2048", "RSA"), ("ec -pkeyopt ec_paramgen_curve:P-384", "EC")] {
+    for (kind, label) in [("rsa:2048", "RSA"), ("ec -pkeyopt ec_paramgen_curve:P-384", "EC")] {
         let dir = tempfile::tempdir().unwrap();
         let request = format!(
             "req -new -newkey {kind} -noenc -keyout made.key -out n1.csr -subj / -addext \
@@ -262,7 +262,7 @@ fn reads_traditional_key_formats() {
         }
         openssl(dir.path(), &split("pkey -traditional -in made.key -out n1.key")).unwrap();
         let key = std::fs::read_to_string(dir.path().join("n1.key")).unwrap();
-        assert!(key.starts_with(&format!("-----BEGIN {form} PRIVATE KEY-----")), "{key}");
+        assert!(key.starts_with(&format!("-----BEGIN {label} PRIVATE KEY-----")), "{key}");
         assert_eq!(problems(dir.path()), []);
     }
 }
@@ -344,7 +344,7 @@ fn concatenated_and_windows_pem_files_parse() {
 
         assert_eq!(problems(dir.path()), []);
         assert_eq!(describe(&text, 0).len(), 3);
-        assert_eq!(crate::net::TlsMaterial::load(&TlsFiles { ca, cert, key }).unwrap().links().len(), 3);
+        assert_eq!(crate::net::TlsMaterial::load(&TlsFiles { ca, cert, key }).unwrap().chain_links().len(), 3);
     }
 }
 

@@ -18,7 +18,7 @@ use crate::net::TlsFiles;
 use crate::net::certs::files::FileError;
 use crate::net::certs::{describe, files};
 use crate::net::identity::{Certificate, Identity};
-use crate::net::pem::separated;
+use crate::net::pem::separate_blocks;
 use crate::net::tls::{PemFile, TlsMaterial, ring_provider};
 
 /// The identity that a certificate is expected to have.
@@ -52,10 +52,7 @@ impl TlsProblem {
     }
 
     fn from_file_error(key: &'static str) -> impl Fn(FileError) -> Self {
-        move |file_problem| Self {
-            transient: file_problem.is_missing,
-            ..Self::new(key, file_problem.message, file_problem.fix)
-        }
+        move |error| Self { transient: error.is_missing, ..Self::new(key, error.message, error.fix) }
     }
 }
 
@@ -68,13 +65,13 @@ pub fn check(tls: &TlsFiles, expected: &ExpectedIdentity, now_ms: u64) -> Vec<Tl
         }
     };
 
-    let ca_text = pem("tls.ca", &tls.ca, files::read_public);
-    let cert_text = pem("tls.cert", &tls.cert, files::read_public);
-    let key_text = pem("tls.key", &tls.key, files::read_private);
+    let ca_text = read_pem("tls.ca", &tls.ca, files::read_public);
+    let cert_text = read_pem("tls.cert", &tls.cert, files::read_public);
+    let key_text = read_pem("tls.key", &tls.key, files::read_private);
 
-    let roots = ca_text.clone().and_then(|text| roots(&tls.ca, &text, now_ms));
-    let chain = cert_text.clone().and_then(|text| chain("tls.cert", &tls.cert, &text));
-    let key = key_text.clone().and_then(|text| key(&tls.key, &text));
+    let roots = ca_text.clone().and_then(|text| parse_roots(&tls.ca, &text, now_ms));
+    let chain = cert_text.clone().and_then(|text| parse_chain("tls.cert", &tls.cert, &text));
+    let key = key_text.clone().and_then(|text| parse_key(&tls.key, &text));
 
     if let Ok(chain) = &chain {
         // A chain expires as soon as any of its certificates does.
@@ -113,17 +110,21 @@ pub fn check(tls: &TlsFiles, expected: &ExpectedIdentity, now_ms: u64) -> Vec<Tl
     problems
 }
 
-fn pem(key: &'static str, path: &Path, read: fn(&Path) -> Result<String, FileError>) -> Result<String, TlsProblem> {
+fn read_pem(
+    key: &'static str,
+    path: &Path,
+    read: fn(&Path) -> Result<String, FileError>,
+) -> Result<String, TlsProblem> {
     let text = read(path).map_err(TlsProblem::from_file_error(key))?;
     if text.trim().is_empty() {
         // Transient: a provisioner may create the file first and fill it once the CA has responded.
         let problem = TlsProblem::new(key, format!("{} is empty", path.display()), "copy or issue it again");
         return Err(TlsProblem { transient: true, ..problem });
     }
-    Ok(separated(&text))
+    Ok(separate_blocks(&text))
 }
 
-fn chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
+fn parse_chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
     let path_text = path.display();
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
@@ -137,7 +138,7 @@ fn chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDe
     }
 }
 
-fn key(path: &Path, text: &str) -> Result<PrivateKeyDer<'static>, TlsProblem> {
+fn parse_key(path: &Path, text: &str) -> Result<PrivateKeyDer<'static>, TlsProblem> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
         // A node starts unattended, so it cannot prompt for a passphrase.
         if text.contains("ENCRYPTED") {
@@ -154,9 +155,9 @@ fn key(path: &Path, text: &str) -> Result<PrivateKeyDer<'static>, TlsProblem> {
     })
 }
 
-fn roots(path: &Path, text: &str, now_ms: u64) -> Result<RootCertStore, TlsProblem> {
+fn parse_roots(path: &Path, text: &str, now_ms: u64) -> Result<RootCertStore, TlsProblem> {
     let mut store = RootCertStore::empty();
-    let certificates = chain("tls.ca", path, text)?;
+    let certificates = parse_chain("tls.ca", path, text)?;
     for root in &certificates {
         if !describe::is_authority(root) {
             let message = format!("{} is not a CA certificate", path.display());
@@ -188,7 +189,7 @@ fn check_dates(key: &'static str, path: &Path, der: &CertificateDer<'_>, now_ms:
 
     let now = i64::try_from(now_ms / 1000).unwrap_or(i64::MAX);
     if now > validity.not_after {
-        let expiry = describe::date(validity.not_after);
+        let expiry = describe::format_date(validity.not_after);
         let problem = if key == "tls.cert" && describe::is_authority(der) {
             let message = format!("an intermediate certificate in {path_text} expired on {expiry}");
             TlsProblem::new(key, message, "replace it with the CA's current intermediate certificate")
@@ -203,7 +204,7 @@ fn check_dates(key: &'static str, path: &Path, der: &CertificateDer<'_>, now_ms:
     }
 
     if now < validity.not_before {
-        let message = format!("{path_text} is not valid before {}", describe::date(validity.not_before));
+        let message = format!("{path_text} is not valid before {}", describe::format_date(validity.not_before));
         let problem = TlsProblem::new(key, message, "check this host's clock, or issue it again");
         return Err(TlsProblem { transient: true, ..problem });
     }
@@ -232,7 +233,7 @@ fn check_identity(path: &Path, der: &CertificateDer<'_>, expected: &ExpectedIden
         (ExpectedIdentity::ClientOrAdmin, Identity::Client { .. } | Identity::Admin(_)) => Ok(()),
         (ExpectedIdentity::ClientOrAdmin, other) => {
             let message = format!("{path_text} is the certificate of {other}, not of a client");
-            let fix = "run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that certificate";
+            let fix = "run: dynamomini certs client NAME --grant NAMESPACE:PERMISSIONS, and use that certificate";
             Err(TlsProblem::new("tls.cert", message, fix))
         }
     }
@@ -274,7 +275,7 @@ fn check_signatures(
 ) -> Result<(), TlsProblem> {
     let leaf = &chain[0];
     let intermediates = &chain[1..];
-    let Some(when) = time_within(chain, now_ms) else { return Ok(()) };
+    let Some(valid_at) = nearest_valid_time(chain, now_ms) else { return Ok(()) };
 
     let to_problem = |error: rustls::Error, usage: &str| match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
@@ -298,9 +299,9 @@ fn check_signatures(
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), ring_provider()).build();
     let verifier =
         verifier.map_err(|error| TlsProblem::new("tls.ca", format!("cannot be used: {error}"), "issue it again"))?;
-    verifier.verify_client_cert(leaf, intermediates, when).map_err(|error| to_problem(error, "client"))?;
+    verifier.verify_client_cert(leaf, intermediates, valid_at).map_err(|error| to_problem(error, "client"))?;
     if *expected != ExpectedIdentity::ClientOrAdmin {
-        verify_server(leaf, intermediates, roots, when).map_err(|error| to_problem(error, "server"))?;
+        verify_server(leaf, intermediates, roots, valid_at).map_err(|error| to_problem(error, "server"))?;
     }
     Ok(())
 }
@@ -309,15 +310,15 @@ fn verify_server(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
-    when: UnixTime,
+    valid_at: UnixTime,
 ) -> Result<(), rustls::Error> {
     let parsed = ParsedCertificate::try_from(leaf)?;
     let algorithms = ring_provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, when, algorithms)
+    verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, valid_at, algorithms)
 }
 
 /// Returns the time closest to now at which all of the certificates are valid, or `None` if there is no such time.
-fn time_within(chain: &[CertificateDer<'_>], now_ms: u64) -> Option<UnixTime> {
+fn nearest_valid_time(chain: &[CertificateDer<'_>], now_ms: u64) -> Option<UnixTime> {
     let dates: Option<Vec<_>> = chain.iter().map(|der| describe::validity(der)).collect();
     let dates = dates?;
     let first = dates.iter().map(|dates| dates.not_before).max()?;
@@ -331,8 +332,8 @@ fn time_within(chain: &[CertificateDer<'_>], now_ms: u64) -> Option<UnixTime> {
 /// usable for client authentication.
 pub(crate) fn is_signed_by(der: &CertificateDer<'_>, root: &CertificateDer<'static>) -> bool {
     let mut roots = RootCertStore::empty();
-    let when = time_within(std::slice::from_ref(der), u64::MAX);
-    let (Ok(()), Some(when)) = (roots.add(root.clone()), when) else { return false };
+    let valid_at = nearest_valid_time(std::slice::from_ref(der), u64::MAX);
+    let (Ok(()), Some(valid_at)) = (roots.add(root.clone()), valid_at) else { return false };
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), ring_provider()).build();
-    verifier.is_ok_and(|verifier| verifier.verify_client_cert(der, &[], when).is_ok())
+    verifier.is_ok_and(|verifier| verifier.verify_client_cert(der, &[], valid_at).is_ok())
 }

@@ -14,8 +14,8 @@ fn cluster(name: &str) -> ClusterName {
     name.parse().unwrap()
 }
 
-fn check(credential: &Credential, by: &TlsMaterial) -> Result<crate::net::VerifiedCredential, CredentialError> {
-    credential.check(&cluster("a"), by, &ring_provider(), NOW_MS)
+fn check(credential: &Credential, verifier: &TlsMaterial) -> Result<crate::net::VerifiedCredential, CredentialError> {
+    credential.verify(&cluster("a"), verifier, &ring_provider(), NOW_MS)
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn signatures_verify_with_credential() {
 fn foreign_credentials_are_rejected() {
     let material = material(NODE);
     let other = RecordSigner::new(&material, &cluster("b")).unwrap();
-    assert!(matches!(check(other.credential(), &material), Err(CredentialError::Unproven(_))));
+    assert!(matches!(check(other.credential(), &material), Err(CredentialError::InvalidProof(_))));
 
     let foreign = Authority::new("somebody else");
     let foreign = load(&foreign.issue(&[NODE]), &foreign.root).unwrap();
@@ -62,11 +62,11 @@ fn corrupt_credential_is_rejected() {
     let material = material(NODE);
     let signer = RecordSigner::new(&material, &cluster("a")).unwrap();
     let encoded = postcard::to_stdvec(signer.credential()).unwrap();
-    for at in (0..encoded.len()).step_by(7) {
+    for offset in (0..encoded.len()).step_by(7) {
         let mut corrupt = encoded.clone();
-        corrupt[at] ^= 0x10;
+        corrupt[offset] ^= 0x10;
         if let Ok(credential) = postcard::from_bytes::<Credential>(&corrupt) {
-            assert!(check(&credential, &material).is_err(), "corruption at {at} was not detected");
+            assert!(check(&credential, &material).is_err(), "corruption at {offset} was not detected");
         }
     }
 }

@@ -9,11 +9,11 @@ use crate::net::counters::HandshakeFailure;
 use crate::net::tls::ALPN;
 
 /// Connects twice with this certificate, and asserts that the server rejects both attempts but logs only one.
-async fn server_refuses(issued: &IssuedCert, kind: HandshakeFailure, reason: &str) {
+async fn assert_server_rejects(issued: &IssuedCert, kind: HandshakeFailure, reason: &str) {
     let (server, address) = echo_server();
     for _ in 0..2 {
         let client = endpoint(load(issued, &authority().root).unwrap());
-        let error = refused(&client, address).await;
+        let error = rejection_message(&client, address).await;
         assert!(error.contains(reason), "{error}");
     }
     until("both were counted", || server.counters().handshakes_failed(kind) == 2).await;
@@ -38,7 +38,7 @@ fn not_yet_valid(uri: &str) -> IssuedCert {
 }
 
 /// Asserts that a client rejects a server with this certificate.
-async fn client_refuses(server: TlsMaterial, expect: Expect, kind: HandshakeFailure, reason: &str) {
+async fn assert_client_rejects(server: TlsMaterial, expect: Expect, kind: HandshakeFailure, reason: &str) {
     let server = endpoint(server);
     server.serve(Echo);
     let client = endpoint(material(CLIENT));
@@ -50,19 +50,23 @@ async fn client_refuses(server: TlsMaterial, expect: Expect, kind: HandshakeFail
 }
 
 #[tokio::test]
-async fn a_client_of_another_authority_is_refused() {
+async fn client_from_another_ca_is_rejected() {
     let other = Authority::new("another cluster").issue(&[CLIENT]);
-    server_refuses(&other, HandshakeFailure::WrongAuthority, "this process's certificate was issued by a different CA")
-        .await;
+    assert_server_rejects(
+        &other,
+        HandshakeFailure::WrongAuthority,
+        "this process's certificate was issued by a different CA",
+    )
+    .await;
 }
 
 #[tokio::test]
-async fn an_expired_client_is_refused() {
-    server_refuses(&expired(CLIENT), HandshakeFailure::Expired, "this process's certificate has expired").await;
+async fn expired_client_is_rejected() {
+    assert_server_rejects(&expired(CLIENT), HandshakeFailure::Expired, "this process's certificate has expired").await;
 }
 
 #[tokio::test]
-async fn a_certificate_without_a_role_is_refused() {
+async fn certificate_without_role_is_rejected() {
     // `TlsMaterial` refuses to load such a certificate, so a plain rustls client presents it.
     let (server, address) = echo_server();
     for _ in 0..2 {
@@ -75,7 +79,7 @@ async fn a_certificate_without_a_role_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_without_a_certificate_is_refused() {
+async fn peer_without_certificate_is_rejected() {
     let (server, address) = echo_server();
     let provider = ring_provider();
     let mut tls = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -91,10 +95,10 @@ async fn a_peer_without_a_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_authority_is_refused() {
+async fn server_from_another_ca_is_rejected() {
     let other = Authority::new("another cluster");
     let server = load(&other.issue(&[NODE]), &authority().root).unwrap();
-    client_refuses(
+    assert_client_rejects(
         server,
         Expect::AnyNode,
         HandshakeFailure::WrongAuthority,
@@ -104,40 +108,40 @@ async fn a_server_of_another_authority_is_refused() {
 }
 
 #[tokio::test]
-async fn an_expired_server_is_refused() {
+async fn expired_server_is_rejected() {
     let server = load(&expired(NODE), &authority().root).unwrap();
-    client_refuses(server, Expect::AnyNode, HandshakeFailure::Expired, "its certificate has expired").await;
+    assert_client_rejects(server, Expect::AnyNode, HandshakeFailure::Expired, "its certificate has expired").await;
 }
 
 #[tokio::test]
 async fn not_yet_valid_certificate_is_explained() {
     let early = "correct the clocks (invalid peer certificate: certificate not valid yet";
-    server_refuses(&not_yet_valid(CLIENT), HandshakeFailure::Expired, early).await;
+    assert_server_rejects(&not_yet_valid(CLIENT), HandshakeFailure::Expired, early).await;
     let server = load(&not_yet_valid(NODE), &authority().root).unwrap();
     let early = "a clock is wrong (invalid peer certificate: certificate not valid yet";
-    client_refuses(server, Expect::AnyNode, HandshakeFailure::Expired, early).await;
+    assert_client_rejects(server, Expect::AnyNode, HandshakeFailure::Expired, early).await;
 }
 
 #[tokio::test]
-async fn a_client_that_poses_as_a_server_is_refused() {
+async fn client_certificate_cannot_serve() {
     let reason = "the certificate belongs to client c, but only nodes may serve";
-    client_refuses(material(CLIENT), Expect::AnyNode, HandshakeFailure::Role, reason).await;
+    assert_client_rejects(material(CLIENT), Expect::AnyNode, HandshakeFailure::Role, reason).await;
     let restricted = authority().issue_with(&[CLIENT], |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     });
     let restricted = load(&restricted, &authority().root).unwrap();
-    client_refuses(restricted, Expect::AnyNode, HandshakeFailure::Role, reason).await;
+    assert_client_rejects(restricted, Expect::AnyNode, HandshakeFailure::Role, reason).await;
 }
 
 #[tokio::test]
-async fn unexpected_node_is_refused() {
+async fn unexpected_node_is_rejected() {
     let expect = Expect::Node("n2".parse().unwrap());
     let reason = "the certificate belongs to node n1, but node n2 was expected";
-    client_refuses(material(NODE), expect, HandshakeFailure::Role, reason).await;
+    assert_client_rejects(material(NODE), expect, HandshakeFailure::Role, reason).await;
 }
 
 #[tokio::test]
-async fn peers_that_share_no_protocol_version_refuse_each_other() {
+async fn no_common_protocol_is_rejected() {
     let (server, address) = echo_server();
     let newer = config(CLIENT, &[b"dynamomini/9"]);
     let endpoint = bind(&newer, false);
@@ -153,7 +157,7 @@ async fn peers_that_share_no_protocol_version_refuse_each_other() {
         let newer = newer.clone();
         async move { newer.accept().await.unwrap().await.map(drop) }
     });
-    let error = refused(&client, newer.local_addr().unwrap()).await;
+    let error = rejection_message(&client, newer.local_addr().unwrap()).await;
     assert!(error.contains("no common protocol version"), "{error}");
     assert_still_serving(address).await;
 }
@@ -164,7 +168,7 @@ fn duplex_uses_newest_protocol() {
 }
 
 #[tokio::test]
-async fn the_newest_shared_protocol_version_is_taken() {
+async fn newest_common_protocol_is_negotiated() {
     let both = config(NODE, &[b"dynamomini/2", b"dynamomini/1"]);
     let server = bind(&both, true);
     let old = config(CLIENT, &[b"dynamomini/1"]);
@@ -181,7 +185,7 @@ async fn the_newest_shared_protocol_version_is_taken() {
 }
 
 #[tokio::test]
-async fn packets_that_are_not_quic_do_no_harm() {
+async fn non_quic_packets_are_ignored() {
     let (_server, address) = echo_server();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for size in [0, 1, 20, 1200, 1472] {

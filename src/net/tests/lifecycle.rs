@@ -30,7 +30,7 @@ async fn until_answered(link: &Link) {
 }
 
 /// Returns the address of a closed port.
-fn dead_address() -> String {
+fn closed_port_address() -> String {
     std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
@@ -48,7 +48,7 @@ fn node(socket: Socket, keys: &EndpointKeys, env: &Env) -> Endpoint {
 async fn concurrent_requests_share_one_connection() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
-    let link = link(&client, vec![dead_address_refused(), address.to_string()]);
+    let link = link(&client, vec![unresolvable_address(), address.to_string()]);
     assert!(matches!(link.state(), LinkState::Idle));
     let requests: JoinSet<_> = (0..50)
         .map(|_| {
@@ -63,14 +63,14 @@ async fn concurrent_requests_share_one_connection() {
 }
 
 /// Returns an address that fails to resolve immediately.
-fn dead_address_refused() -> String {
+fn unresolvable_address() -> String {
     "not a host name:1".to_owned()
 }
 
 #[tokio::test]
 async fn down_link_fails_fast_and_follows_new_address() {
     let client = endpoint(material(CLIENT));
-    let link = link(&client, vec![dead_address()]);
+    let link = link(&client, vec![closed_port_address()]);
     let first = link_request(&link, b"hello").await.unwrap_err();
     assert!(matches!(first, NetError::NotSent { .. }), "{first:?}");
     let LinkState::Down { since, error } = link.state() else { panic!("{:?}", link.state()) };
@@ -206,7 +206,7 @@ async fn handshake_burst_is_accepted() {
     let connections = (0..count).map(connect).collect::<JoinSet<_>>().join_all().await;
     let expected = u64::try_from(count).unwrap();
     until("the server let them in", || server.counters().handshakes_ok.get() == expected).await;
-    assert!(connections.iter().all(|connection| connection.ended().is_none()));
+    assert!(connections.iter().all(|connection| connection.end_error().is_none()));
 }
 
 #[tokio::test]
@@ -229,7 +229,7 @@ async fn pool_shares_and_drops_links() {
     let client = endpoint(material("dynamomini://node/n2"));
     let pool = Pool::new(&client, LinkSettings::default(), &Env::real());
     let name = "n1".parse().unwrap();
-    let link = pool.link(&name, &[dead_address_refused()]);
+    let link = pool.link(&name, &[unresolvable_address()]);
     let moved = pool.link(&name, &[address.to_string()]);
     assert_eq!(link.addresses(), moved.addresses());
     assert_eq!(link_request(&link, b"who").await.unwrap(), "node n2");

@@ -112,7 +112,7 @@ async fn until(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Returns the `Refused` error from connecting, or from the first request if the rejection arrives after the handshake.
-async fn refused(client: &Endpoint, address: SocketAddr) -> String {
+async fn rejection_message(client: &Endpoint, address: SocketAddr) -> String {
     let error = match connect(client, address).await {
         Ok(connection) => round_trip(&connection, b"hello").await.unwrap_err(),
         Err(error) => error,

@@ -79,8 +79,8 @@ async fn a_request_that_arrives_expired_is_not_executed() {
 async fn garbage_on_a_stream_disconnects_its_sender() {
     let (server, address) = echo_server();
     // A request on a compressed stream whose body is not valid LZ4.
-    let unpackable = [&b"\x03"[..], &request(1, 1000, b"\x09\0\0\0abc")].concat();
-    let kinds = [&b"\x09unknown kind of stream"[..], b"\x01\x03\0\0\0abc", b"\x02\x03\0\0\0abc", &unpackable];
+    let invalid_lz4 = [&b"\x03"[..], &request(1, 1000, b"\x09\0\0\0abc")].concat();
+    let kinds = [&b"\x09unknown kind of stream"[..], b"\x01\x03\0\0\0abc", b"\x02\x03\0\0\0abc", &invalid_lz4];
     for garbage in kinds {
         let peer = RawPeer::connect(address).await;
         let _stream = peer.write(garbage).await;

@@ -33,17 +33,17 @@ async fn bodies_of_all_sizes_round_trip() {
 /// A handler that blocks every request until the gate opens.
 #[derive(Clone)]
 struct Gate {
-    held: Arc<AtomicUsize>,
-    limit: Arc<AtomicUsize>,
+    in_flight: Arc<AtomicUsize>,
+    peak: Arc<AtomicUsize>,
     open: watch::Receiver<bool>,
 }
 
 impl Handler for Gate {
     async fn handle(&self, request: Incoming) -> Bytes {
-        let held = self.held.fetch_add(1, Ordering::SeqCst) + 1;
-        self.limit.fetch_max(held, Ordering::SeqCst);
+        let in_flight = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
+        self.peak.fetch_max(in_flight, Ordering::SeqCst);
         self.open.clone().wait_for(|open| *open).await.unwrap();
-        self.held.fetch_sub(1, Ordering::SeqCst);
+        self.in_flight.fetch_sub(1, Ordering::SeqCst);
         request.body
     }
 }
@@ -51,7 +51,7 @@ impl Handler for Gate {
 #[tokio::test]
 async fn server_bounds_requests_in_flight() {
     let (opener, open) = watch::channel(false);
-    let gate = Gate { held: Arc::default(), limit: Arc::default(), open };
+    let gate = Gate { in_flight: Arc::default(), peak: Arc::default(), open };
     let server = endpoint(material(NODE));
     server.serve(gate.clone());
     let client = endpoint(material(CLIENT));
@@ -68,10 +68,10 @@ async fn server_bounds_requests_in_flight() {
     // Each request is charged the fixed per-request cost plus its four-byte body.
     let cost = limits::REQUEST_BYTES_PER_CONNECTION_MAX / limits::REQUESTS_PER_CONNECTION_MAX + 4;
     let limit = limits::REQUEST_BYTES_PER_CONNECTION_MAX / cost;
-    until("the server reaches its limit", || gate.held.load(Ordering::SeqCst) == limit).await;
+    until("the server reaches its limit", || gate.in_flight.load(Ordering::SeqCst) == limit).await;
     opener.send(true).unwrap();
     assert!(requests.join_all().await.into_iter().all(|right| right), "replies were mixed up");
-    assert_eq!(gate.limit.load(Ordering::SeqCst), limit, "the bound on requests did not hold");
+    assert_eq!(gate.peak.load(Ordering::SeqCst), limit, "the bound on requests did not hold");
     assert_eq!(connection.pending(), 0);
 }
 

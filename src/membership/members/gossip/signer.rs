@@ -133,7 +133,7 @@ impl CertificateSigner {
                 continue;
             }
 
-            match credential.check(&self.cluster, &identity.material, &self.provider, self.env.wall_ms()) {
+            match credential.verify(&self.cluster, &identity.material, &self.provider, self.env.wall_ms()) {
                 Ok(verified) => self.insert(verified, Blob::copy(encoded)),
                 Err(error) => {
                     self.rejected.increment();
