@@ -54,7 +54,7 @@ fn main() {
     for (partition, items) in Partitions::new(PARTITIONS).unwrap().iter().zip(pages) {
         forest.begin_scan(partition);
         let window = forest.next_page().unwrap();
-        forest.take_page(&window, items, false);
+        forest.apply_page(&window, items, false);
     }
     report("scan, per record", began, RECORDS);
 

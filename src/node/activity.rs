@@ -25,9 +25,9 @@ pub(crate) struct ActivityHistory(Mutex<HistoryState>);
 struct HistoryState {
     /// The intervals, each with its end time and the number of corrupt records found before it started.
     intervals: VecDeque<(Instant, u64, TrafficInterval)>,
-    /// The totals at the end of the last interval. `at` is that time.
+    /// The totals at the end of the last interval, which ended at `sampled_at`.
     totals: Totals,
-    at: Instant,
+    sampled_at: Instant,
 }
 
 /// The totals since the node started.
@@ -43,7 +43,7 @@ struct Totals {
 }
 
 impl Totals {
-    fn now(meters: &Meters) -> Self {
+    fn read(meters: &Meters) -> Self {
         Self {
             puts: meters.puts.get(),
             gets: meters.gets.get(),
@@ -58,7 +58,7 @@ impl Totals {
 
 impl ActivityHistory {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(HistoryState { intervals: VecDeque::new(), totals: Totals::default(), at: Instant::now() }))
+        Self(Mutex::new(HistoryState { intervals: VecDeque::new(), totals: Totals::default(), sampled_at: Instant::now() }))
     }
 
     fn state(&self) -> MutexGuard<'_, HistoryState> {
@@ -67,10 +67,10 @@ impl ActivityHistory {
 
     pub(super) fn end_interval(&self, meters: &Meters) {
         let now = Instant::now();
-        let totals = Totals::now(meters);
+        let totals = Totals::read(meters);
         let mut state = self.state();
         let before = std::mem::replace(&mut state.totals, totals.clone());
-        let began = std::mem::replace(&mut state.at, now);
+        let began = std::mem::replace(&mut state.sampled_at, now);
 
         let interval = TrafficInterval {
             ago_ms: 0,
@@ -92,11 +92,11 @@ impl ActivityHistory {
     /// Returns all intervals, oldest first.
     pub(crate) fn intervals(&self) -> Vec<TrafficInterval> {
         let state = self.state();
-        let aged = |(at, _, interval): &(Instant, u64, TrafficInterval)| TrafficInterval {
+        let with_age = |(at, _, interval): &(Instant, u64, TrafficInterval)| TrafficInterval {
             ago_ms: millis(at.elapsed()),
             ..interval.clone()
         };
-        state.intervals.iter().map(aged).collect()
+        state.intervals.iter().map(with_age).collect()
     }
 
     /// Returns the number of corrupt records found in the last hour.

@@ -70,7 +70,7 @@ pub(crate) struct Admission {
     waiting: Gauge,
     bytes: Gauge,
     /// The moving average of a request's duration while the node is saturated, in microseconds. Zero if unknown.
-    unit_us: AtomicU64,
+    mean_duration_us: AtomicU64,
     rejected: [Counter; Overload::ALL.len()],
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         if self.admission.work.available_permits() == 0 {
-            self.admission.record_duration(self.started.elapsed());
+            self.admission.duration(self.started.elapsed());
         }
         self.admission.bytes.release(self.bytes);
         self.admission.work.add_permits(self.units);
@@ -100,7 +100,7 @@ impl Admission {
             work: Semaphore::new(limits.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
-            unit_us: AtomicU64::new(0),
+            mean_duration_us: AtomicU64::new(0),
             rejected: Default::default(),
         })
     }
@@ -108,9 +108,9 @@ impl Admission {
     /// Admits a request if there is capacity now. Otherwise records nothing, and the caller falls back to
     /// [`Admission::enter`].
     pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
-        let held = self.bytes.hold_within(self.limits.bytes, bytes)?;
+        let bytes_guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
         let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;
-        Some(self.admitted(permit, held, bytes))
+        Some(self.admitted(permit, bytes_guard, bytes))
     }
 
     /// Waits until a request with `units` of work and a size of `bytes` is admitted.
@@ -124,14 +124,14 @@ impl Admission {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Admitted, ServeError> {
-        let held = self.bytes.hold_within(self.limits.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
+        let bytes_guard = self.bytes.hold_within(self.limits.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
         let units = units.clamp(1, self.limits.work);
         let permits = u32::try_from(units).unwrap_or(u32::MAX);
         if let Ok(permit) = self.work.try_acquire_many(permits) {
-            return Ok(self.admitted(permit, held, bytes));
+            return Ok(self.admitted(permit, bytes_guard, bytes));
         }
 
-        let capacity = self.limits.waiting.max(units * self.may_wait());
+        let capacity = self.limits.waiting.max(units * self.min_queued_requests());
         let _waiting = self.waiting.hold_within(capacity, units).ok_or_else(|| self.reject(Overload::Full))?;
         if Instant::now() + self.expected_wait() > deadline {
             return Err(self.reject(Overload::Late));
@@ -139,21 +139,21 @@ impl Admission {
 
         match timeout_at(deadline, self.work.acquire_many(permits)).await {
             // The semaphore is never closed, so acquiring cannot fail.
-            Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.reject(Overload::Full))?, held, bytes)),
+            Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.reject(Overload::Full))?, bytes_guard, bytes)),
             Err(_) => Err(self.reject(Overload::Expired)),
         }
     }
 
-    /// Returns 1 if queueing is enabled, which lets even the largest request wait in an otherwise empty queue.
-    fn may_wait(&self) -> usize {
+    /// Returns the number of requests that may always be queued, whatever their size: 1, or 0 if queueing is disabled.
+    fn min_queued_requests(&self) -> usize {
         usize::from(self.limits.waiting > 0)
     }
 
     /// Converts the borrowed guards into an owned permit, which can outlive the caller's stack frame.
-    fn admitted(self: &Arc<Self>, permit: SemaphorePermit<'_>, held: GaugeGuard<'_>, bytes: usize) -> Admitted {
+    fn admitted(self: &Arc<Self>, permit: SemaphorePermit<'_>, bytes_guard: GaugeGuard<'_>, bytes: usize) -> Admitted {
         let units = permit.num_permits();
         permit.forget();
-        held.keep();
+        bytes_guard.keep();
         Admitted { admission: self.clone(), units, bytes, started: Instant::now() }
     }
 
@@ -161,17 +161,17 @@ impl Admission {
     fn expected_wait(&self) -> Duration {
         let waiting = self.waiting.get() as u64;
         let work = self.limits.work.max(1) as u64;
-        let unit = self.unit_us.load(Ordering::Relaxed);
-        Duration::from_micros(unit.saturating_mul(waiting) / work + unit)
+        let mean_us = self.mean_duration_us.load(Ordering::Relaxed);
+        Duration::from_micros(mean_us.saturating_mul(waiting) / work + mean_us)
     }
 
     /// Updates the average duration. Concurrent updates may overwrite each other, which is harmless.
-    fn record_duration(&self, record_duration: Duration) {
-        let record_duration = u64::try_from(record_duration.as_micros()).unwrap_or(u64::MAX);
-        let known = self.unit_us.load(Ordering::Relaxed);
+    fn duration(&self, duration: Duration) {
+        let duration = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let average = self.mean_duration_us.load(Ordering::Relaxed);
         let next =
-            if known == 0 { record_duration } else { (known.saturating_mul(15).saturating_add(record_duration)) / 16 };
-        self.unit_us.store(next, Ordering::Relaxed);
+            if average == 0 { duration } else { (average.saturating_mul(15).saturating_add(duration)) / 16 };
+        self.mean_duration_us.store(next, Ordering::Relaxed);
     }
 
     fn reject(&self, reason: Overload) -> ServeError {
@@ -188,7 +188,7 @@ impl Admission {
     }
 
     /// Returns the units of work in progress.
-    pub(crate) fn working(&self) -> usize {
+    pub(crate) fn in_progress(&self) -> usize {
         self.limits.work.saturating_sub(self.work.available_permits())
     }
 
@@ -233,10 +233,10 @@ mod tests {
         let mut second = std::pin::pin!(second);
         assert!(futures_util::poll!(second.as_mut()).is_pending());
         assert!(matches!(third.await, Err(ServeError::Overloaded(_))));
-        assert_eq!((admission.working(), admission.waiting(), admission.rejected(Overload::Full)), (10, 1, 1));
+        assert_eq!((admission.in_progress(), admission.waiting(), admission.rejected(Overload::Full)), (10, 1, 1));
         drop(all);
         drop(second.await.unwrap());
-        assert_eq!((admission.working(), admission.waiting()), (0, 0));
+        assert_eq!((admission.in_progress(), admission.waiting()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]

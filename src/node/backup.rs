@@ -21,8 +21,8 @@ pub(crate) async fn serve(
     let work = async {
         match request {
             BackupRequest::Lineage(offered) => {
-                let known = core.replica.lineage(offered).await;
-                known.map(BackupReply::Lineage).map_err(|error| storage_error(&error))
+                let lineage = core.replica.lineage(offered).await;
+                lineage.map(BackupReply::Lineage).map_err(|error| storage_error(&error))
             }
             BackupRequest::Page(page) => records::page(&core.coordinator, page, scope).await,
             BackupRequest::Read(read) => records::read(&core.coordinator, read, scope).await,

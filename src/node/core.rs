@@ -24,18 +24,18 @@ pub(crate) struct Core {
     /// Coordinates client requests.
     pub(crate) coordinator: Arc<Coordinator>,
     /// Batches the puts that this node coordinates.
-    pub(crate) puts: Arc<PutBatcher>,
+    pub(crate) put_batcher: Arc<PutBatcher>,
     /// Runs hinted handoff, anti-entropy and recovery.
     pub(crate) repairer: Arc<Repairer>,
     /// Runs ownership changes.
     pub(crate) rebalancer: Arc<Rebalancer>,
     pub(crate) timeouts: Timeouts,
     /// Holds client requests during startup.
-    pub(crate) gate: StartupGate,
+    pub(crate) startup_gate: StartupGate,
     /// Admission control for client requests.
-    pub(crate) clients: Arc<Admission>,
+    pub(crate) client_admission: Arc<Admission>,
     /// Admission control for requests from other nodes.
-    pub(crate) nodes: Arc<Admission>,
+    pub(crate) node_admission: Arc<Admission>,
     pub(crate) process: ProcessHost,
     pub(crate) slow_log: SlowLog,
     /// The client activity of the last hour.

@@ -26,7 +26,7 @@ use crate::wire::rpc::{
     WriteMode,
 };
 
-/// An authenticated client of such a listener.
+/// An authenticated client of another protocol's listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
     /// The client's identity and grants.
@@ -140,8 +140,8 @@ impl Local {
         }
     }
 
-    /// Runs a command as a read and a conditional write, which the owners of an older release can decide during a
-    /// rolling upgrade.
+    /// Runs a command as a read followed by a conditional write. This is the fallback during a rolling upgrade, while
+    /// too many owners run a release without consensus.
     async fn execute_on_old_owners(
         &self,
         principal: &Principal,

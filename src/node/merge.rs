@@ -23,8 +23,8 @@ struct PendingMerge {
     is_fallback: bool,
 }
 
-/// Returns the error for a conditional write of a release without consensus.
-pub(crate) fn no_reservations() -> ServeError {
+/// Returns the error for a conditional write whose coordinator runs a release without consensus.
+pub(crate) fn reservations_unsupported() -> ServeError {
     ServeError::Unavailable("this node decides conditional writes by consensus: upgrade the coordinator".to_owned())
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn merge(
     let prepare = |write: ReplicaWrite| {
         let storage_key = coordinator.locator.storage_key_of(write.slot)?;
         if write.reservation.is_some() {
-            return Err(no_reservations());
+            return Err(reservations_unsupported());
         }
         let hints = replica.hint_keys(&storage_key, &write.hints);
         applies.push(Apply { storage_key: storage_key.clone(), record: write.record.0, hints, unsynced: false });
@@ -73,9 +73,10 @@ pub(crate) async fn accept(
     scope: RequestScope<'_>,
 ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
     let _spans = spans(caller.label, proposals.iter().map(|(trace, _)| *trace));
-    // A proposer that skips phase 1 builds on its own record. If its disk is rolled back, this shows what it has lost.
-    let stored = proposals.iter().rev().find(|(_, one)| one.unprepared.is_some() && one.base > Ballot::NONE);
-    if let (Some((_, accept)), Identity::Node(name)) = (stored, caller.identity) {
+    // A proposer that skips phase 1 builds on its own record, so it has stored the base. Remember that write in order
+    // to detect a later rollback of the proposer's disk.
+    let last_unprepared = proposals.iter().rev().find(|(_, proposal)| proposal.unprepared.is_some() && proposal.base > Ballot::NONE);
+    if let (Some((_, accept)), Identity::Node(name)) = (last_unprepared, caller.identity) {
         let key = base.locator.storage_key_of(accept.key.clone())?;
         base.replica.last_seen_writes().record_acknowledged(ClusterHash::node_id(name), &key, accept.base.dot());
     }

@@ -65,29 +65,29 @@ fn node_info(core: &Core) -> Vec<Family> {
         Family::gauge(
             "dynamomini_members",
             "Members of the cluster, including this node.",
-            total(core.view().members().len()),
+            to_u64(core.view().members().len()),
         ),
     ];
 
     let help = "Expiry time of this node's certificate.";
-    let second = u64::try_from(core.peers.endpoint().certificate().not_after_ms / 1_000).unwrap_or(0);
-    families.push(Family::gauge("dynamomini_certificate_expiry_timestamp_seconds", help, second));
+    let timestamp_s = u64::try_from(core.peers.endpoint().certificate().not_after_ms / 1_000).unwrap_or(0);
+    families.push(Family::gauge("dynamomini_certificate_expiry_timestamp_seconds", help, timestamp_s));
 
     let help = "Time by which this node's certificates should be renewed.";
     let chain = core.peers.endpoint().chain();
-    let second = chain.iter().map(|link| renewal_deadline(link.not_before_s, link.not_after_s)).min().unwrap_or(0);
-    let second = u64::try_from(second).unwrap_or(0);
-    families.push(Family::gauge("dynamomini_certificate_renewal_timestamp_seconds", help, second));
+    let timestamp_s = chain.iter().map(|link| renewal_deadline(link.not_before_s, link.not_after_s)).min().unwrap_or(0);
+    let timestamp_s = u64::try_from(timestamp_s).unwrap_or(0);
+    families.push(Family::gauge("dynamomini_certificate_renewal_timestamp_seconds", help, timestamp_s));
     families
 }
 
 /// Returns the number of health findings by kind.
 async fn findings(core: &Arc<Core>) -> Family {
-    let findings = &examine::last_examination(core).await.findings;
+    let findings = &examine::cached_examination(core).await.findings;
     let help = "Findings of `doctor`, by kind.";
     FindingKind::ALL.into_iter().fold(Family::new("dynamomini_findings", help), |family, kind| {
         let count = findings.iter().filter(|finding| finding.kind == kind).count();
-        family.with([("finding", kind.as_str())], Value::Gauge(total(count) as f64))
+        family.with([("finding", kind.as_str())], Value::Gauge(to_u64(count) as f64))
     })
 }
 
@@ -172,14 +172,14 @@ fn memory(report: MemoryReport) -> Vec<Family> {
 /// Returns the metrics for the layout and any ownership change in progress.
 fn layout(core: &Core) -> Vec<Family> {
     let layout_status = status::layout(core);
-    let now = layout_status.change.as_ref().map_or("settled", |change| change.stage.as_str());
+    let current_stage = layout_status.change.as_ref().map_or("settled", |change| change.stage.as_str());
     let help = "1 for the current stage of the ownership change, 0 for the other stages.";
     let stages = std::iter::once("settled").chain(LayoutStage::ALL.map(LayoutStage::as_str));
     let stages = stages.fold(Family::new("dynamomini_layout_stage", help), |family, stage| {
-        family.with([("stage", stage)], Value::Gauge(f64::from(u8::from(stage == now))))
+        family.with([("stage", stage)], Value::Gauge(f64::from(u8::from(stage == current_stage))))
     });
 
-    let left = layout_status.change.map_or(0, |change| change.copies_left);
+    let copies_left = layout_status.change.map_or(0, |change| change.copies_left);
     let help = "Fraction of the time that background work may use.";
     let share = Family::new("dynamomini_background_share", help);
     let share = share.with([], Value::Gauge(f64::from(core.pace.share()) / 1000.0));
@@ -191,7 +191,7 @@ fn layout(core: &Core) -> Vec<Family> {
         Family::gauge(
             "dynamomini_copies_left",
             "Partitions that this node still has to fetch in the ownership change.",
-            left,
+            copies_left,
         ),
     ]
 }
@@ -199,14 +199,14 @@ fn layout(core: &Core) -> Vec<Family> {
 /// Returns the activity of the background jobs.
 fn jobs(env: &Env) -> [Family; 2] {
     let mut running = Family::new("dynamomini_job_working", "1 while a background job is running, 0 while it is idle.");
-    let mut worked =
+    let mut busy_seconds =
         Family::new("dynamomini_job_working_seconds_total", "Time that each background job has spent running.");
     for job in env.jobs() {
         let labels = [("job", job.name)];
         running = running.with(labels, Value::Gauge(f64::from(u8::from(job.is_busy))));
-        worked = worked.with(labels, Value::Counter(job.busy_time.as_secs_f64()));
+        busy_seconds = busy_seconds.with(labels, Value::Counter(job.busy_time.as_secs_f64()));
     }
-    [running, worked]
+    [running, busy_seconds]
 }
 
 /// Returns the lengths and capacities of the queues, and the hint totals.
@@ -222,24 +222,24 @@ fn queues(core: &Core) -> Vec<Family> {
         ("replica_writes", writes, limits::REPLICA_QUEUE_MAX),
         ("replica_reads", reads, limits::REPLICA_QUEUE_MAX),
         ("background", background, limits::BACKGROUND_MAX),
-        ("client_work", core.clients.working(), core.clients.limits().work),
-        ("client_work_waiting", core.clients.waiting(), core.clients.limits().waiting),
-        ("node_work", core.nodes.working(), core.nodes.limits().work),
+        ("client_work", core.client_admission.in_progress(), core.client_admission.limits().work),
+        ("client_work_waiting", core.client_admission.waiting(), core.client_admission.limits().waiting),
+        ("node_work", core.node_admission.in_progress(), core.node_admission.limits().work),
     ];
 
     let mut length = Family::new("dynamomini_queue_length", "Work that is queued or in progress, by queue.");
     let mut capacity = Family::new("dynamomini_queue_capacity", "Capacity of each queue.");
     for (queue, waiting, max) in queues {
-        length = length.with([("queue", queue)], Value::Gauge(total(waiting) as f64));
-        capacity = capacity.with([("queue", queue)], Value::Gauge(total(max) as f64));
+        length = length.with([("queue", queue)], Value::Gauge(to_u64(waiting) as f64));
+        capacity = capacity.with([("queue", queue)], Value::Gauge(to_u64(max) as f64));
     }
 
     let help = "Requests rejected because of overload, by source and reason.";
     let mut shed = Family::new("dynamomini_requests_shed_total", help);
     let mut bytes =
         Family::new("dynamomini_request_bytes", "Bytes of requests that are in progress or queued, by source.");
-    for (from, admission) in [("clients", &core.clients), ("nodes", &core.nodes)] {
-        bytes = bytes.with([("from", from)], Value::Gauge(total(admission.bytes()) as f64));
+    for (from, admission) in [("clients", &core.client_admission), ("nodes", &core.node_admission)] {
+        bytes = bytes.with([("from", from)], Value::Gauge(to_u64(admission.bytes()) as f64));
         for reason in Overload::ALL {
             shed = shed
                 .with([("from", from), ("reason", reason.label())], Value::Counter(admission.rejected(reason) as f64));
@@ -251,7 +251,7 @@ fn queues(core: &Core) -> Vec<Family> {
         capacity,
         shed,
         bytes,
-        Family::gauge("dynamomini_requests_in_flight", "Requests in progress.", total(core.meters.requests_open.get())),
+        Family::gauge("dynamomini_requests_in_flight", "Requests in progress.", to_u64(core.meters.requests_open.get())),
         Family::gauge(
             "dynamomini_hints",
             "Hints that this node stores for other nodes.",
@@ -265,7 +265,7 @@ fn queues(core: &Core) -> Vec<Family> {
         Family::gauge(
             "dynamomini_repeated_write_names",
             "Request IDs stored for deduplication.",
-            total(core.replica.dedup().lock().persisted.len()),
+            to_u64(core.replica.dedup().lock().persisted.len()),
         ),
         Family::gauge("dynamomini_hints_bytes", "Size of the hints that this node stores.", hint_bytes),
         Family::new("dynamomini_hints_oldest_seconds", "Age of the oldest hint on this node, or 0 if there is none.")
@@ -307,7 +307,7 @@ fn peers(base: &Base) -> Vec<Family> {
     let mut pending = Family::new("dynamomini_peer_requests_pending", help);
     for (node, waiting) in base.peers.pending() {
         let name = base.views.name_of(node);
-        pending = pending.with([("peer", name.as_str())], Value::Gauge(total(waiting) as f64));
+        pending = pending.with([("peer", name.as_str())], Value::Gauge(to_u64(waiting) as f64));
     }
 
     [up, rtt, pending].into_iter().filter(|family| !family.samples.is_empty()).collect()
@@ -322,7 +322,7 @@ async fn gossip(gossip: &Gossip) -> Vec<Family> {
     let members = Family::new("dynamomini_gossip_members", "Members by state, as this node sees them.");
     let members = states.into_iter().fold(members, |family, state| {
         let count = report.members.iter().filter(|member| member.state == state).count();
-        family.with([("state", state.as_str())], Value::Gauge(total(count) as f64))
+        family.with([("state", state.as_str())], Value::Gauge(to_u64(count) as f64))
     });
 
     let help = "Gossip events by kind, including rejected forgeries.";
@@ -356,12 +356,12 @@ fn network(peers: &Peers) -> Vec<Family> {
         Family::gauge(
             "dynamomini_connections",
             "Open connections, inbound and outbound.",
-            total(endpoint.open_connections()),
+            to_u64(endpoint.open_connections()),
         ),
         Family::gauge(
             "dynamomini_connections_served",
             "Inbound connections from peers and clients.",
-            total(net.served.get()),
+            to_u64(net.served.get()),
         ),
         failed,
     ];
@@ -384,9 +384,9 @@ fn per_peer(net: &NetCounters) -> impl Iterator<Item = Family> {
 
     for peer in net.census.read() {
         let labels = [("direction", peer.direction.label()), ("peer", peer.peer.as_str())];
-        connections = connections.with(labels, Value::Gauge(total(peer.connections) as f64));
-        lanes = lanes.with(labels, Value::Gauge(total(peer.lanes) as f64));
-        queued = queued.with(labels, Value::Gauge(total(peer.queued_bytes) as f64));
+        connections = connections.with(labels, Value::Gauge(to_u64(peer.connections) as f64));
+        lanes = lanes.with(labels, Value::Gauge(to_u64(peer.lanes) as f64));
+        queued = queued.with(labels, Value::Gauge(to_u64(peer.queued_bytes) as f64));
     }
     [connections, lanes, queued].into_iter().filter(|family| !family.samples.is_empty())
 }
@@ -429,6 +429,6 @@ fn process(usage: &ProcessUsage) -> Vec<Family> {
     ]
 }
 
-fn total(count: usize) -> u64 {
+fn to_u64(count: usize) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }

@@ -227,8 +227,8 @@ impl Node {
         let locator = KeyLocator::new(hash, view.info().partitions);
         let trees = Arc::new(Trees::new(&view, engine.epoch()));
         let peers = Peers::new(&endpoint, &links, id, env);
-        let followed = trees.clone();
-        let views = Arc::new(Views::new(view, peers.clone(), move |next| followed.follow(next)));
+        let view_trees = trees.clone();
+        let views = Arc::new(Views::new(view, peers.clone(), move |next| view_trees.follow(next)));
 
         let (gossip, prepared) = Gossip::prepare(&views, &peers, gossip, env)?;
         if let Some(path) = trees_path.clone() {
@@ -261,14 +261,14 @@ impl Node {
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let core = Arc::new(Core {
-            puts: PutBatcher::new(coordinator.clone()),
+            put_batcher: PutBatcher::new(coordinator.clone()),
             coordinator,
             rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
             repairer,
             base,
-            gate: StartupGate::default(),
-            clients: Admission::new(bounds),
-            nodes: Admission::new(AdmissionLimits::NODES),
+            startup_gate: StartupGate::default(),
+            client_admission: Admission::new(bounds),
+            node_admission: Admission::new(AdmissionLimits::NODES),
             process: oversight,
             slow_log: SlowLog::default(),
             activity: ActivityHistory::new(),
@@ -278,10 +278,10 @@ impl Node {
             watchers: Watchers::default(),
         });
 
-        let opening = core.clone();
-        core.env.spawn("gate", async move { opening.gate.open_when_connected(&opening.base).await });
+        let gate_core = core.clone();
+        core.env.spawn("gate", async move { gate_core.startup_gate.open_when_connected(&gate_core.base).await });
         repair::start(&core.repairer);
-        core.env.job("activity", examine::record(core.clone()));
+        core.env.job("activity", examine::record_activity(core.clone()));
         transfer::start(&core.rebalancer, joining);
         endpoint.serve(Serve(core.clone()));
         gossip::start(core.clone(), &core.gossip, prepared);

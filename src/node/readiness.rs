@@ -26,18 +26,18 @@ pub(crate) fn not_ready_reasons(base: &Base) -> Vec<String> {
         reasons.push("gossip has not started: advertise.gossip does not resolve to an address yet".to_owned());
     }
 
-    reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| unusable(link, base.env.wall_ms())));
+    reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.wall_ms())));
     if let Some(reason) = base.replica.gate().catching_up() {
         reasons.push(format!("the node serves no reads until it has caught up: {reason}"));
     }
 
-    reasons.extend(quorums(base));
+    reasons.extend(quorum_problems(base));
     reasons.truncate(REASONS_MAX);
     reasons
 }
 
 /// Returns the reason why this certificate would make new connections fail, if it would.
-fn unusable(link: &ChainLink, wall_ms: u64) -> Option<String> {
+fn certificate_problem(link: &ChainLink, wall_ms: u64) -> Option<String> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
     let problem = if now_s > link.not_after_s {
         "has expired"
@@ -55,7 +55,7 @@ fn unusable(link: &ChainLink, wall_ms: u64) -> Option<String> {
 }
 
 /// Describes the namespaces in which some of this node's partitions cannot reach a quorum.
-fn quorums(base: &Base) -> Vec<String> {
+fn quorum_problems(base: &Base) -> Vec<String> {
     let view = base.view();
     let disconnected: Vec<NodeId> = view.others().filter(|id| !base.peer(*id).is_connected()).collect();
     if disconnected.is_empty() {
@@ -69,41 +69,41 @@ fn quorums(base: &Base) -> Vec<String> {
     let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
     let disconnected = names.join(", ") + &cause.unwrap_or_default();
 
-    let short = view.namespaces().filter_map(|(name, policy)| {
-        let needed = needed(policy);
-        let (own, short) = count(base, view.ring(view.copies(name)?)?, policy, needed);
-        (short > 0).then(|| {
-            format!("namespace {name}: {short} of this node's {own} partitions lack a quorum of {needed}: not connected to {disconnected}")
+    let problems = view.namespaces().filter_map(|(name, policy)| {
+        let needed = largest_quorum(policy);
+        let (owned, without_quorum) = count_partitions(base, view.ring(view.copies(name)?)?, policy, needed);
+        (without_quorum > 0).then(|| {
+            format!("namespace {name}: {problems} of this node's {owned} partitions lack a quorum of {needed}: not connected to {disconnected}")
         })
     });
-    short.collect()
+    problems.collect()
 }
 
 /// Returns the larger of a namespace's default read and write quorums.
-fn needed(policy: &NamespacePolicy) -> usize {
+fn largest_quorum(policy: &NamespacePolicy) -> usize {
     // A quorum above N was already rejected when the view was built.
-    let level = |level: Consistency| level.needed(policy.n).unwrap_or(policy.n);
-    usize::from(level(policy.r).max(level(policy.w)))
+    let size = |size: Consistency| size.needed(policy.n).unwrap_or(policy.n);
+    usize::from(size(policy.r).max(size(policy.w)))
 }
 
 /// Returns the number of partitions that this node owns, and how many of them cannot reach a quorum.
-fn count(base: &Base, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (usize, usize) {
-    let (mut own, mut short) = (0, 0);
+fn count_partitions(base: &Base, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (usize, usize) {
+    let (mut owned, mut without_quorum) = (0, 0);
     for partition in ring.partitions().iter() {
         let owners = ring.preference_list(partition);
         if !owners.contains(&base.id) {
             continue;
         }
 
-        own += 1;
+        owned += 1;
         let mut reachable = owners.iter().filter(|node| base.peer(**node).is_connected()).count();
         if reachable < needed && policy.sloppy {
             reachable +=
                 ring.fallback_nodes(partition).into_iter().filter(|node| base.peer(*node).is_connected()).count();
         }
-        short += usize::from(reachable < needed);
+        without_quorum += usize::from(reachable < needed);
     }
-    (own, short)
+    (owned, without_quorum)
 }
 
 #[cfg(test)]
@@ -112,10 +112,10 @@ mod tests {
 
     #[test]
     fn certificate_outside_its_validity_is_reported() {
-        let own = ChainLink { subject: "CN=shop".to_owned(), is_leaf: true, not_before_s: 10, not_after_s: 20 };
-        assert_eq!(unusable(&own, 15_000), None);
-        assert!(unusable(&own, 9_000).unwrap().contains("not valid yet"));
-        assert!(unusable(&own, 21_000).unwrap().contains("the node's certificate has expired"));
-        assert!(unusable(&ChainLink { is_leaf: false, ..own }, 21_000).unwrap().contains("CA CN=shop has expired"));
+        let leaf = ChainLink { subject: "CN=shop".to_owned(), is_leaf: true, not_before_s: 10, not_after_s: 20 };
+        assert_eq!(certificate_problem(&leaf, 15_000), None);
+        assert!(certificate_problem(&leaf, 9_000).unwrap().contains("not valid yet"));
+        assert!(certificate_problem(&leaf, 21_000).unwrap().contains("the node's certificate has expired"));
+        assert!(certificate_problem(&ChainLink { is_leaf: false, ..leaf }, 21_000).unwrap().contains("CA CN=shop has expired"));
     }
 }

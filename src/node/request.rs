@@ -55,7 +55,8 @@ impl<'a> Caller<'a> {
         if self.peer.is_some() { ClientKind::Native } else { ClientKind::SingleValue }
     }
 
-    /// Checks whether the client waits for the result of a retry before it reports success.
+    /// Checks whether the client waits for the result of a retry before it reports success. Clients on protocol version
+    /// 1 do not.
     pub(super) fn resolves_duplicates(&self) -> bool {
         self.peer.is_none_or(|peer| peer.protocol() > FIRST_PROTOCOL)
     }

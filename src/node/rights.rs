@@ -25,13 +25,13 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
         Identity::Client { name, grants } => (name, Some(grants)),
     };
 
-    let allow = |permission: Permission, namespace: &Namespace, key: &[u8]| match grants {
+    let require = |permission: Permission, namespace: &Namespace, key: &[u8]| match grants {
         Some(grants) if !grants.allows(permission, namespace, key) => {
             Err(ServeError::Forbidden(grants.denial_message(name, permission, namespace)))
         }
         _ => Ok(()),
     };
-    let allow_scan = |namespace: &Namespace, prefix: &[u8]| match grants {
+    let require_scan = |namespace: &Namespace, prefix: &[u8]| match grants {
         Some(grants) if !grants.allows_scan(namespace, prefix) => {
             Err(ServeError::Forbidden(grants.denial_message(name, Permission::Scan, namespace)))
         }
@@ -42,24 +42,24 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
     if let Some(put) = request.as_write() {
         return put.items.iter().try_for_each(|item| {
             let permission = if item.value.is_some() { Permission::Put } else { Permission::Delete };
-            allow(permission, &put.namespace, &item.key)
+            require(permission, &put.namespace, &item.key)
         });
     }
     match (request.properties().callers, request) {
         (Callers::All, _) => Ok(()),
         (Callers::Granted, Request::Get(get)) => {
-            get.keys.iter().try_for_each(|key| allow(Permission::Get, &get.namespace, key))
+            get.keys.iter().try_for_each(|key| require(Permission::Get, &get.namespace, key))
         }
-        (Callers::Granted, Request::Scan(scan)) => allow_scan(&scan.namespace, &scan.prefix),
-        (Callers::Granted, Request::Changes(changes)) => allow_scan(&changes.namespace, &changes.prefix),
+        (Callers::Granted, Request::Scan(scan)) => require_scan(&scan.namespace, &scan.prefix),
+        (Callers::Granted, Request::Changes(changes)) => require_scan(&changes.namespace, &changes.prefix),
         (Callers::Granted | Callers::Admins, _) if grants.is_none() => Ok(()),
         (Callers::Granted | Callers::Admins, _) => forbidden("an administrator"),
         (Callers::Members, _) => forbidden("a node of the cluster"),
     }
 }
 
-/// Rejects a command from a listener's client that may not read the key. The interpreter checks the grants that depend
-/// on the command's effect, which is why clients cannot submit commands over the network.
+/// Rejects a command from a Redis client that may not read the key. The interpreter checks the grants that depend on
+/// the command's effect, which is why QUIC clients cannot submit commands.
 pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<(), ServeError> {
     match from {
         Identity::Client { name, grants }

@@ -33,7 +33,7 @@ pub(crate) struct Serve(pub(crate) Arc<Core>);
 
 impl Handler for Serve {
     async fn handle(&self, incoming: Incoming) -> Bytes {
-        encoded(&self.answer(Caller::of(&incoming), blob::decode::<Traced>(&incoming.body)).await)
+        encode_reply(&self.answer(Caller::of(&incoming), blob::decode::<Traced>(&incoming.body)).await)
     }
 
     fn dispatch(&self, incoming: Incoming, responder: Responder) {
@@ -44,7 +44,7 @@ impl Handler for Serve {
             (Ok(traced), Some(admitted)) => self.begin(incoming, traced, admitted, responder),
             (decoded, _) => {
                 let serve = self.clone();
-                responder.run(async move { encoded(&serve.answer(Caller::of(&incoming), decoded).await) });
+                responder.run(async move { encode_reply(&serve.answer(Caller::of(&incoming), decoded).await) });
             }
         }
     }
@@ -57,12 +57,12 @@ impl Serve {
         let from = incoming.peer.identity();
         let is_plain = matches!(traced.request, Request::Put(_) | Request::Set(_) | Request::Get(_));
         let is_from_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
-        if !is_plain || !is_from_client || !core.gate.is_open() {
+        if !is_plain || !is_from_client || !core.startup_gate.is_open() {
             return None;
         }
 
         rights::check(core, from, &traced.request).ok()?;
-        core.clients.try_enter(traced.request.properties().cost, incoming.body.len())
+        core.client_admission.try_enter(traced.request.properties().cost, incoming.body.len())
     }
 
     /// Hands a request that [`Serve::admit_now`] admitted to the coordinator, with a callback that sends the response.
@@ -92,7 +92,7 @@ impl Serve {
                 };
                 let respond =
                     move |outcomes: PutOutcomes, stages: &StageTimings| respond(outcomes.map(Reply::Put), stages);
-                coordinate::begin_put(&self.0.puts, put, scope, Box::new(respond));
+                coordinate::begin_put(&self.0.put_batcher, put, scope, Box::new(respond));
             }
             Normalized::Other(Request::Get(get)) => {
                 let respond =
@@ -107,13 +107,13 @@ impl Serve {
     /// Serves a request, or returns an error if it could not be decoded.
     pub(crate) async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
-        let (decoded, explained) = examine::unwrap_explain(caller.identity, decoded);
+        let (decoded, is_explained) = examine::unwrap_explain(caller.identity, decoded);
         let (tracker, scope) = RequestTracker::begin(core, &caller, decoded.as_ref().ok());
-        let explaining = explained.then(|| ExplainGuard::begin(core, scope.trace, caller.arrived));
+        let explain_guard = is_explained.then(|| ExplainGuard::begin(core, scope.trace, caller.arrived));
 
         let reply = match decoded {
             Ok(traced) => {
-                if traced.layout.is_some_and(|theirs| theirs > scope.layout) {
+                if traced.layout.is_some_and(|sender_layout| sender_layout > scope.layout) {
                     core.rebalancer.ownership.notify_newer_layout();
                 }
 
@@ -130,8 +130,8 @@ impl Serve {
 
         let reply = reply.unwrap_or_else(Reply::Error);
         tracker.end(caller.label, &reply, &scope.stages);
-        match explaining {
-            Some(explaining) => explaining.end(reply, &scope.stages),
+        match explain_guard {
+            Some(explain_guard) => explain_guard.end(reply, &scope.stages),
             None => reply,
         }
     }
@@ -139,18 +139,18 @@ impl Serve {
     /// Waits for admission, checks the caller's permissions and serves the request.
     async fn admit(&self, caller: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
-        let about = request.properties();
+        let properties = request.properties();
         let admission = match caller.identity {
-            Identity::Node(_) => &core.nodes,
+            Identity::Node(_) => &core.node_admission,
             Identity::Client { .. } | Identity::Admin(_) => {
-                if matches!(about.kind, RequestKind::Put | RequestKind::Get | RequestKind::Scan) {
-                    core.gate.pass().await;
+                if matches!(properties.kind, RequestKind::Put | RequestKind::Get | RequestKind::Scan) {
+                    core.startup_gate.pass().await;
                 }
-                &core.clients
+                &core.client_admission
             }
         };
 
-        let _admitted = match about.cost {
+        let _admitted = match properties.cost {
             0 => None,
             work => Some(admission.enter(work, caller.bytes, scope.deadline).await?),
         };
@@ -206,7 +206,7 @@ impl Serve {
                 Box::pin(merge::accept(core, caller, proposals, scope)).await.map(Reply::Votes)
             }
             Request::Fence(ballot) => Box::pin(core.replica.fence(ballot)).await.map(Reply::Fenced),
-            Request::Reserve(_) => Err(merge::no_reservations()),
+            Request::Reserve(_) => Err(merge::reservations_unsupported()),
             Request::Release { .. } => Ok(Reply::Done),
             Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
             Request::FetchLivePage(request) => {
@@ -232,8 +232,8 @@ impl Serve {
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::Layout(order) => Box::pin(core.rebalancer.serve(order, scope.deadline)).await.map(Reply::Layout),
-            Request::Checkpoint(now) => {
-                Box::pin(recovery::serve_checkpoint(&core.repairer, from, now)).await.map(Reply::Checkpoint)
+            Request::Checkpoint(checkpoint) => {
+                Box::pin(recovery::serve_checkpoint(&core.repairer, from, checkpoint)).await.map(Reply::Checkpoint)
             }
             Request::Dropped(dropped) => {
                 Box::pin(core.replica.dropped(&core.view(), dropped)).await.map(Reply::Dropped)
@@ -259,7 +259,7 @@ impl Serve {
             resolves_duplicates: caller.resolves_duplicates(),
             client_kind: caller.client_kind(),
         };
-        Box::pin(coordinate::put(&self.0.puts, put, scope)).await.map(Reply::Put)
+        Box::pin(coordinate::put(&self.0.put_batcher, put, scope)).await.map(Reply::Put)
     }
 
     async fn get(
@@ -294,7 +294,7 @@ impl Serve {
         &self,
         storage_keys: Vec<StorageKeyRef>,
         options: FetchOptions,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Reply, ServeError> {
         let core = &self.0;
         if storage_keys.len() > limits::BATCH_KEYS_MAX {
@@ -305,15 +305,15 @@ impl Serve {
             .into_iter()
             .map(|storage_key| core.locator.storage_key_of(storage_key))
             .collect::<Result<Vec<_>, _>>()?;
-        let epoch = core.replica.wait_until_readable(until).await?;
-        let fetched = coordinate::fetch(&core.coordinator, storage_keys, options, until).await;
+        let epoch = core.replica.wait_until_readable(deadline).await?;
+        let fetched = coordinate::fetch(&core.coordinator, storage_keys, options, deadline).await;
         core.replica.check_still_readable(epoch).map(|()| Reply::Fetch(fetched))
     }
 
-    async fn page(&self, page: PageRequest, until: Instant) -> Result<Reply, ServeError> {
+    async fn page(&self, page: PageRequest, deadline: Instant) -> Result<Reply, ServeError> {
         let core = &self.0;
         core.locator.check_partition(page.partition)?;
-        let (items, more) = coordinate::page(&core.coordinator, &page, until).await?;
+        let (items, more) = coordinate::page(&core.coordinator, &page, deadline).await?;
         let items = items.into_iter().map(|(key, record)| (key.into(), record.into())).collect();
         Ok(Reply::FetchPage { items, more })
     }
@@ -335,7 +335,7 @@ impl Serve {
     }
 }
 
-fn encoded(reply: &Reply) -> Bytes {
+fn encode_reply(reply: &Reply) -> Bytes {
     let mut frame = BytesMut::with_capacity(estimated_size(reply));
     encode(reply, &mut frame);
     frame.freeze()

@@ -39,9 +39,9 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         connections: u64::try_from(core.peers.endpoint().open_connections()).unwrap_or(u64::MAX),
         in_flight: core.meters.requests_open.get() as u64,
         not_ready: readiness::not_ready_reasons(core),
-        requests: used(RequestKind::ALL.map(|kind| (kind.label(), core.meters.requests(counted_as(kind)).read()))),
+        requests: non_empty(RequestKind::ALL.map(|kind| (kind.label(), core.meters.requests(counted_as(kind)).read()))),
         gossip: core.gossip.summary().await,
-        storage: used(StorageCall::ALL.map(|call| (call.label(), core.meters.storage(call).read()))),
+        storage: non_empty(StorageCall::ALL.map(|call| (call.label(), core.meters.storage(call).read()))),
         sync: sync::status(&core.repairer),
         hints_for,
         hints_counted,
@@ -66,16 +66,16 @@ pub(crate) fn layout(core: &Core) -> LayoutStatus {
     LayoutStatus { version: view.version(), change, overruled: override_warnings(&view) }
 }
 
-/// Returns the kind whose figures are reported for a kind of request. Scripts may read `reserve`, which counted a
-/// replica's part in conditional writes. Those are `apply` requests now, so `reserve` is a deprecated alias.
+/// Returns the request kind whose latencies are reported under the label of `kind`. `reserve` is a deprecated alias of
+/// `apply`, kept for scripts: it used to count a replica's part in conditional writes.
 fn counted_as(kind: RequestKind) -> RequestKind {
     if kind == RequestKind::Reserve { RequestKind::Apply } else { kind }
 }
 
 /// Returns the distributions that have samples.
-fn used<const N: usize>(distributions: [(&str, Distribution); N]) -> Vec<(String, Distribution)> {
-    let used = distributions.into_iter().filter(|(_, distribution)| distribution.count() > 0);
-    used.map(|(name, distribution)| (name.to_owned(), distribution)).collect()
+fn non_empty<const N: usize>(distributions: [(&str, Distribution); N]) -> Vec<(String, Distribution)> {
+    let non_empty = distributions.into_iter().filter(|(_, distribution)| distribution.count() > 0);
+    non_empty.map(|(name, distribution)| (name.to_owned(), distribution)).collect()
 }
 
 /// Returns the storage health as one word, followed by the reason unless it is `ok`.

@@ -38,18 +38,18 @@ pub(crate) async fn serve(
         TaskOrder::Pause(id) => tasks::set_paused(&core.rebalancer, id, true).await?,
         TaskOrder::Resume(id) => tasks::set_paused(&core.rebalancer, id, false).await?,
     };
-    let own: Vec<Task> = tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).collect();
+    let local_tasks: Vec<Task> = tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).collect();
 
-    let mut report = TasksReport { tasks: own, found, silent: Vec::new() };
+    let mut report = TasksReport { tasks: local_tasks, found, silent: Vec::new() };
     if everywhere {
         let timeout = MEMBER_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-        forward_order(core, order, timeout, &mut report).await;
+        broadcast(core, order, timeout, &mut report).await;
     }
     Ok(report)
 }
 
 /// Sends the same request to all other members, and merges their reports.
-async fn forward_order(base: &Base, order: TaskOrder, timeout: Duration, report: &mut TasksReport) {
+async fn broadcast(base: &Base, order: TaskOrder, timeout: Duration, report: &mut TasksReport) {
     let view = base.view();
     let mut others: BTreeSet<NodeId> = base.peers.linked().into_iter().collect();
     others.extend(view.others());
@@ -57,7 +57,7 @@ async fn forward_order(base: &Base, order: TaskOrder, timeout: Duration, report:
     let query = async |node: NodeId| {
         let request = Request::Tasks(TasksRequest { order: order.clone(), everywhere: false });
         let result = match base.peers.request(node, request, CallOptions::internal(timeout)).await {
-            Ok(Reply::Tasks(theirs)) => Ok(*theirs),
+            Ok(Reply::Tasks(peer_report)) => Ok(*peer_report),
             Ok(other) => Err(unexpected(other)),
             Err(error) => Err(error),
         };
@@ -66,9 +66,9 @@ async fn forward_order(base: &Base, order: TaskOrder, timeout: Duration, report:
 
     for (name, result) in join_all(others.into_iter().map(query)).await {
         match result {
-            Ok(theirs) => {
-                report.found |= theirs.found;
-                report.tasks.extend(theirs.tasks);
+            Ok(peer_report) => {
+                report.found |= peer_report.found;
+                report.tasks.extend(peer_report.tasks);
             }
             Err(error) => report.silent.push((name, error.reason)),
         }

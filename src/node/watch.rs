@@ -69,8 +69,8 @@ impl Watchers {
         slots.last_number += 1;
         let number = slots.last_number;
         let replaced = CancellationToken::new();
-        if let Some((_, before)) = slots.taken.insert(connection, (number, replaced.clone())) {
-            before.cancel();
+        if let Some((_, previous)) = slots.taken.insert(connection, (number, replaced.clone())) {
+            previous.cancel();
         }
         Some(SlotGuard { watchers: self, connection, number, replaced })
     }

@@ -33,7 +33,7 @@ pub(crate) struct Base {
     /// Throttles background work.
     pub(crate) pace: Arc<Pace>,
     pub(crate) meters: Arc<Meters>,
-    /// Age at which it is tried to drop a dead record; `None` keeps them.
+    /// The age at which deleted and expired records become eligible for garbage collection. `None` keeps them forever.
     pub(crate) reap_after: Option<Duration>,
     /// The scope of background jobs and of work that outlives its request: writes to slow replicas, read repair and
     /// hints.

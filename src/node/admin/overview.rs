@@ -16,10 +16,10 @@ pub(crate) fn object(overview: &Overview) -> Value {
     let Overview { cluster, partitions, members, shares, examination, activity } = overview;
     let reports: BTreeMap<&str, &QueryResult> =
         examination.reports.iter().map(|node_report| (node_report.node.as_str(), node_report)).collect();
-    let owned: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
+    let shares_by_node: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
     let member = |member: &MemberStatus| {
         let name = member.name.as_str();
-        self::member(member, reports.get(name).copied(), owned.get(name).copied())
+        self::member(member, reports.get(name).copied(), shares_by_node.get(name).copied())
     };
     json!({
         "cluster": cluster,
@@ -48,24 +48,24 @@ fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Optio
         "partitions": share.map(|share| share.partitions),
         "share": share.map(|share| share.ratio),
     });
-    let checkup_result = node_report.and_then(|node_report| node_report.report.as_ref().ok());
-    if let (Some(checkup), Some(fields)) = (checkup_result, object.as_object_mut()) {
-        fields.extend(checkup_fields(checkup));
+    let health_report = node_report.and_then(|node_report| node_report.report.as_ref().ok());
+    if let (Some(report), Some(fields)) = (health_report, object.as_object_mut()) {
+        fields.extend(report_fields(report));
     }
     object
 }
 
 /// Returns the fields that come from the member's own health report.
-fn checkup_fields(checkup: &NodeReport) -> [(String, Value); 8] {
+fn report_fields(report: &NodeReport) -> [(String, Value); 8] {
     [
-        ("ready", json!(checkup.not_ready.is_empty())),
-        ("uptime_s", json!(checkup.uptime_s)),
-        ("engine", json!(checkup.storage.engine)),
-        ("keys", json!(checkup.storage.keys)),
-        ("bytes", json!(checkup.storage.bytes)),
-        ("disk_free", json!(checkup.disk.map(|disk| disk.free as f64 / disk.total.max(1) as f64))),
-        ("hints", json!(checkup.hints)),
-        ("verified_ms", json!(checkup.repair.verified_ms)),
+        ("ready", json!(report.not_ready.is_empty())),
+        ("uptime_s", json!(report.uptime_s)),
+        ("engine", json!(report.storage.engine)),
+        ("keys", json!(report.storage.keys)),
+        ("bytes", json!(report.storage.bytes)),
+        ("disk_free", json!(report.disk.map(|disk| disk.free as f64 / disk.total.max(1) as f64))),
+        ("hints", json!(report.hints)),
+        ("verified_ms", json!(report.repair.verified_ms)),
     ]
     .map(|(name, value)| (name.to_owned(), value))
 }
@@ -73,10 +73,10 @@ fn checkup_fields(checkup: &NodeReport) -> [(String, Value); 8] {
 /// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.
 fn tasks(reports: &[QueryResult]) -> Vec<Value> {
     let mut merged: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
-    let all =
+    let all_tasks =
         reports.iter().filter_map(|node_report| node_report.report.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
     // Copy tasks are skipped because they show up as the progress of their ownership change.
-    for task in all.filter(|task| task.kind != TaskKind::Copy) {
+    for task in all_tasks.filter(|task| task.kind != TaskKind::Copy) {
         match merged.get_mut(task.id.as_str()) {
             Some((total, nodes)) => {
                 total.done = total.done.saturating_add(task.done);

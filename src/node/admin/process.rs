@@ -45,19 +45,19 @@ fn read() -> Result<ProcessUsage, String> {
         let text = fields.get(field - 3).ok_or("/proc/self/stat has too few fields")?;
         text.parse::<u64>().map_err(|error| format!("field {field} of /proc/self/stat: {error}"))
     };
-    let per_second = rustix::param::clock_ticks_per_second().max(1);
-    let span = |ticks: u64| Duration::from_millis(ticks.saturating_mul(1_000) / per_second);
+    let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
+    let to_duration = |ticks: u64| Duration::from_millis(ticks.saturating_mul(1_000) / ticks_per_second);
     let boot = read_system_value("/proc/stat", "btime").and_then(|seconds| seconds.parse::<u64>().ok());
     let open_files = fs::read_dir("/proc/self/fd").map_err(|error| error.to_string())?.count();
     Ok(ProcessUsage {
         pid: std::process::id(),
-        cpu: span(number(14)?.saturating_add(number(15)?)),
+        cpu: to_duration(number(14)?.saturating_add(number(15)?)),
         resident: number(24)?.saturating_mul(rustix::param::page_size() as u64),
         virtual_bytes: number(23)?,
         open_files: open_files as u64,
         open_files_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         threads: number(20)?,
-        started_s: boot.ok_or("/proc/stat has no btime")?.saturating_add(span(number(22)?).as_secs()),
+        started_s: boot.ok_or("/proc/stat has no btime")?.saturating_add(to_duration(number(22)?).as_secs()),
     })
 }
 

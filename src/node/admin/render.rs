@@ -24,10 +24,10 @@ fn write(name: &str, sample: &Sample, text: &mut String) {
     let label = |(name, value): &(&str, String)| format!("{name}=\"{}\"", escaped(value).replace('"', "\\\""));
     let labels: Vec<String> = sample.labels.iter().map(label).collect();
     let labels = labels.join(",");
-    let mut line = |part: &str, labels: &str, number: &dyn Display| {
+    let mut line = |suffix: &str, labels: &str, number: &dyn Display| {
         *text += &match labels {
-            "" => format!("{name}{part} {number}\n"),
-            labels => format!("{name}{part}{{{labels}}} {number}\n"),
+            "" => format!("{name}{suffix} {number}\n"),
+            labels => format!("{name}{suffix}{{{labels}}} {number}\n"),
         };
     };
     let durations = match &sample.value {
@@ -60,9 +60,9 @@ mod tests {
         let durations = Histogram::default();
         durations.record(Duration::from_micros(40));
         durations.record(Duration::from_secs(60));
-        let took =
+        let family =
             Family::new("took_seconds", "Time.").with([("kind", "a\"b\\\n")], Value::Durations(durations.read()));
-        let text = text(&[Family::counter("done_total", "Done\nso far.", 3), Family::gauge("now", "Now.", 7), took]);
+        let text = text(&[Family::counter("done_total", "Done\nso far.", 3), Family::gauge("now", "Now.", 7), family]);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[..3], ["# HELP done_total Done\\nso far.", "# TYPE done_total counter", "done_total 3"]);
         assert_eq!(lines[3..6], ["# HELP now Now.", "# TYPE now gauge", "now 7"]);

@@ -109,6 +109,6 @@ fn latencies(distributions: &[(String, Distribution)]) -> Map<String, Value> {
 /// Returns the count and latency percentiles of one distribution, in microseconds.
 pub(crate) fn latency(distribution: &Distribution) -> Value {
     let micros = |latency: Duration| u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-    let share = |per_mille| distribution.per_mille(per_mille).map(micros);
-    json!({"count": distribution.count(), "p50_us": share(500), "p99_us": share(990), "p999_us": share(999)})
+    let percentile = |per_mille| distribution.per_mille(per_mille).map(micros);
+    json!({"count": distribution.count(), "p50_us": percentile(500), "p99_us": percentile(990), "p999_us": percentile(999)})
 }

@@ -52,21 +52,21 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
         ("/", _) => response(StatusCode::OK, TEXT, INDEX.to_owned()),
         ("/page.css", _) => page(CSS, include_str!("page/page.css")),
         ("/page.js", _) => page(SCRIPT, include_str!("page/page.js")),
-        ("/health/live", _) => document(StatusCode::OK, &json!({"live": true})),
+        ("/health/live", _) => json_response(StatusCode::OK, &json!({"live": true})),
         ("/health/ready", node) => ready(&node.map_or_else(|| state.startup_status(), Observer::not_ready_reasons)),
         ("/cluster" | "/health" | "/metrics" | "/status" | "/log", None) => {
             response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{}\n", state.startup_status().join(": ")))
         }
         ("/metrics", Some(node)) => response(StatusCode::OK, PROMETHEUS, render::text(&node.metrics().await)),
         ("/cluster", Some(node)) => match node.overview().await {
-            Ok(cluster) => document(StatusCode::OK, &overview::object(&cluster)),
+            Ok(cluster) => json_response(StatusCode::OK, &overview::object(&cluster)),
             Err(reason) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
         },
         ("/health", Some(node)) => {
             let found = &node.examination().await.findings;
-            document(StatusCode::OK, &json!({"healthy": found.is_empty(), "findings": findings(found)}))
+            json_response(StatusCode::OK, &json!({"healthy": found.is_empty(), "findings": findings(found)}))
         }
-        ("/status", Some(node)) => document(StatusCode::OK, &report(&node.status().await)),
+        ("/status", Some(node)) => json_response(StatusCode::OK, &report(&node.status().await)),
         ("/log", Some(node)) => match node.log_filters() {
             Ok(filters) => response(StatusCode::OK, TEXT, format!("{filters}\n")),
             Err(reason) => response(StatusCode::NOT_FOUND, TEXT, format!("{reason}\n")),
@@ -79,16 +79,16 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
 
 fn ready(reasons: &[String]) -> Response<String> {
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    document(status, &json!({"ready": reasons.is_empty(), "reasons": reasons}))
+    json_response(status, &json!({"ready": reasons.is_empty(), "reasons": reasons}))
 }
 
-fn document(status: StatusCode, value: &Value) -> Response<String> {
+fn json_response(status: StatusCode, value: &Value) -> Response<String> {
     response(status, JSON, format!("{value}\n"))
 }
 
 /// Builds the response for one of the web page's files, with security headers.
-fn page(kind: HeaderValue, text: &str) -> Response<String> {
-    let mut response = response(StatusCode::OK, kind, text.to_owned());
+fn page(content_type: HeaderValue, text: &str) -> Response<String> {
+    let mut response = response(StatusCode::OK, content_type, text.to_owned());
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
@@ -101,10 +101,10 @@ fn page(kind: HeaderValue, text: &str) -> Response<String> {
     response
 }
 
-fn response(status: StatusCode, kind: HeaderValue, body: String) -> Response<String> {
+fn response(status: StatusCode, content_type: HeaderValue, body: String) -> Response<String> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
@@ -149,7 +149,7 @@ mod tests {
         assert!(!accepts_html(&accepts("*/*")) && !accepts_html(&HeaderMap::new()));
         let state = AdminState::default();
         let mut files = vec!["/".to_owned()];
-        let mut seen = 0;
+        let mut file_count = 0;
         while let Some(path) = files.pop() {
             let reply = handle(&Method::GET, &path, true, &state).await;
             assert_eq!(reply.status(), 200, "{path}");
@@ -159,9 +159,9 @@ mod tests {
             assert!(!text.contains("innerHTML") && !text.contains("style=") && !text.contains("onclick"), "{path}");
             let named = ["page.css", "page.js"].into_iter().filter(|file| path == "/" && text.contains(file));
             files.extend(named.map(|file| format!("/{file}")));
-            seen += 1;
+            file_count += 1;
         }
-        assert_eq!(seen, 3);
+        assert_eq!(file_count, 3);
     }
 
     #[tokio::test]

@@ -23,7 +23,7 @@ use crate::wire::tasks::Task;
 const INDIRECT_PROBES_MIN: u32 = 3;
 
 /// Builds this node's health report.
-pub(super) async fn checkup(core: &Core) -> NodeReport {
+pub(super) async fn build_report(core: &Core) -> NodeReport {
     let usage = core.process.host.usage();
     let is_active = |task: &Task| !task.state.has_ended();
     let GossipSummary { quic, gossip, others } = core.gossip.peer_summaries().await.unwrap_or_default();
@@ -125,21 +125,21 @@ fn settings(base: &Base) -> Vec<(String, String)> {
 }
 
 /// Returns the peers that have a problem. Without gossip, their state is derived from the connections.
-fn peers(base: &Base, sights: Vec<PeerSummary>) -> Vec<PeerReport> {
+fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
     let view = base.view();
-    let sights: BTreeMap<NodeId, PeerSummary> = sights.into_iter().map(|sight| (sight.node, sight)).collect();
-    let sight = |node: NodeId| {
+    let summaries: BTreeMap<NodeId, PeerSummary> = summaries.into_iter().map(|report_peer| (report_peer.node, report_peer)).collect();
+    let report_peer = |node: NodeId| {
         let unreached = base.peers.disconnection(node);
-        let by_connection = || PeerSummary {
+        let from_connection_state = || PeerSummary {
             node,
             state: if unreached.is_some() { MemberState::Failed } else { MemberState::Alive },
-            since_ms: unreached.as_ref().map_or(0, |unreached| unreached.for_ms),
+            since_ms: unreached.as_ref().map_or(0, |disconnection| disconnection.for_ms),
             detours: 0,
             silent_ms: 0,
         };
 
         let PeerSummary { state, since_ms, detours, silent_ms, .. } =
-            sights.get(&node).cloned().unwrap_or_else(by_connection);
+            summaries.get(&node).cloned().unwrap_or_else(from_connection_state);
         let losses = base.peers.recent_failures(node);
         let is_healthy =
             state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < INDIRECT_PROBES_MIN;
@@ -148,7 +148,7 @@ fn peers(base: &Base, sights: Vec<PeerSummary>) -> Vec<PeerReport> {
     };
 
     // Only members of the layout are reported, because a node that owns no data is not missed.
-    view.others().filter_map(sight).collect()
+    view.others().filter_map(report_peer).collect()
 }
 
 #[cfg(test)]

@@ -36,9 +36,9 @@ pub(crate) async fn examination(core: &Arc<Core>) -> Arc<Examination> {
 
 /// Returns the cached findings, and refreshes them in the background if they are old. A metrics scrape must not wait
 /// for an unresponsive member.
-pub(crate) async fn last_examination(core: &Arc<Core>) -> Arc<Examination> {
-    let Some((at, cached)) = core.reports.examined.last() else { return examination(core).await };
-    if at.elapsed() >= SCRAPE_MAX_AGE {
+pub(crate) async fn cached_examination(core: &Arc<Core>) -> Arc<Examination> {
+    let Some((cached_at, cached)) = core.reports.examined.last() else { return examination(core).await };
+    if cached_at.elapsed() >= SCRAPE_MAX_AGE {
         let task_core = core.clone();
         core.env.spawn("doctor", async move { drop(examination(&task_core).await) });
     }
@@ -56,7 +56,7 @@ async fn examine(core: &Core) -> Examination {
             Ok(_) => Err("sent an unexpected response".to_owned()),
             Err(reason) => Err(reason),
         };
-        let within_ms = millis(began.elapsed()) / 2;
+        let half_rtt_ms = millis(began.elapsed()) / 2;
         // A node of an older release cannot report its tombstones.
         if let Ok(checkup) = &mut result
             && let Ok(ExamineReply::Tombstones(report)) =
@@ -64,11 +64,11 @@ async fn examine(core: &Core) -> Examination {
         {
             checkup.gc = report;
         }
-        QueryResult { node: name, report: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
+        QueryResult { node: name, report: result, at_ms: sent_ms.saturating_add(half_rtt_ms), uncertainty_ms: half_rtt_ms }
     });
 
-    let (mut reports, own) = tokio::join!(join_all(requests), checkup::checkup(core));
-    reports.push(QueryResult { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, report: Ok(own) });
+    let (mut reports, local_report) = tokio::join!(join_all(requests), checkup::build_report(core));
+    reports.push(QueryResult { node: local_report.node.clone(), at_ms: local_report.wall_ms, uncertainty_ms: 0, report: Ok(local_report) });
     reports.sort_by(|one, other| one.node.cmp(&other.node));
     let findings = doctor::examine(&reports);
     Examination { reports, findings }
@@ -109,23 +109,23 @@ async fn collect_activity(core: &Core) -> Activity {
 /// Sums the intervals that cover about the same time. The nodes' intervals have the same length but different start
 /// times.
 fn sum_intervals(histories: Vec<Vec<TrafficInterval>>) -> Vec<TrafficInterval> {
-    let mut parts: BTreeMap<u64, TrafficInterval> = BTreeMap::new();
+    let mut sums: BTreeMap<u64, TrafficInterval> = BTreeMap::new();
     for history in histories {
         let Some(newest) = history.last().map(|interval| interval.ago_ms) else { continue };
         for interval in history {
             let index = newest / INTERVAL_MS + (interval.ago_ms.saturating_sub(newest) + INTERVAL_MS / 2) / INTERVAL_MS;
-            let part = parts.entry(index).or_default();
-            (part.ago_ms, part.length_ms) = (index * INTERVAL_MS, INTERVAL_MS);
+            let sum = sums.entry(index).or_default();
+            (sum.ago_ms, sum.length_ms) = (index * INTERVAL_MS, INTERVAL_MS);
 
-            part.puts = part.puts.saturating_add(interval.puts);
-            part.gets = part.gets.saturating_add(interval.gets);
-            part.scans = part.scans.saturating_add(interval.scans);
-            part.failures = part.failures.saturating_add(interval.failures);
-            part.put.merge(&interval.put);
-            part.get.merge(&interval.get);
+            sum.puts = sum.puts.saturating_add(interval.puts);
+            sum.gets = sum.gets.saturating_add(interval.gets);
+            sum.scans = sum.scans.saturating_add(interval.scans);
+            sum.failures = sum.failures.saturating_add(interval.failures);
+            sum.put.merge(&interval.put);
+            sum.get.merge(&interval.get);
         }
     }
-    parts.into_values().rev().collect()
+    sums.into_values().rev().collect()
 }
 
 #[cfg(test)]
@@ -139,8 +139,8 @@ mod tests {
         // Timers fire a few milliseconds late, by varying amounts.
         let first = vec![interval(60_010, 1), interval(29_990, 2), interval(3, 4)];
         let second = vec![interval(59_000, 10), interval(29_001, 20)];
-        let parts = sum_intervals(vec![first, second, Vec::new()]);
-        let totals: Vec<(u64, u64)> = parts.iter().map(|part| (part.ago_ms, part.puts)).collect();
+        let sums = sum_intervals(vec![first, second, Vec::new()]);
+        let totals: Vec<(u64, u64)> = sums.iter().map(|part| (part.ago_ms, part.puts)).collect();
         assert_eq!(totals, [(60_000, 1), (30_000, 12), (0, 24)]);
     }
 }

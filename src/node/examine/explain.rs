@@ -23,10 +23,10 @@ pub(crate) struct ExplainGuard<'a> {
 /// left wrapped, and is rejected by the permission check.
 pub(crate) fn unwrap_explain<E>(from: &Identity, decoded: Result<Traced, E>) -> (Result<Traced, E>, bool) {
     match decoded {
-        Ok(Traced { request: Request::Examine(ExamineRequest::Explain(work)), trace, layout })
+        Ok(Traced { request: Request::Examine(ExamineRequest::Explain(inner)), trace, layout })
             if matches!(from, Identity::Admin(_)) =>
         {
-            (Ok(Traced { request: work.into(), trace, layout }), true)
+            (Ok(Traced { request: inner.into(), trace, layout }), true)
         }
         other => (other, false),
     }
@@ -43,22 +43,22 @@ impl<'a> ExplainGuard<'a> {
 impl ExplainGuard<'_> {
     /// Wraps the reply together with the recorded calls and stage timings.
     pub(crate) fn end(self, reply: Reply, stages: &StageTimings) -> Reply {
-        let since = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
-        let to_peer_call = |note: RecordedCall| PeerCall {
-            node: self.core.views.name_of(note.node),
-            verb: note.verb.to_owned(),
-            asked_us: since(note.started),
-            answered_us: note.completed.as_ref().map(|(at, _)| since(*at)),
-            error: note.completed.and_then(|(_, error)| error),
+        let since_arrival = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
+        let to_peer_call = |call: RecordedCall| PeerCall {
+            node: self.core.views.name_of(call.node),
+            verb: call.verb.to_owned(),
+            asked_us: since_arrival(call.started),
+            answered_us: call.completed.as_ref().map(|(at, _)| since_arrival(*at)),
+            error: call.completed.and_then(|(_, error)| error),
         };
 
-        let notes = self.core.peers.call_recorder().end(self.trace);
+        let calls = self.core.peers.call_recorder().end(self.trace);
         Reply::Examined(ExamineReply::Explained(Box::new(Explained {
             outcome: reply.into(),
             coordinator: self.core.own_name(),
-            took_us: since(Instant::now()),
+            took_us: since_arrival(Instant::now()),
             stages: stages.to_string(),
-            asked: notes.into_iter().map(to_peer_call).collect(),
+            asked: calls.into_iter().map(to_peer_call).collect(),
         })))
     }
 }

@@ -9,7 +9,7 @@ mod key;
 
 use std::sync::Arc;
 
-pub(crate) use collect::{activity, examination, last_examination};
+pub(crate) use collect::{activity, examination, cached_examination};
 pub(crate) use explain::{ExplainGuard, unwrap_explain};
 
 use crate::node::activity;
@@ -21,20 +21,20 @@ use crate::wire::rpc::{Request, ServeError};
 /// Serves a diagnostic request. The caller must already have authorized it.
 pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<ExamineReply, ServeError> {
     match request {
-        ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(checkup::checkup(core).await))),
+        ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(checkup::build_report(core).await))),
         ExamineRequest::Tombstones => Ok(ExamineReply::Tombstones(gc::status(&core.repairer).into())),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
         // An administrator's request is unwrapped on arrival, so that it is admitted as the request that it wraps.
-        ExamineRequest::Explain(work) => {
-            let verb = Request::from(work).label();
-            Err(ServeError::Invalid(format!("a {verb} request cannot be explained here")))
+        ExamineRequest::Explain(inner) => {
+            let kind = Request::from(inner).label();
+            Err(ServeError::Invalid(format!("a {kind} request cannot be explained here")))
         }
     }
 }
 
 /// Runs the job that records the activity history.
-pub(crate) async fn record(core: Arc<Core>) {
+pub(crate) async fn record_activity(core: Arc<Core>) {
     loop {
         core.env.tick(activity::INTERVAL).await;
         core.activity.end_interval(&core.meters);

@@ -87,10 +87,10 @@ async fn poll_changes(
     request: ChangesRequest,
     scope: RequestScope<'_>,
 ) -> Result<ChangesReply, ServeError> {
-    let until = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
+    let deadline = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
     policy(&coordinator.view(), &request.namespace)?;
-    let epoch = coordinator.replica.wait_until_readable(until).await?;
-    let response = wait_for_changes(coordinator, request, scope, until).await?;
+    let epoch = coordinator.replica.wait_until_readable(deadline).await?;
+    let response = wait_for_changes(coordinator, request, scope, deadline).await?;
     coordinator.replica.check_still_readable(epoch).map(|()| response)
 }
 
@@ -98,7 +98,7 @@ async fn wait_for_changes(
     coordinator: &Arc<Coordinator>,
     request: ChangesRequest,
     scope: RequestScope<'_>,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<ChangesReply, ServeError> {
     let ChangesRequest { namespace: _, prefix: _, known, reading, keys_only } = &request;
     let Some(known) = known else {
@@ -114,8 +114,8 @@ async fn wait_for_changes(
 
     let prefix = record::namespaced_key(&request.namespace, &request.prefix);
     let poll = WatchPoll { coordinator, request: &request, prefix, known, keys_only: *keys_only, scope };
-    if let Some(reading) = reading {
-        return poll.scan(reading.clone()).await;
+    if let Some(record_scan) = reading {
+        return poll.scan(record_scan.clone()).await;
     }
 
     let node_cursor = known.cursor(coordinator.id);
@@ -131,7 +131,7 @@ async fn wait_for_changes(
 
         let more = page.more;
         let (items, node_cursor) = poll.read_journal(page).await?;
-        if !items.is_empty() || Instant::now() >= until {
+        if !items.is_empty() || Instant::now() >= deadline {
             return Ok(ChangesReply { items, onward: Continuation::Told(node_cursor), lacks_deletes: false });
         }
         offset = Some(node_cursor.place);
@@ -140,7 +140,7 @@ async fn wait_for_changes(
         }
         tokio::select! {
             biased;
-            () = sleep_until(until) => {}
+            () = sleep_until(deadline) => {}
             () = changed => sleep(COALESCE_DELAY).await,
         }
     }
@@ -148,8 +148,8 @@ async fn wait_for_changes(
 
 /// Returns this node's current cursor.
 fn current_cursor(base: &Base) -> NodeCursor {
-    let (offset, reach) = base.replica.changes_now();
-    NodeCursor { node: base.id, reach: Some(reach), place: offset, unread: false }
+    let (offset, watermark) = base.replica.changes_now();
+    NodeCursor { node: base.id, reach: Some(watermark), place: offset, unread: false }
 }
 
 /// One watch request that is being served.
@@ -177,17 +177,17 @@ impl WatchPoll<'_> {
     /// Returns the journal entries that are new to the client, and the cursor after them.
     async fn read_journal(&self, page: JournalPage) -> Result<(Items, NodeCursor), ServeError> {
         let mut items = Items::new();
-        let mut seen = BTreeSet::new();
+        let mut visited_keys = BTreeSet::new();
 
         for chunk in page.entries.chunks(CONCURRENCY) {
             if let Some((offset, entry)) = chunk.first()
                 && size(&items) >= limits::SCAN_PAGE_BYTES
             {
-                let reach = entry.before.min(page.reach);
-                return Ok((items, self.node_cursor(reach, *offset)));
+                let watermark = entry.before.min(page.reach);
+                return Ok((items, self.node_cursor(watermark, *offset)));
             }
 
-            let new = chunk.iter().filter(|(_, entry)| seen.insert(&entry.storage_key));
+            let new = chunk.iter().filter(|(_, entry)| visited_keys.insert(&entry.storage_key));
             let source = |replaces| if replaces { ChangeSource::Replaced } else { ChangeSource::Created };
             let storage_keys = new.map(|(_, entry)| (entry.storage_key.clone(), source(entry.replaces)));
             items.extend(self.changed_items(storage_keys.collect()).await?);
@@ -195,8 +195,8 @@ impl WatchPoll<'_> {
         Ok((items, self.node_cursor(page.reach, page.next)))
     }
 
-    fn node_cursor(&self, reach: Watermark, offset: JournalOffset) -> NodeCursor {
-        NodeCursor { node: self.coordinator.id, reach: Some(reach), place: offset, unread: false }
+    fn node_cursor(&self, watermark: Watermark, offset: JournalOffset) -> NodeCursor {
+        NodeCursor { node: self.coordinator.id, reach: Some(watermark), place: offset, unread: false }
     }
 
     /// Tells the client to start a scan. The client records the journal offset before any record is reported, so a
@@ -224,9 +224,9 @@ impl WatchPoll<'_> {
                 // A proposal belongs to no node's sequence of writes. Every owner that accepts it reports it, so it is
                 // known once all nodes have reported well beyond its stamp.
                 let reported = |node: &NodeId| {
-                    let reach = self.known.cursor(*node).and_then(|cursor| cursor.reach);
-                    reach
-                        .is_some_and(|reach| version.stamp.wall_ms().saturating_add(REPLAY_MS) <= reach.stamp.wall_ms())
+                    let watermark = self.known.cursor(*node).and_then(|cursor| cursor.reach);
+                    watermark
+                        .is_some_and(|watermark| version.stamp.wall_ms().saturating_add(REPLAY_MS) <= watermark.stamp.wall_ms())
                 };
                 version.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
             }
@@ -238,21 +238,21 @@ impl WatchPoll<'_> {
     /// Checks whether a scan may skip this record. A version written shortly before this node's last watermark may have
     /// replaced a value that the node reported then, so it is reported again.
     fn can_skip_in_scan(&self, state: &Siblings) -> bool {
-        let last = self
+        let watermark_ms = self
             .known
             .cursor(self.coordinator.id)
             .and_then(|node_cursor| node_cursor.reach)
-            .map_or(0, |reach| reach.stamp.wall_ms());
-        let replay_from = last.saturating_sub(REPLAY_MS).max(self.known.since.wall_ms());
+            .map_or(0, |watermark| watermark.stamp.wall_ms());
+        let replay_from = watermark_ms.saturating_sub(REPLAY_MS).max(self.known.since.wall_ms());
         let latest = state.latest_stamp().unwrap_or_default().wall_ms();
-        self.is_known(state) && (latest < replay_from || latest > last)
+        self.is_known(state) && (latest < replay_from || latest > watermark_ms)
     }
 
     /// Scans the next records, and returns the changed ones with the position to continue from.
-    async fn scan(&self, reading: RecordScan) -> Result<ChangesReply, ServeError> {
+    async fn scan(&self, record_scan: RecordScan) -> Result<ChangesReply, ServeError> {
         let coordinator = self.coordinator;
         let started = Instant::now();
-        let RecordScan { then, mut cursor } = reading;
+        let RecordScan { then, mut cursor } = record_scan;
         let mut items = Items::new();
 
         while cursor.bucket.0 < coordinator.locator.buckets().count() {
@@ -288,8 +288,8 @@ impl WatchPoll<'_> {
 
         coordinator.pace.throttle(&coordinator.meters, started.elapsed()).await;
         let is_done = cursor.bucket.0 >= coordinator.locator.buckets().count();
-        let onward = if is_done { Continuation::Told(then) } else { Continuation::Read(RecordScan { then, cursor }) };
-        Ok(ChangesReply { items, onward, lacks_deletes: self.lacks_deletes() })
+        let continuation = if is_done { Continuation::Told(then) } else { Continuation::Read(RecordScan { then, cursor }) };
+        Ok(ChangesReply { items, onward: continuation, lacks_deletes: self.lacks_deletes() })
     }
 
     /// Checks whether tombstones written since the client's watermark may already have been collected.
@@ -298,12 +298,12 @@ impl WatchPoll<'_> {
             .known
             .cursor(self.coordinator.id)
             .and_then(|node_cursor| node_cursor.reach)
-            .map_or(self.known.since, |reach| reach.stamp);
+            .map_or(self.known.since, |watermark| watermark.stamp);
         let age = self.coordinator.env.wall_ms().saturating_sub(known.wall_ms());
         self.coordinator.reap_after.is_some_and(|after| age >= millis(after))
     }
 
-    /// Returns the current values of those keys that the client has to be told about.
+    /// Returns the current values of the keys that must be reported to the client.
     async fn changed_items(&self, storage_keys: Vec<(StorageKey, ChangeSource)>) -> Result<Items, ServeError> {
         let coordinator = self.coordinator;
         // Register as in flight only here. A watch that is merely waiting holds no records and depends on no layout.

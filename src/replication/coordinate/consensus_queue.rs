@@ -41,7 +41,7 @@ pub(crate) struct Key {
 /// An operation that has no result yet.
 pub(crate) struct Pending {
     pub(super) submission: Submission,
-    /// The moment at which the request had the age that the submission reports.
+    /// The time at which the request's age was `submission.age_ms`.
     pub(super) sent: Instant,
     pub(super) deadline: Instant,
     pub(super) trace: TraceId,
@@ -68,7 +68,7 @@ impl Pending {
     }
 }
 
-/// The queues of one node.
+/// The per-key operation queues of one node.
 pub(crate) struct Queues {
     /// A key has an entry exactly while its proposer runs.
     waiting: Mutex<BTreeMap<StorageKey, VecDeque<Pending>>>,
@@ -127,8 +127,8 @@ impl Queues {
             waiting.remove(&key.location.storage_key);
             return None;
         };
-        let alike = queue.iter().take(limits::ROUND_OPERATIONS_MAX);
-        let count = alike.take_while(|pending| pending.submission.replicas == replicas).count();
+        let candidates = queue.iter().take(limits::ROUND_OPERATIONS_MAX);
+        let count = candidates.take_while(|pending| pending.submission.replicas == replicas).count();
         Some(queue.drain(..count).collect())
     }
 

@@ -27,8 +27,8 @@ async fn send_to_owners(coordinator: Arc<Coordinator>, storage_key: StorageKey) 
     let owners = Owners::of(&view, tree).all();
 
     // Read the record again, to include the writes that have arrived since.
-    let held = coordinator.replica.fetch_for_peer(vec![storage_key.clone()]).await;
-    let Ok(Some(record)) = held.map(|mut records| records.pop().flatten()) else { return };
+    let fetched = coordinator.replica.fetch_for_peer(vec![storage_key.clone()]).await;
+    let Ok(Some(record)) = fetched.map(|mut records| records.pop().flatten()) else { return };
     if !owners.contains(&coordinator.id) || coordinator.replica.verify(&storage_key.key, &record).is_err() {
         return;
     }

@@ -62,11 +62,11 @@ pub(super) struct Fallbacks {
 impl Fallbacks {
     pub(super) fn reachable(&self, base: &Base) -> Vec<NodeId> {
         let Some(copies) = self.copies else { return self.includes_self.then_some(base.id).into_iter().collect() };
-        let all = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
+        let candidates = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);
         let is_available =
             |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).accepts_writes();
-        let others = all.into_iter().filter(is_available);
+        let others = candidates.into_iter().filter(is_available);
         self.includes_self.then_some(base.id).into_iter().chain(others).collect()
     }
 }
@@ -327,12 +327,12 @@ impl OutgoingWrite {
 
     async fn send_alone(&self, peers: &Peers, node: NodeId) -> ReplicaResult {
         // A peer on an old release cannot report missed versions, and only merges the record.
-        let compares = self.replication.settings.replaces && !peers.state(node).uses_first_protocol();
-        let request = if compares { Request::Replace } else { Request::Apply };
+        let reports_missed = self.replication.settings.replaces && !peers.state(node).uses_first_protocol();
+        let request = if reports_missed { Request::Replace } else { Request::Apply };
 
         let outcome = match peers.request(node, request(vec![self.write()]), self.options()).await? {
-            Reply::Replaced(mut outcomes) if compares => outcomes.pop(),
-            Reply::Apply(mut outcomes) if !compares => outcomes.pop().map(|outcome| outcome.map(|()| None)),
+            Reply::Replaced(mut outcomes) if reports_missed => outcomes.pop(),
+            Reply::Apply(mut outcomes) if !reports_missed => outcomes.pop().map(|outcome| outcome.map(|()| None)),
             other => return Err(unexpected(other)),
         };
         Ok(outcome.ok_or_else(empty_response)??)

@@ -85,20 +85,20 @@ impl LocalRead {
         }
 
         let ticket = level.is_confirmed().then(|| coordinator.replica.acceptor().ticket(&location.storage_key));
-        let held = coordinator.replica.read_cached(&location.storage_key)?;
+        let stored = coordinator.replica.read_cached(&location.storage_key)?;
         if ticket
-            .is_some_and(|ticket| !coordinator.replica.confirms(&location.storage_key, ticket, held.value.as_ref()))
+            .is_some_and(|ticket| !coordinator.replica.confirms(&location.storage_key, ticket, stored.value.as_ref()))
         {
             return None;
         }
-        let (digest, state) = match &held.value {
+        let (digest, state) = match &stored.value {
             Some(record) => {
-                let state = decode_one(coordinator.locator.hash(), &location.storage_key.key, record, held.is_checked);
+                let state = decode_one(coordinator.locator.hash(), &location.storage_key.key, record, stored.is_checked);
                 (record::digest(record), state.ok()?)
             }
             None => (None, Siblings::new()),
         };
-        let started_read = StartedRead { candidates, rtt, started, local: held.into() };
+        let started_read = StartedRead { candidates, rtt, started, local: stored.into() };
         Some(Self { conflict: policy.conflict, view, location, level, started_read, digest, state })
     }
 }

@@ -72,8 +72,8 @@ impl PutContext {
         let until = self.mode.until.or_else(|| self.expires_at(&item).map(Some));
         let request = PutRequest {
             items: vec![item],
-            retry: self.head.retry || coordinator.env.wall_ms() > self.settings.cutoff.until_ms,
-            ..self.head.clone()
+            retry: self.header.retry || coordinator.env.wall_ms() > self.settings.cutoff.until_ms,
+            ..self.header.clone()
         };
 
         let build_request = |owner, mut put: PutRequest| {

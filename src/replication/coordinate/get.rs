@@ -164,9 +164,9 @@ pub(super) enum ReadMode {
     Plain,
     /// Repairs the replicas before it returns. Strict reads use this if consensus does not apply.
     Repairing,
-    /// Returns a record that the replicas confirm, and otherwise turns to the key's proposer.
+    /// Returns a record that the replicas confirm, and otherwise falls back to the key's proposer.
     Linearizable,
-    /// Turns to the proposer at once. During an ownership change, both sets of owners must confirm a record.
+    /// Always reads through the proposer. During an ownership change, both sets of owners must confirm a record.
     Joint,
 }
 
@@ -180,9 +180,9 @@ impl ReadLevel {
         position: u64,
         needed: u8,
     ) -> Result<Self, ServeError> {
-        let otherwise = if request.strict { ReadMode::Repairing } else { ReadMode::Plain };
+        let fallback_mode = if request.strict { ReadMode::Repairing } else { ReadMode::Plain };
         if !request.strict && client_kind == ClientKind::Native {
-            return Ok(Self { needed, mode: otherwise });
+            return Ok(Self { needed, mode: fallback_mode });
         }
 
         let policy = policy(view, &request.namespace)?;
@@ -198,7 +198,7 @@ impl ReadLevel {
                 Availability::OldOwners => false,
             };
         let linearizable = if owners.other.is_empty() { ReadMode::Linearizable } else { ReadMode::Joint };
-        Ok(Self { needed, mode: if is_linearizable { linearizable } else { otherwise } })
+        Ok(Self { needed, mode: if is_linearizable { linearizable } else { fallback_mode } })
     }
 
     /// Checks whether replicas must confirm their records.
@@ -217,7 +217,7 @@ pub(crate) struct FetchOptions {
 }
 
 impl FetchOptions {
-    /// The record, whether confirmed or not.
+    /// Requests the full record, without confirmation.
     pub(super) const RECORD: Self = Self { digest_only: false, confirmed: false };
 }
 
@@ -236,18 +236,18 @@ pub(super) async fn read(
 
     let (mut candidates, rtt) = candidates(coordinator, ring, policy, storage_key, level);
     if level.mode == ReadMode::Repairing && level.needed == policy.n {
-        // Sessions rely on this read to prove that no owner has a version.
+        // Client sessions rely on this read to prove that no owner has a version, so fallback nodes must not count.
         candidates.retain(|(_, role)| *role != Role::Fallback);
     }
     coordinator.read_hedge.on_read();
-    let mut fast = QuorumRead::start(coordinator, storage_key, scope, level, rtt, &candidates, false);
+    let mut quorum_read = QuorumRead::start(coordinator, storage_key, scope, level, rtt, &candidates, false);
     if coordinator.read_hedge.is_far(rtt) {
         // If the record comes from this node, it cannot be lost in transit, so the extra replica only needs to send a
         // digest.
         let is_local = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
-        fast.hedge(is_local, fast.started);
+        quorum_read.hedge(is_local, quorum_read.started);
     }
-    finish_read(fast, ring, candidates).await
+    finish_read(quorum_read, ring, candidates).await
 }
 
 /// A read for which this node has supplied the record and the second candidate was asked for its digest.
@@ -269,7 +269,7 @@ pub(super) async fn resume(
     second: impl Future<Output = Result<ReplicaResponse, PeerError>> + Send + 'static,
 ) -> Result<Siblings, ServeError> {
     let (quorum, first_nodes) = GetQuorum::start(level.needed, candidates.iter().copied());
-    let mut fast = QuorumRead {
+    let mut quorum_read = QuorumRead {
         coordinator,
         storage_key,
         scope,
@@ -281,42 +281,42 @@ pub(super) async fn resume(
         records: Vec::new(),
         is_unconfirmed: false,
     };
-    fast.on_response(coordinator.id, Ok(local));
+    quorum_read.on_response(coordinator.id, Ok(local));
 
     if let Some(&node) = first_nodes.get(1) {
         let coordinator = coordinator.clone();
-        fast.pending.push(Box::pin(async move { (node, record_latency(&coordinator, started, second.await)) }));
+        quorum_read.pending.push(Box::pin(async move { (node, record_latency(&coordinator, started, second.await)) }));
     }
-    finish_read(fast, ring, candidates).await
+    finish_read(quorum_read, ring, candidates).await
 }
 
 /// Waits for the responses, and resolves any difference between them.
 async fn finish_read(
-    mut fast: QuorumRead<'_>,
+    mut quorum_read: QuorumRead<'_>,
     ring: &Ring,
     candidates: Vec<(NodeId, Role)>,
 ) -> Result<Siblings, ServeError> {
-    let QuorumRead { coordinator, storage_key, scope, rtt, level, .. } = fast;
+    let QuorumRead { coordinator, storage_key, scope, rtt, level, .. } = quorum_read;
     let owners = || ring.preference_list(coordinator.locator.partition_in(ring, storage_key));
-    let step = fast.decide().await;
-    coordinator.record_stage(scope.stages, Stage::GetQuorum, fast.started);
+    let step = quorum_read.decide().await;
+    coordinator.record_stage(scope.stages, Stage::GetQuorum, quorum_read.started);
     match step {
         GetStep::Agreed => {
-            if let Some(state) = fast.agreed_state() {
-                return if state.is_empty() { fast.unless_only_fallbacks(owners(), state) } else { Ok(state) };
+            if let Some(state) = quorum_read.agreed_state() {
+                return if state.is_empty() { quorum_read.unless_only_fallbacks(owners(), state) } else { Ok(state) };
             }
         }
         GetStep::Differ(_) => coordinator.meters.digest_mismatches.increment(),
         GetStep::GiveUp if level.is_confirmed() => {}
-        GetStep::Wait | GetStep::GiveUp => return Err(fast.error(level.needed)),
+        GetStep::Wait | GetStep::GiveUp => return Err(quorum_read.error(level.needed)),
     }
     if level.is_confirmed() {
-        drop(fast);
+        drop(quorum_read);
         return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
     }
 
     // The replicas differ, or the one with the record failed. Fetch full records, preferring those that have responded.
-    let responded: Vec<NodeId> = fast.quorum.replies().iter().map(|(node, _)| *node).collect();
+    let responded: Vec<NodeId> = quorum_read.quorum.replies().iter().map(|(node, _)| *node).collect();
     let (mut first, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(node, _)| responded.contains(node));
     first.extend(others);
 
@@ -401,9 +401,9 @@ impl From<Fetched> for ReplicaResponse {
 }
 
 impl From<StoredValue> for ReplicaResponse {
-    fn from(held: StoredValue) -> Self {
-        let fetched = held.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
-        Self { fetched, is_checked: held.is_checked }
+    fn from(stored: StoredValue) -> Self {
+        let fetched = stored.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
+        Self { fetched, is_checked: stored.is_checked }
     }
 }
 
@@ -415,9 +415,9 @@ fn next_response(
     pending: &mut Vec<PendingRead>,
 ) -> impl Future<Output = Option<(NodeId, Result<ReplicaResponse, PeerError>)>> {
     poll_fn(|context| {
-        for at in 0..pending.len() {
-            if let Poll::Ready(response) = pending[at].as_mut().poll(context) {
-                drop(pending.remove(at));
+        for index in 0..pending.len() {
+            if let Poll::Ready(response) = pending[index].as_mut().poll(context) {
+                drop(pending.remove(index));
                 return Poll::Ready(Some(response));
             }
         }
@@ -505,8 +505,8 @@ impl<'a> QuorumRead<'a> {
         Ok(state)
     }
 
-    /// Returns the state, unless it is empty and no owner has responded. A fallback node holds only what it took for an
-    /// owner, so it cannot prove that a key is absent.
+    /// Returns the state, unless it is empty and no owner has responded. A fallback node holds only the writes that it
+    /// accepted on behalf of an owner, so it cannot prove that a key is absent.
     fn unless_only_fallbacks(&self, owners: &[NodeId], state: Siblings) -> Result<Siblings, ServeError> {
         if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| owners.contains(node)) {
             return Ok(state);
@@ -609,8 +609,8 @@ impl<'a> QuorumRead<'a> {
     /// Returns the state that all replicas agree on, or `None` if only digests of it were received.
     fn agreed_state(&mut self) -> Option<Siblings> {
         let Some(digest) = self.quorum.replies().first()?.1 else { return Some(Siblings::new()) };
-        let at = self.records.iter().position(|(record_digest, _)| *record_digest == digest)?;
-        Some(self.records.swap_remove(at).1)
+        let index = self.records.iter().position(|(record_digest, _)| *record_digest == digest)?;
+        Some(self.records.swap_remove(index).1)
     }
 
     /// Returns the merge of all received records.
@@ -625,7 +625,7 @@ impl<'a> QuorumRead<'a> {
     fn stale_owners(&self, owners: &[NodeId], state: &Siblings) -> (Bytes, Vec<NodeId>) {
         let merged = record::encode(self.coordinator.locator.hash(), &self.storage_key.key, state);
         let digest = record::digest(&merged);
-        let stale = self.quorum.replies().iter().filter(|(node, held)| *held != digest && owners.contains(node));
+        let stale = self.quorum.replies().iter().filter(|(node, replica_digest)| *replica_digest != digest && owners.contains(node));
         let stale = stale.map(|(node, _)| *node).collect();
         (merged, stale)
     }
@@ -731,10 +731,10 @@ async fn read_local(
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
         let ticket = fetch_options.confirmed.then(|| base.replica.acceptor().ticket(&storage_key));
-        let held = base.replica.fetch_held(vec![storage_key.clone()], Some(options.deadline)).await?;
-        let held = held.into_iter().next().unwrap_or_default();
-        let is_confirmed = ticket.is_none_or(|ticket| base.replica.confirms(&storage_key, ticket, held.value.as_ref()));
-        if is_confirmed { held.into() } else { Fetched::Unconfirmed.into() }
+        let stored = base.replica.fetch_held(vec![storage_key.clone()], Some(options.deadline)).await?;
+        let stored = stored.into_iter().next().unwrap_or_default();
+        let is_confirmed = ticket.is_none_or(|ticket| base.replica.confirms(&storage_key, ticket, stored.value.as_ref()));
+        if is_confirmed { stored.into() } else { Fetched::Unconfirmed.into() }
     };
     base.replica.check_still_readable(epoch).map(|()| response)
 }
@@ -753,15 +753,15 @@ pub(crate) async fn fetch(
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
-    let to_fetched = |(storage_key, held): (&StorageKey, StoredValue)| {
+    let to_fetched = |(storage_key, stored): (&StorageKey, StoredValue)| {
         let ticket = tickets.next();
-        if let Some(record) = held.value.as_ref().filter(|_| !held.is_checked) {
+        if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
             base.replica.verify(&storage_key.key, record)?;
         }
-        if ticket.is_some_and(|ticket| !base.replica.confirms(storage_key, ticket, held.value.as_ref())) {
+        if ticket.is_some_and(|ticket| !base.replica.confirms(storage_key, ticket, stored.value.as_ref())) {
             return Ok(Fetched::Unconfirmed);
         }
-        let Some(record) = held.value else { return Ok(Fetched::Missing) };
+        let Some(record) = stored.value else { return Ok(Fetched::Missing) };
         match record::digest(&record) {
             Some(digest) if digest_only => Ok(Fetched::Digest(digest)),
             _ => Ok(Fetched::Record(Blob(record))),

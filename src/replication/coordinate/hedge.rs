@@ -15,7 +15,7 @@ const MIN_DELAY_DIVISOR: u32 = 5;
 /// A response may exceed the round-trip time by the round-trip time divided by this.
 const RTT_MARGIN_DIVISOR: u32 = 4;
 /// One hedge per ten reads, with a burst of 50.
-const RULE: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };
+const HEDGE_BUDGET: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };
 
 /// The hedging policy for reads.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct ReadHedge {
 impl ReadHedge {
     /// Creates a policy that always hedges after `max_delay`.
     pub(crate) fn new(max_delay: Duration) -> Self {
-        Self { recent: RecentLatency::new(PERCENTILE), budget: Budget::new(RULE), max_delay }
+        Self { recent: RecentLatency::new(PERCENTILE), budget: Budget::new(HEDGE_BUDGET), max_delay }
     }
 
     /// Records the start of a single-key read, which adds to the budget.

@@ -57,7 +57,7 @@ impl KeyWrite {
     pub(super) fn new(request: &Arc<PutContext>, index: usize, item: &PutItem) -> Result<Self, ServeError> {
         rpc::check_key(&item.key)?;
         rpc::check_value(item.value.as_ref().map_or(0, |value| value.len()))?;
-        let location = request.coordinator.locator.locate(&request.head.namespace, &item.key);
+        let location = request.coordinator.locator.locate(&request.header.namespace, &item.key);
         check_context(&item.context, &location)?;
 
         let settings = &request.settings;
@@ -101,7 +101,7 @@ impl KeyWrite {
 
     fn majority(&self) -> [u8; 2] {
         let settings = &self.request.settings;
-        consensus::majority(&settings.view, &self.request.head.namespace, &settings.policy, self.owners())
+        consensus::majority(&settings.view, &self.request.header.namespace, &settings.policy, self.owners())
     }
 
     fn has_sloppy_quorum(&self) -> bool {
@@ -116,7 +116,7 @@ impl KeyWrite {
         let (id, mut context) = (item.request.plain(), item.context.clone());
         let write = Write {
             request: id,
-            retry: request.head.retry,
+            retry: request.header.retry,
             resolves_duplicates: request.resolves_duplicates,
             expires_at: request.expires_at(&item),
             value: item.value,
@@ -125,14 +125,14 @@ impl KeyWrite {
             sees_newest_only: request.client_kind == ClientKind::SingleValue,
         };
         let submission = Submission {
-            namespace: request.head.namespace.clone(),
+            namespace: request.header.namespace.clone(),
             key: item.key,
             replicas: if self.needed()[0] > self.majority()[0] { self.needed()[0] } else { 0 },
             sloppy: request.settings.sloppy && write.condition.is_none(),
             age_ms: millis(request.age),
             operation: Operation::Write(write),
         };
-        let key = Key { namespace: request.head.namespace.clone(), location: self.location.clone() };
+        let key = Key { namespace: request.header.namespace.clone(), location: self.location.clone() };
 
         let respond = move |result| {
             self.record_stage(Stage::PutQuorum);
@@ -171,7 +171,7 @@ impl KeyWrite {
     /// Checks whether the peers may hold something that this node must see first: an earlier attempt of this write, or,
     /// if the local clock is behind, a version with a later stamp that an overwrite has to replace.
     fn must_read_peers(&self) -> bool {
-        self.request.head.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
+        self.request.header.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
     }
 
     /// Builds the operation that assigns the dot. On a fallback node, it includes hints for the owners.
@@ -246,7 +246,7 @@ impl KeyWrite {
         }
     }
 
-    /// Returns the write quorum among the current owners and among the other owners.
+    /// Returns the write quorum among the current owners and among the owners in the other layout.
     fn needed(&self) -> [u8; 2] {
         joint_quorums(self.request.settings.needed, self.owners())
     }
@@ -328,7 +328,7 @@ impl KeyWrite {
         }
 
         let request = &*self.request;
-        overwrite::read_first(&request.coordinator, &request.head.namespace, item, request.scope()).await;
+        overwrite::read_first(&request.coordinator, &request.header.namespace, item, request.scope()).await;
         self.replaces = item.context.is_empty() || request.settings.last_wins();
         item.context.is_empty()
     }
@@ -340,9 +340,9 @@ impl KeyWrite {
         Ok(Mint { was_replaced, has_read_peers, ..self.build_mint(item) })
     }
 
-    async fn refresh_from_peers(&self, behind: Mint) -> Result<Mint, ServeError> {
-        let was_replaced = self.read_peers(behind.request).await?;
-        Ok(Mint { was_replaced, has_read_peers: true, ..behind })
+    async fn refresh_from_peers(&self, mint: Mint) -> Result<Mint, ServeError> {
+        let was_replaced = self.read_peers(mint.request).await?;
+        Ok(Mint { was_replaced, has_read_peers: true, ..mint })
     }
 
     /// Merges the other owners' records of the key. Returns whether any owner reports this write as already replaced.

@@ -170,14 +170,14 @@ pub(super) async fn send_batch<T>(
     let result = peers.request(node, request, CallOptions { trace: TraceId::NONE, ..options }).await.and_then(split);
 
     let mut outcomes = result.map(Vec::into_iter);
-    let end = |(_span, trace, note)| {
+    let end = |(_span, trace, call_id)| {
         let result = match &mut outcomes {
             Ok(outcomes) => {
                 outcomes.next().ok_or_else(empty_response).and_then(|outcome| outcome.map_err(PeerError::from))
             }
             Err(error) => Err(error.clone()),
         };
-        peers.call_recorder().call_completed(trace, note, || result.as_ref().err().map(|error| error.reason.clone()));
+        peers.call_recorder().call_completed(trace, call_id, || result.as_ref().err().map(|error| error.reason.clone()));
         result
     };
     calls.into_iter().map(end).collect()

@@ -39,9 +39,9 @@ pub(super) async fn read_peers(
     scope: RequestScope<'_>,
 ) -> bool {
     // An unresponsive owner, which may be the cause of the retry, must leave time for the write itself.
-    let now = Instant::now();
-    let timeout = (scope.deadline.saturating_duration_since(now) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);
-    let options = scope.call_options(now + timeout);
+    let started = Instant::now();
+    let timeout = (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);
+    let options = scope.call_options(started + timeout);
 
     let is_reachable_peer = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
     let requests = owners.all().into_iter().filter(is_reachable_peer).map(async |node| {
@@ -52,10 +52,10 @@ pub(super) async fn read_peers(
 
     let mut responded = vec![coordinator.id];
     let mut is_replaced = false;
-    let mut give_up = now + timeout;
+    let mut wait_deadline = started + timeout;
     // A duplicate that is missed here is removed later by its request ID, so a temporary sibling is better than a long
     // wait.
-    while let Ok(Some(((node, record), replaced_there))) = timeout_at(give_up, responses.next()).await {
+    while let Ok(Some(((node, record), replaced_there))) = timeout_at(wait_deadline, responses.next()).await {
         let failure = match record.map(|found| found.fetched) {
             Ok(Fetched::Record(record)) => {
                 let apply =
@@ -78,12 +78,12 @@ pub(super) async fn read_peers(
         }
 
         if has_quorums(owners, needed, |owner| responded.contains(owner)) {
-            let grace = (now.elapsed() * STRAGGLER_FACTOR).max(STRAGGLER_GRACE);
-            give_up = (now + timeout).min(Instant::now() + grace.min(coordinator.timeouts.hedge));
+            let grace = (started.elapsed() * STRAGGLER_FACTOR).max(STRAGGLER_GRACE);
+            wait_deadline = (started + timeout).min(Instant::now() + grace.min(coordinator.timeouts.hedge));
         }
     }
 
-    coordinator.record_stage(scope.stages, Stage::PutLearn, now);
+    coordinator.record_stage(scope.stages, Stage::PutLearn, started);
     is_replaced
 }
 

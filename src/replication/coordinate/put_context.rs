@@ -120,8 +120,8 @@ fn overwrite_cutoff(env: &Env, scope: RequestScope<'_>, max_delay: Duration) -> 
 }
 
 /// Returns how long an overwrite may be delayed and still replace all versions. A client retries after 15 to 60 ms, or
-/// after a second for a large request. It takes longer than this for the client to then overwrite the key again without
-/// this node hearing of it.
+/// after a second for a large request. Within this delay, the client cannot have both completed that retry and
+/// overwritten the key again unknown to this node.
 fn max_overwrite_delay(items: usize, bytes: usize) -> Duration {
     let base = if bytes > limits::LANE_FRAME_MAX { Duration::from_secs(1) } else { Duration::from_millis(100) };
     let scaled = |count: usize, each: Duration| each * u32::try_from(count).unwrap_or(u32::MAX);
@@ -142,7 +142,7 @@ pub(super) struct PutContext {
     pub(super) mode: WriteMode,
     scope: OwnedScope,
     /// The request without its items.
-    pub(super) head: PutRequest,
+    pub(super) header: PutRequest,
     /// Limits the number of keys that read from their peers concurrently.
     pub(super) peer_read_permits: Semaphore,
     pub(super) span: Span,
@@ -184,7 +184,7 @@ impl PutContext {
             resolves_duplicates: put.resolves_duplicates && !put.is_forwarded,
             mode: put.mode,
             scope,
-            head: put.request,
+            header: put.request,
             peer_read_permits: Semaphore::new(PEER_READ_CONCURRENCY),
             span: tracing::debug_span!("coordinate_put", keys = items.len()),
             outcomes: Mutex::new(items.iter().map(|_| None).collect()),
@@ -215,7 +215,7 @@ impl PutContext {
 
     /// Returns the request ID of an item, with the retry flag if another attempt may exist.
     pub(super) fn request_id(&self, item: &PutItem) -> RequestId {
-        if self.head.retry { item.request.sent_twice() } else { item.request.plain() }
+        if self.header.retry { item.request.sent_twice() } else { item.request.plain() }
     }
 
     /// Returns the expiry time of an item. The TTL counts from when the client sent the request, so transit time does

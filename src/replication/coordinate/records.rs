@@ -32,11 +32,11 @@ pub(super) fn backup_quorum(
 }
 
 /// Converts a merged state to a record or digest for the response.
-fn to_fetched(locator: &KeyLocator, stored: &Bytes, state: &Siblings, digest_only: bool) -> Fetched {
+fn to_fetched(locator: &KeyLocator, namespaced_key: &Bytes, state: &Siblings, digest_only: bool) -> Fetched {
     if state.is_empty() {
         return Fetched::Missing;
     }
-    let encoded = record::encode(locator.hash(), stored, state);
+    let encoded = record::encode(locator.hash(), namespaced_key, state);
     match record::digest(&encoded) {
         Some(digest) if digest_only => Fetched::Digest(digest),
         _ => Fetched::Record(Blob(encoded)),
@@ -68,12 +68,12 @@ pub(crate) async fn page(
         scope,
     };
 
-    let show = |stored: &Bytes, _: &Bytes, state: &Siblings| {
-        let fetched = to_fetched(&coordinator.locator, stored, state, digest_only);
+    let to_item = |namespaced_key: &Bytes, _: &Bytes, state: &Siblings| {
+        let fetched = to_fetched(&coordinator.locator, namespaced_key, state, digest_only);
         let size = if let Fetched::Record(record) = &fetched { record.len() } else { 0 };
         Some((fetched, size))
     };
-    let (items, next) = scan.read(cursor, show).await?;
+    let (items, next) = scan.read(cursor, to_item).await?;
     Ok(BackupReply::Page { items, next })
 }
 

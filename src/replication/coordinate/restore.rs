@@ -67,27 +67,27 @@ pub(crate) async fn merge(
         records.push(RestoredRecord { storage_key, tree, record: record.0 });
     }
 
-    let given = records.len();
+    let requested = records.len();
     if returns {
         records = without_collected(base, records, scope).await?;
     }
-    let left_out = u32::try_from(given - records.len()).unwrap_or(u32::MAX);
+    let left_out = u32::try_from(requested - records.len()).unwrap_or(u32::MAX);
 
     let mut targets: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-    for (at, record) in records.iter().enumerate() {
+    for (index, record) in records.iter().enumerate() {
         let owners = Owners::of(&view, record.tree).all();
-        owners.into_iter().for_each(|owner| targets.entry(owner).or_default().push(at));
+        owners.into_iter().for_each(|owner| targets.entry(owner).or_default().push(index));
     }
     let options = scope.in_background().call_options(scope.deadline);
-    let sent = targets.iter().map(|(node, indexes)| send(base, *node, indexes.iter().map(|at| &records[*at]), options));
+    let sent = targets.iter().map(|(node, indexes)| send(base, *node, indexes.iter().map(|index| &records[*index]), options));
     let outcomes = join_all(sent).await;
 
     let mut misses: Vec<ReplicaFailure> = Vec::new();
     let mut stored_by: Vec<BTreeSet<NodeId>> = vec![BTreeSet::new(); records.len()];
     for ((node, indexes), outcome) in targets.iter().zip(outcomes) {
-        for (at, outcome) in indexes.iter().zip(outcome) {
+        for (index, outcome) in indexes.iter().zip(outcome) {
             match outcome {
-                Ok(()) => drop(stored_by[*at].insert(*node)),
+                Ok(()) => drop(stored_by[*index].insert(*node)),
                 // Retrying cannot help a record that exceeds a limit.
                 Err(error @ (ServeError::Limit(_) | ServeError::Invalid(_))) => return Err(error),
                 Err(error) if misses.iter().all(|miss| miss.node != *node) => {
@@ -165,10 +165,10 @@ async fn without_collected(
             states.push(state.map_err(|error| ServeError::Invalid(error.to_string()))?);
         }
 
-        let older = |(record, state): (&RestoredRecord, &Siblings)| {
+        let candidates = |(record, state): (&RestoredRecord, &Siblings)| {
             DroppedRequest::candidates(record.storage_key.key.clone(), state, frontier)
         };
-        let keys: Vec<_> = records.iter().zip(&states).filter_map(older).collect();
+        let keys: Vec<_> = records.iter().zip(&states).filter_map(candidates).collect();
 
         let mut collected: BTreeMap<Blob, Vec<Dot>> = BTreeMap::new();
         for chunk in keys.chunks(limits::DROPPED_KEYS_MAX) {
@@ -208,15 +208,15 @@ async fn query_collected(
     });
     let responses = join_all(requests).await;
 
-    let mut all = DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] };
+    let mut merged = DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] };
     let mut responded = 0;
     let mut misses = Vec::new();
     for (owner, response) in owners.iter().zip(responses) {
         match response {
             Ok(response) => {
                 responded += 1;
-                all.frontier = all.frontier.max(response.frontier);
-                all.dropped.iter_mut().zip(response.dropped).for_each(|(all, dots)| all.extend(dots));
+                merged.frontier = merged.frontier.max(response.frontier);
+                merged.dropped.iter_mut().zip(response.dropped).for_each(|(all, dots)| all.extend(dots));
             }
             Err(PeerError { reason: why, .. }) => {
                 misses.push(ReplicaFailure { node: *owner, reason: why, maybe_applied: false })
@@ -225,7 +225,7 @@ async fn query_collected(
     }
 
     if responded * 2 > owners.len() {
-        return Ok(all);
+        return Ok(merged);
     }
 
     let needed = u8::try_from(owners.len() / 2 + 1).unwrap_or(u8::MAX);

@@ -57,7 +57,7 @@ pub(crate) async fn scan(
     let scan =
         Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit, wall_ms, with_deletes: false, scope };
 
-    let show = |_: &Bytes, key: &Bytes, state: &Siblings| {
+    let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
         let mut found =
             get::to_get_result(policy.conflict, &coordinator.locator.locate(&namespace, key), state, wall_ms);
         if keys_only {
@@ -66,15 +66,15 @@ pub(crate) async fn scan(
         let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
         (!found.siblings.is_empty()).then_some((found, size))
     };
-    let (items, next) = scan.read(cursor, show).await?;
+    let (items, next) = scan.read(cursor, to_item).await?;
     Ok(ScanReply { items, next })
 }
 
-/// Returns the number of buckets to read next, estimated from the `found` records in the `seen` buckets so far. Reading
-/// more would waste work on every replica.
-fn read_ahead(wanted: usize, found: usize, seen: u32) -> usize {
-    let seen = usize::try_from(seen).unwrap_or(usize::MAX);
-    wanted.saturating_mul(seen).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
+/// Returns the number of buckets to read next, estimated from the `found` records in the `buckets_read` buckets so far.
+/// Reading more would waste work on every replica.
+fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
+    let buckets_read = usize::try_from(buckets_read).unwrap_or(usize::MAX);
+    wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
 }
 
 pub(super) struct Scan<'a> {
@@ -111,12 +111,12 @@ fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
 impl Scan<'_> {
     /// Reads one response's worth of keys from a cursor, and returns them with the next cursor.
     ///
-    /// `show` receives the namespaced key, the user's key and the record, and returns the item with its size, or `None`
-    /// to skip it. Cursors refer to buckets, because partitions may be split between two responses.
+    /// `to_item` receives the namespaced key, the user's key and the record, and returns the item with its size, or
+    /// `None` to skip it. Cursors refer to buckets, because partitions may be split between two responses.
     pub(super) async fn read<T>(
         &self,
         from: Option<ScanCursor>,
-        show: impl Fn(&Bytes, &Bytes, &Siblings) -> Option<(T, usize)>,
+        to_item: impl Fn(&Bytes, &Bytes, &Siblings) -> Option<(T, usize)>,
     ) -> Result<(Vec<(Blob, T)>, Option<ScanCursor>), ServeError> {
         let ScanCursor { bucket: start, mut after } = from.unwrap_or(ScanCursor { bucket: Bucket(0), after: None });
         let buckets = self.coordinator.locator.buckets().count();
@@ -126,21 +126,21 @@ impl Scan<'_> {
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut skipped = 0;
-        let mut first = start.0;
+        let mut next_bucket = start.0;
         let mut concurrency = 1;
 
-        while first < buckets {
-            let reads = (first..buckets).take(concurrency).map(|bucket| self.merged(Bucket(bucket), after.take()));
+        while next_bucket < buckets {
+            let reads = (next_bucket..buckets).take(concurrency).map(|bucket| self.read_bucket(Bucket(bucket), after.take()));
             let mut pages = std::pin::pin!(stream::iter(reads).buffered(concurrency));
             while let Some(page) = pages.next().await {
                 let page = page?;
                 skipped += page.skipped;
-                let cursor_after = |key| Some(ScanCursor { bucket: Bucket(first), after: Some(Blob(key)) });
-                for (stored, state) in page.records {
-                    let Some((_, key)) = record::split_namespaced_key(&stored) else { continue };
-                    let Some((shown, size)) = show(&stored, &key, &state) else { continue };
+                let cursor_after = |key| Some(ScanCursor { bucket: Bucket(next_bucket), after: Some(Blob(key)) });
+                for (namespaced_key, state) in page.records {
+                    let Some((_, key)) = record::split_namespaced_key(&namespaced_key) else { continue };
+                    let Some((item, size)) = to_item(&namespaced_key, &key, &state) else { continue };
                     bytes += key.len() + size;
-                    items.push((Blob(key.clone()), shown));
+                    items.push((Blob(key.clone()), item));
                     if items.len() >= self.limit || bytes >= limits::SCAN_PAGE_BYTES {
                         return Ok((items, cursor_after(key)));
                     }
@@ -150,25 +150,25 @@ impl Scan<'_> {
                     return Ok((items, cursor_after(key)));
                 }
 
-                first += 1;
-                if first < buckets && (skipped >= limits::SCAN_SKIPPED_MAX || Instant::now() >= soft_deadline) {
+                next_bucket += 1;
+                if next_bucket < buckets && (skipped >= limits::SCAN_SKIPPED_MAX || Instant::now() >= soft_deadline) {
                     // A partial or even empty page with a cursor is better than a timeout.
-                    return Ok((items, Some(ScanCursor { bucket: Bucket(first), after: None })));
+                    return Ok((items, Some(ScanCursor { bucket: Bucket(next_bucket), after: None })));
                 }
             }
-            concurrency = read_ahead(self.limit - items.len(), items.len(), first - start.0);
+            concurrency = read_ahead(self.limit - items.len(), items.len(), next_bucket - start.0);
             if skipped > 0 {
                 // Do not read far beyond the bucket at which the dead records will end this page.
-                let seen = first - start.0;
-                let affordable = read_ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, seen);
-                concurrency = concurrency.min(affordable).min(2 * seen as usize);
+                let buckets_read = next_bucket - start.0;
+                let affordable = read_ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, buckets_read);
+                concurrency = concurrency.min(affordable).min(2 * buckets_read as usize);
             }
         }
         Ok((items, None))
     }
 
     /// Returns the merged page of one bucket.
-    async fn merged(&self, bucket: Bucket, after: Option<Blob>) -> Result<Page, ServeError> {
+    async fn read_bucket(&self, bucket: Bucket, after: Option<Blob>) -> Result<Page, ServeError> {
         let after = after.map(|key| record::namespaced_key(self.namespace, &key));
         let partitions = self.ring.partitions().within(bucket, self.coordinator.locator.buckets());
         let reads = partitions.map(|partition| self.read_quorum(bucket, partition, after.clone()).boxed());
@@ -406,7 +406,7 @@ fn page_limit(request: &PageRequest) -> usize {
     usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX)
 }
 
-/// Times a read from the store, and fails it if the store has passed over a corrupt region.
+/// Times a read from the store, and fails if the store skipped a corrupt region.
 async fn read_page(
     base: &Base,
     partition: PartitionId,

@@ -1,8 +1,8 @@
 //! Rescans one partition page by page to build or verify its trees, concurrently with writes.
 //!
 //! No lock is held while a page is read, so the page may show a record before or after a concurrent write. For keys
-//! written meanwhile, the state reported to the forest overrides the page. Each page is therefore exact at the moment
-//! the forest takes it. Later writes to keys that the scan has passed are applied to the new trees as well.
+//! written meanwhile, the state reported to the [`Forest`] overrides the page. Each page is therefore exact at the
+//! moment it is applied. Later writes to keys that the scan has passed are applied to the new trees as well.
 
 use std::collections::BTreeMap;
 
@@ -52,34 +52,34 @@ pub enum ScanProgress {
 impl Forest {
     /// Returns the partition that is being scanned.
     pub fn scanned_partition(&self) -> Option<PartitionId> {
-        self.check.as_ref().map(|check| check.partition)
+        self.rescan.as_ref().map(|rescan| rescan.partition)
     }
 
     /// Starts scanning a partition from its first key, and abandons any scan in progress.
     pub fn begin_scan(&mut self, partition: PartitionId) {
         let trees = BTreeMap::new();
-        self.check = Some(Rescan { partition, serial: 0, covered: None, trees, written: None });
+        self.rescan = Some(Rescan { partition, serial: 0, covered: None, trees, written: None });
     }
 
-    /// Returns the next page to read, and starts tracking concurrent writes. Pass the page to [`Forest::take_page`].
+    /// Returns the next page to read, and starts tracking concurrent writes. Pass the page to [`Forest::apply_page`].
     pub fn next_page(&mut self) -> Option<PageCursor> {
         self.serial += 1;
-        let check = self.check.as_mut()?;
-        check.serial = self.serial;
-        check.written = Some(BTreeMap::new());
+        let rescan = self.rescan.as_mut()?;
+        rescan.serial = self.serial;
+        rescan.written = Some(BTreeMap::new());
         for change in self.pending.values().flatten() {
-            check.announce(change);
+            rescan.announce(change);
         }
-        Some(PageCursor { partition: check.partition, after: check.covered.clone(), serial: self.serial })
+        Some(PageCursor { partition: rescan.partition, after: rescan.covered.clone(), serial: self.serial })
     }
 
     /// Adds a page to the new trees. The page must have been read after [`Forest::next_page`] returned `cursor`.
     /// `items` must be in key order, and `more` indicates whether further pages follow.
-    pub fn take_page(&mut self, cursor: &PageCursor, items: Vec<ScannedRecord>, more: bool) -> ScanProgress {
-        let Some(mut check) = self.check.take_if(|check| check.serial == cursor.serial) else {
+    pub fn apply_page(&mut self, cursor: &PageCursor, items: Vec<ScannedRecord>, more: bool) -> ScanProgress {
+        let Some(mut rescan) = self.rescan.take_if(|rescan| rescan.serial == cursor.serial) else {
             return ScanProgress::Stale;
         };
-        let mut written = check.written.take().unwrap_or_default();
+        let mut written = rescan.written.take().unwrap_or_default();
         let last = items.last().map(|item| item.key.clone());
         if written.len() > limits::TREE_WRITTEN_MAX || (more && last.is_none()) {
             return ScanProgress::Stale;
@@ -96,31 +96,31 @@ impl Forest {
         for (key, copies, digest) in read.into_iter().chain(written) {
             let Some(digest) = digest else { continue };
             let (tree_key, item) = self.item(&key, digest);
-            check.trees.entry(copies).or_insert_with(|| Tree::new(self.shape)).add(tree_key, item);
+            rescan.trees.entry(copies).or_insert_with(|| Tree::new(self.shape)).add(tree_key, item);
         }
 
         if more {
-            check.covered = last;
-            self.check = Some(check);
+            rescan.covered = last;
+            self.rescan = Some(rescan);
             return ScanProgress::More;
         }
-        self.finish(check)
+        self.finish(rescan)
     }
 
-    fn finish(&mut self, check: Rescan) -> ScanProgress {
-        let mut trees = check.trees;
+    fn finish(&mut self, rescan: Rescan) -> ScanProgress {
+        let mut trees = rescan.trees;
         trees.retain(|_, tree| tree.root() != 0 || tree.records() != 0);
-        let Some(live) = self.entry(check.partition) else { return ScanProgress::Stale };
+        let Some(live) = self.entry(rescan.partition) else { return ScanProgress::Stale };
         if let Some(live) = live {
             live.retain(|_, tree| tree.root() != 0 || tree.records() != 0);
         }
 
-        let page = match live {
+        let progress = match live {
             None => ScanProgress::Built,
             Some(live) if *live == trees => ScanProgress::Verified,
             Some(_) => ScanProgress::Corrected,
         };
         *live = Some(trees);
-        page
+        progress
     }
 }

@@ -78,14 +78,14 @@ impl Descent {
 
     /// Compares the local and remote sums. Returns `None` if either side does not have exactly one sum per requested
     /// node.
-    pub fn compare(&mut self, own: &[u128], theirs: &[u128]) -> Option<DescentStep> {
-        if own.len() != self.nodes.len() || theirs.len() != self.nodes.len() {
+    pub fn compare(&mut self, local: &[u128], remote: &[u128]) -> Option<DescentStep> {
+        if local.len() != self.nodes.len() || remote.len() != self.nodes.len() {
             return None;
         }
 
-        let pairs = own.iter().zip(theirs);
+        let pairs = local.iter().zip(remote);
         let differ: Vec<u32> =
-            self.nodes.iter().zip(pairs).filter(|(_, (own, theirs))| own != theirs).map(|(node, _)| *node).collect();
+            self.nodes.iter().zip(pairs).filter(|(_, (local, remote))| local != remote).map(|(node, _)| *node).collect();
         if differ.is_empty() {
             return Some(DescentStep::Equal);
         }
@@ -97,12 +97,12 @@ impl Descent {
             return Some(DescentStep::Differ(leaves));
         }
 
-        let fan = self.shape.level_bits(self.level + 1) - self.shape.level_bits(self.level);
-        if differ.len() << fan > limits::SYNC_SUMS_MAX {
+        let fanout_bits = self.shape.level_bits(self.level + 1) - self.shape.level_bits(self.level);
+        if differ.len() << fanout_bits > limits::SYNC_SUMS_MAX {
             return Some(DescentStep::Differ(Leaves::All));
         }
         self.level += 1;
-        self.nodes = differ.iter().flat_map(|node| (node << fan)..((node + 1) << fan)).collect();
+        self.nodes = differ.iter().flat_map(|node| (node << fanout_bits)..((node + 1) << fanout_bits)).collect();
         Some(DescentStep::Deeper)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The writer announces each batch before storing it, and reports the outcome afterwards. The trees change only once a
 //! batch is known to be stored. If the outcome is unknown, the affected partitions lose their trees until they are
-//! rescanned (see [`super::check`]).
+//! rescanned (see [`super::rescan`]).
 
 use std::collections::BTreeMap;
 
@@ -77,7 +77,7 @@ impl Rescan {
     }
 }
 
-/// All trees of one node.
+/// All hash trees of one node: one per partition and replica count.
 #[derive(Debug)]
 pub struct Forest {
     pub(super) hash: ClusterHash,
@@ -88,7 +88,7 @@ pub struct Forest {
     pub(super) live: Vec<Option<PartitionTrees>>,
     pub(super) pending: BTreeMap<u64, Vec<TreeChange>>,
     pub(super) serial: u64,
-    pub(super) check: Option<Rescan>,
+    pub(super) rescan: Option<Rescan>,
     empty: Tree,
 }
 
@@ -99,7 +99,7 @@ impl Forest {
         let live = partitions.iter().map(|_| None).collect();
         let pending = BTreeMap::new();
         let empty = Tree::new(shape);
-        Self { hash, partitions, shape, epoch, live, pending, serial: 0, check: None, empty }
+        Self { hash, partitions, shape, epoch, live, pending, serial: 0, rescan: None, empty }
     }
 
     /// Returns the shape of the trees.
@@ -134,7 +134,7 @@ impl Forest {
     /// invalidate their partitions again.
     pub fn clear(&mut self) {
         self.live.fill(None);
-        self.check = None;
+        self.rescan = None;
         self.pending.values_mut().flatten().for_each(|change| change.readable = false);
     }
 
@@ -157,16 +157,16 @@ impl Forest {
         if let Some(entry) = self.entry(partition) {
             *entry = None;
         }
-        if self.check.as_ref().is_some_and(|check| check.partition == partition) {
-            self.check = None;
+        if self.rescan.as_ref().is_some_and(|rescan| rescan.partition == partition) {
+            self.rescan = None;
         }
     }
 
     /// Announces a batch before it is stored. `epoch` is the store epoch in which the batch was prepared.
     pub fn begin(&mut self, epoch: Epoch, changes: Vec<TreeChange>) -> PendingBatch {
         self.reset(epoch);
-        if let Some(check) = &mut self.check {
-            changes.iter().for_each(|change| check.announce(change));
+        if let Some(rescan) = &mut self.rescan {
+            changes.iter().for_each(|change| rescan.announce(change));
         }
         self.serial += 1;
         self.pending.insert(self.serial, changes);
@@ -253,7 +253,7 @@ impl Forest {
         if let Some(Some(trees)) = self.entry(self.partitions.of(change.position)) {
             replace(trees);
         }
-        if let Some(trees) = self.check.as_mut().and_then(|check| check.stored(change)) {
+        if let Some(trees) = self.rescan.as_mut().and_then(|rescan| rescan.stored(change)) {
             replace(trees);
         }
     }

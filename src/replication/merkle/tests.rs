@@ -92,7 +92,7 @@ impl Model {
             Action::Read(count) => self.read(count),
             Action::Take => {
                 if let Some((items, more)) = self.page.take() {
-                    self.forest.take_page(&self.cursor.take().unwrap(), items, more);
+                    self.forest.apply_page(&self.cursor.take().unwrap(), items, more);
                 }
             }
         }
@@ -266,7 +266,7 @@ fn corrupt_record_is_omitted_until_overwritten() {
             forest.begin_scan(PARTITION);
         }
         let cursor = forest.next_page().unwrap();
-        forest.take_page(&cursor, vec![ScannedRecord { key: key(1), copies: Copies::settled(3), digest }], false)
+        forest.apply_page(&cursor, vec![ScannedRecord { key: key(1), copies: Copies::settled(3), digest }], false)
     };
     assert_eq!(read(&mut forest, Some(5)), ScanProgress::Built);
     assert_eq!(read(&mut forest, Some(5)), ScanProgress::Verified);
@@ -291,14 +291,14 @@ fn only_a_newer_epoch_discards_the_trees() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(5));
     forest.begin_scan(PARTITION);
     let cursor = forest.next_page().unwrap();
-    assert_eq!(forest.take_page(&cursor, Vec::new(), false), ScanProgress::Built);
+    assert_eq!(forest.apply_page(&cursor, Vec::new(), false), ScanProgress::Built);
     assert!(!forest.reset(Epoch(4)));
     assert!(forest.is_known(PARTITION));
     forest.begin_scan(PARTITION);
     let cursor = forest.next_page().unwrap();
     let handle = forest.begin(Epoch(6), Vec::new());
     assert!(!forest.is_known(PARTITION));
-    assert_eq!(forest.take_page(&cursor, Vec::new(), false), ScanProgress::Stale);
+    assert_eq!(forest.apply_page(&cursor, Vec::new(), false), ScanProgress::Stale);
     forest.stored(&handle);
 }
 
@@ -318,7 +318,7 @@ fn batch_in_flight_during_clear_invalidates_its_partition() {
     forest.clear();
     forest.begin_scan(PARTITION);
     let cursor = forest.next_page().unwrap();
-    assert_eq!(forest.take_page(&cursor, Vec::new(), false), ScanProgress::Built);
+    assert_eq!(forest.apply_page(&cursor, Vec::new(), false), ScanProgress::Built);
     forest.stored(&handle);
     assert!(!forest.is_known(PARTITION));
 }
@@ -331,7 +331,7 @@ fn batch_in_flight_during_split_invalidates_its_partition() {
         forest.begin_scan(partition);
         let cursor = forest.next_page().unwrap();
         let item = |number: &u8| ScannedRecord { key: key(*number), copies: Copies::settled(3), digest: Some(5) };
-        forest.take_page(&cursor, keys.iter().map(item).collect(), false)
+        forest.apply_page(&cursor, keys.iter().map(item).collect(), false)
     };
     assert_eq!(read(&mut forest, parent, &[]), ScanProgress::Built);
     let change = TreeChange {

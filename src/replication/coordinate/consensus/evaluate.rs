@@ -26,7 +26,7 @@ pub(super) struct Environment<'a> {
 pub(super) enum History {
     New,
     Applied,
-    /// The owners do not remember far enough back.
+    /// The owners' request history does not reach back to the first attempt of the write.
     Unknown,
 }
 
@@ -43,7 +43,7 @@ pub(super) enum Outcome {
 /// The result of a batch.
 #[derive(Debug)]
 pub(super) struct Evaluation {
-    /// The outcomes of the first operations, at least one. The others did not fit into the proposal.
+    /// The outcomes of the leading operations, at least one. The remaining operations did not fit into the proposal.
     pub(super) outcomes: Vec<Outcome>,
     /// The new value, unless the batch changes nothing.
     pub(super) new: Option<NewValue>,
@@ -69,15 +69,16 @@ pub(super) fn evaluate<'a>(
                 follows_overwrite = false;
                 evaluator.command(&command.0, outcomes.len())
             }
-            Operation::Write(write) => match evaluator.without_effect(write, history) {
+            Operation::Write(write) => match evaluator.skip_outcome(write, history) {
                 Some(outcome) => {
                     follows_overwrite = false;
                     outcome
                 }
                 None => {
                     if follows_overwrite && write.condition.is_none() {
-                        // A value that is overwritten unseen needs no ID: applying a copy of it later is the first time
-                        // that it has an effect. This lets any number of overwrites share a round.
+                        // A value that is overwritten before any read needs no request ID, because a duplicate that is
+                        // applied later is the first attempt to have a visible effect. This lets any number of
+                        // overwrites share a round.
                         evaluator.requests.pop();
                     } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
                         break;
@@ -122,7 +123,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns the outcome of a write that must not be applied now.
-    fn without_effect(&self, write: &Write, history: History) -> Option<Outcome> {
+    fn skip_outcome(&self, write: &Write, history: History) -> Option<Outcome> {
         if history == History::Applied || self.requests.contains(&write.request) {
             return Some(Outcome::Written(write.request));
         }
@@ -213,7 +214,8 @@ impl Evaluator<'_> {
         // The last ID must be that of the operation that wrote the value.
         match requests[..] {
             _ if is_by_command => requests.push(id),
-            // It does not matter which copy of a single write was applied.
+            // A batch with a single write is identified by that write's ID, because it does not matter which attempt
+            // was applied.
             [only] if outcomes.len() == 1 => id = only,
             _ => requests.insert(0, id),
         }

@@ -16,7 +16,7 @@ use crate::wire::rpc::{Reply, Request, ServeError, Verb};
 
 pub(super) enum Forwarded {
     Done(Result<Applied, ServeError>),
-    /// This node is the best owner that is left.
+    /// This node is the best remaining owner.
     RunHere,
 }
 
@@ -38,7 +38,8 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
         }
 
         let started = Instant::now();
-        // A read or write can be tried elsewhere if this owner is silent, so half of the time is kept for that.
+        // A read or write can be retried on another owner if this one does not respond, so half of the time is reserved
+        // for that.
         let deadline = match pending.operation() {
             Operation::Command(_) => pending.deadline,
             Operation::Read | Operation::Write(_) => started + pending.deadline.saturating_duration_since(started) / 2,

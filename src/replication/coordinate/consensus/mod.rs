@@ -46,7 +46,7 @@ pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Su
     Ok(Some(Submission { namespace, key, operation: Operation::Command(command), replicas, sloppy: false, age_ms: 0 }))
 }
 
-/// Runs an operation and waits for its result. An operation that `is_pinned` is not forwarded.
+/// Runs an operation and waits for its result. If `is_pinned` is set, the operation is not forwarded to another owner.
 pub(crate) async fn run(
     coordinator: &Arc<Coordinator>,
     submission: Submission,

@@ -18,7 +18,8 @@ pub(in crate::replication::coordinate) enum Availability {
     NoMajority,
 }
 
-/// Returns the size of a majority among the current owners, and among the other owners during an ownership change.
+/// Returns the size of a majority among the current owners and, during an ownership change, among the owners in the
+/// other layout.
 pub(in crate::replication::coordinate) fn majority(
     view: &ClusterView,
     namespace: &Namespace,
@@ -54,8 +55,8 @@ pub(super) fn can_vote(base: &Base, node: NodeId) -> bool {
 /// Checks whether a node is a good choice as proposer: it votes, stores writes and responds promptly.
 pub(super) fn is_healthy(base: &Base, node: NodeId) -> bool {
     if node == base.id {
-        let stores = matches!(base.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
-        return stores && can_vote(base, node);
+        let is_writable = matches!(base.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
+        return is_writable && can_vote(base, node);
     }
     let peer = base.peer(node);
     peer.can_vote() && peer.accepts_writes() && peer.is_responsive()

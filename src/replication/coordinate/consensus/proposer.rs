@@ -26,13 +26,14 @@ use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Unprepared, Write};
 use crate::wire::rpc::ServeError;
 
-/// How often a fast round is repeated if it met a write in progress and has sent no proposal.
+/// The number of times that a fast round is retried if it encountered a write in progress and has sent no proposal.
 const FAST_RETRIES: u32 = 2;
-/// The range of the longest pause before another round. Within it, the pause follows the duration of a round.
+/// The bounds of the maximum backoff between rounds. Within them, the backoff is proportional to the duration of a
+/// round.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The most steps by which a prepare raises the ballot. A random step overtakes a proposer that runs one fast round
-/// after another, and breaks ties.
+/// The maximum number of steps by which a prepare raises the ballot. A random increment overtakes a proposer that runs
+/// one fast round after another, and breaks ties.
 const BALLOT_STEPS_MAX: u64 = 1024;
 
 /// Submits an operation, and calls its responder when it is decided.
@@ -129,7 +130,7 @@ impl Proposer {
             return None;
         };
 
-        // If too much is in the background already, the clients wait for the slow owners, which slows them down.
+        // If the limit on background work is reached, the clients wait for the slow owners, which applies backpressure.
         let permit = self.coordinator.background.clone().try_acquire_owned().ok();
         let mut waiting = Some((decision, operations));
         if permit.is_some()
@@ -198,11 +199,11 @@ struct Attempt {
 #[expect(clippy::large_enum_variant, reason = "the large variant is the common one, and is never stored")]
 enum Progress {
     Decided(Decision),
-    /// The fast round met a write in progress and has sent no proposal.
+    /// The fast round encountered a write in progress and has sent no proposal.
     Busy,
     /// The batch needs phase 1.
     NeedsFullRound,
-    /// The base was not chosen yet, and now is.
+    /// The round got the base value chosen, and the batch itself still has to be proposed.
     Repaired,
 }
 
@@ -243,7 +244,7 @@ impl Batch<'_> {
                     }
                 }
                 Err(Failure::Error(error)) => {
-                    // A client can send a write again, but only this proposer can find out what became of a command.
+                    // A client can retry a write, but only this proposer can determine whether a command was applied.
                     let is_command = |pending: &Pending| matches!(pending.operation(), Operation::Command(_));
                     let must_resolve = self.exposed > 0 && self.operations.iter().any(is_command);
                     if !must_resolve || !error.is_retryable() || !self.back_off(round, &mut failures).await {
@@ -303,13 +304,13 @@ impl Batch<'_> {
         let (deadline, elapsed) = (round.deadline(), round.elapsed());
         drop(round);
         *failures += 1;
-        let longest = (elapsed.max(BACKOFF_MIN) * (1 << (*failures).min(10))).min(BACKOFF_MAX);
-        let pause = longest.mul_f64(self.coordinator.env.rng("backoff").random_range(0.0..1.0));
-        if Instant::now() + pause >= deadline {
+        let max_backoff = (elapsed.max(BACKOFF_MIN) * (1 << (*failures).min(10))).min(BACKOFF_MAX);
+        let backoff = max_backoff.mul_f64(self.coordinator.env.rng("backoff").random_range(0.0..1.0));
+        if Instant::now() + backoff >= deadline {
             return false;
         }
         if !self.operations.is_empty() {
-            sleep(pause).await;
+            sleep(backoff).await;
         }
         true
     }
@@ -412,7 +413,7 @@ impl Batch<'_> {
         let steps = self.coordinator.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
         let ballot = self.next_ballot(round, Ballot::NONE, steps).await?;
 
-        // The flag on a retry makes the owners remember the request until no copy of it can be left.
+        // The retry flag makes the owners remember the request until no duplicate can still be in flight.
         let flagged = |write: &Write| if write.retry { write.request.sent_twice() } else { write.request };
         let requests = self.writes().map(|(write, _)| flagged(write));
         let requests = requests.chain(self.undecided.iter().map(|attempt| attempt.id)).collect();
@@ -447,7 +448,7 @@ impl Batch<'_> {
         }
     }
 
-    /// Returns the outcomes of an earlier attempt if that attempt is part of the base, and else evaluates the batch
+    /// Returns the outcomes of an earlier attempt if that attempt is part of the base. Otherwise evaluates the batch
     /// again.
     fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
         if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
@@ -491,12 +492,13 @@ impl Batch<'_> {
         Err(error.into())
     }
 
-    /// Picks a ballot and makes sure that it stays covered by this node's ceiling after a restart.
+    /// Picks a ballot and ensures that this node's persisted ballot ceiling covers it, so that it is not reused after a
+    /// restart.
     async fn next_ballot(&self, round: &Round, above: Ballot, steps: u64) -> Result<Ballot, ServeError> {
         let replica = &self.coordinator.replica;
         let ballot = replica.acceptor().next_ballot(above, steps);
-        let slow = |_| ServeError::Unavailable("the coordinator's storage is slow".to_owned());
-        timeout_at(round.deadline(), replica.cover_ballot(ballot)).await.map_err(slow)??;
+        let timed_out = |_| ServeError::Unavailable("the coordinator's storage is slow".to_owned());
+        timeout_at(round.deadline(), replica.cover_ballot(ballot)).await.map_err(timed_out)??;
         Ok(ballot)
     }
 

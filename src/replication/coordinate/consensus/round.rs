@@ -52,7 +52,7 @@ pub(super) struct Round {
     view: Arc<ClusterView>,
     tree: TreeId,
     pub(super) policy: NamespacePolicy,
-    /// The size of a majority among the current owners and among the other ones.
+    /// The size of a majority among the current owners and among the owners in the other layout.
     majority: [u8; 2],
     /// The number of replicas that must hold the result, at least a majority.
     needed: [u8; 2],
@@ -78,7 +78,7 @@ pub(super) struct Proposed {
     /// The request that wrote its value.
     pub(super) origin: Option<RequestId>,
     pub(super) tally: Tally,
-    /// The copy for this node, until this node votes.
+    /// The proposal for the local replica, until this node votes.
     local: Option<Proposal>,
 }
 
@@ -185,10 +185,11 @@ impl Round {
         (voters, misses)
     }
 
-    /// Returns when to stop waiting for slow owners, once another owner has responded without deciding the phase.
+    /// Returns the time at which to stop waiting for slow owners, after another owner has responded without deciding
+    /// the phase.
     fn grace_deadline(&self) -> Instant {
-        let trips = self.owners().read.iter().filter_map(|node| self.coordinator.peer(*node).rtt());
-        self.deadline().min(Instant::now() + self.coordinator.read_hedge.max_delay(trips.max().unwrap_or_default()))
+        let rtts = self.owners().read.iter().filter_map(|node| self.coordinator.peer(*node).rtt());
+        self.deadline().min(Instant::now() + self.coordinator.read_hedge.max_delay(rtts.max().unwrap_or_default()))
     }
 
     fn no_quorum<T>(

@@ -87,7 +87,7 @@ async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause:
         if repairer.replica.follow_epoch() {
             return Ok(());
         }
-        let page = repairer.replica.trees().with(|forest| forest.take_page(&window, items, more));
+        let page = repairer.replica.trees().with(|forest| forest.apply_page(&window, items, more));
 
         let worked = began.elapsed();
         // Catching up compares trees, so it cannot proceed until they are built.

@@ -171,7 +171,7 @@ mod tests {
             let window = forest.next_page().unwrap();
             let item =
                 ScannedRecord { key: Bytes::from_static(b"default\0k"), copies: Copies::settled(3), digest: Some(9) };
-            assert_eq!(forest.take_page(&window, vec![item], false), ScanProgress::Built);
+            assert_eq!(forest.apply_page(&window, vec![item], false), ScanProgress::Built);
         });
         trees
     }
