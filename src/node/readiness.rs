@@ -73,7 +73,7 @@ fn quorum_problems(base: &Base) -> Vec<String> {
         let needed = largest_quorum(policy);
         let (owned, without_quorum) = count_partitions(base, view.ring(view.copies(name)?)?, policy, needed);
         (without_quorum > 0).then(|| {
-            format!("namespace {name}: {problems} of this node's {owned} partitions lack a quorum of {needed}: not connected to {disconnected}")
+            format!("namespace {name}: {without_quorum} of this node's {owned} partitions lack a quorum of {needed}: not connected to {disconnected}")
         })
     });
     problems.collect()

@@ -166,8 +166,8 @@ mod tests {
         };
         let chain = [link("a day", 0, 24 * HOUR), link("ten years", -87_000 * HOUR, 600 * HOUR)];
         let overdue = |hour: u64| {
-            let all = certificates(&chain, hour * 3_600_000);
-            all.into_iter().map(|certificate| certificate.subject).collect::<Vec<_>>()
+            let reported = certificates(&chain, hour * 3_600_000);
+            reported.into_iter().map(|certificate| certificate.subject).collect::<Vec<_>>()
         };
         assert_eq!(overdue(18), [""; 0]);
         assert_eq!(overdue(19), ["a day"]);

@@ -52,17 +52,17 @@ async fn examine(core: &Core) -> Examination {
         let began = Instant::now();
         let sent_ms = core.env.wall_ms();
         let mut result = match query_member(&core.peers, node, ExamineRequest::Node).await {
-            Ok(ExamineReply::Node(checkup)) => Ok::<NodeReport, String>(*checkup),
+            Ok(ExamineReply::Node(node_report)) => Ok::<NodeReport, String>(*node_report),
             Ok(_) => Err("sent an unexpected response".to_owned()),
             Err(reason) => Err(reason),
         };
         let half_rtt_ms = millis(began.elapsed()) / 2;
         // A node of an older release cannot report its tombstones.
-        if let Ok(checkup) = &mut result
+        if let Ok(node_report) = &mut result
             && let Ok(ExamineReply::Tombstones(report)) =
                 query_member(&core.peers, node, ExamineRequest::Tombstones).await
         {
-            checkup.gc = report;
+            node_report.gc = report;
         }
         QueryResult { node: name, report: result, at_ms: sent_ms.saturating_add(half_rtt_ms), uncertainty_ms: half_rtt_ms }
     });

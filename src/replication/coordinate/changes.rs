@@ -294,12 +294,12 @@ impl WatchPoll<'_> {
 
     /// Checks whether tombstones written since the client's watermark may already have been collected.
     fn lacks_deletes(&self) -> bool {
-        let known = self
+        let known_stamp = self
             .known
             .cursor(self.coordinator.id)
             .and_then(|node_cursor| node_cursor.reach)
             .map_or(self.known.since, |watermark| watermark.stamp);
-        let age = self.coordinator.env.wall_ms().saturating_sub(known.wall_ms());
+        let age = self.coordinator.env.wall_ms().saturating_sub(known_stamp.wall_ms());
         self.coordinator.reap_after.is_some_and(|after| age >= millis(after))
     }
 

@@ -744,11 +744,11 @@ pub(crate) async fn fetch(
     base: &Base,
     storage_keys: Vec<StorageKey>,
     FetchOptions { digest_only, confirmed }: FetchOptions,
-    until: Instant,
+    deadline: Instant,
 ) -> Vec<Result<Fetched, ServeError>> {
     let tickets = storage_keys.iter().filter(|_| confirmed).map(|key| base.replica.acceptor().ticket(key));
     let mut tickets = tickets.collect::<Vec<_>>().into_iter();
-    let records = match base.replica.fetch_held(storage_keys.clone(), Some(until)).await {
+    let records = match base.replica.fetch_held(storage_keys.clone(), Some(deadline)).await {
         Ok(records) => records,
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };

@@ -303,7 +303,7 @@ impl KeyWrite {
                 }
                 self.prepare(*item).await?
             }
-            WriteStep::ReadPeersFirst(behind) => self.refresh_from_peers(*behind).await?,
+            WriteStep::ReadPeersFirst(stale_mint) => self.refresh_from_peers(*stale_mint).await?,
             WriteStep::Finish(replication) => return self.finish(replication).await,
         };
 
@@ -372,7 +372,7 @@ impl KeyWrite {
             let minted = timeout_at(self.scope().deadline, coordinator.replica.mint(vec![mint])).await;
             let missing = || ServeError::Internal("a version has no outcome".to_owned());
             match minted.map_err(|_| slow_storage())??.pop().ok_or_else(missing)?? {
-                MintResult::Behind(behind) => mint = self.refresh_from_peers(*behind).await?,
+                MintResult::Behind(stale_mint) => mint = self.refresh_from_peers(*stale_mint).await?,
                 MintResult::Done(minted) => return Ok(minted),
             }
         }

@@ -53,11 +53,11 @@ enum Action {
     Stored,
     Rejected,
     OutcomeUnknown,
-    /// Requests the next page window.
+    /// Requests the cursor of the next page.
     Open,
     /// Reads at most this many records of the page.
     Read(usize),
-    Take,
+    ApplyPage,
 }
 
 fn actions() -> impl Strategy<Value = Vec<Action>> {
@@ -69,7 +69,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
         1 => Just(Action::OutcomeUnknown),
         5 => Just(Action::Open),
         5 => (1..8_usize).prop_map(Action::Read),
-        5 => Just(Action::Take),
+        5 => Just(Action::ApplyPage),
     ];
     prop::collection::vec(action, 1..120)
 }
@@ -90,7 +90,7 @@ impl Model {
             Action::OutcomeUnknown => self.end(|forest, handle| forest.outcome_unknown(handle), true),
             Action::Open => self.open(),
             Action::Read(count) => self.read(count),
-            Action::Take => {
+            Action::ApplyPage => {
                 if let Some((items, more)) = self.page.take() {
                     self.forest.apply_page(&self.cursor.take().unwrap(), items, more);
                 }
@@ -175,7 +175,7 @@ proptest! {
         for _ in 0..100 {
             model.run(Action::Open);
             model.run(Action::Read(5));
-            model.run(Action::Take);
+            model.run(Action::ApplyPage);
         }
         prop_assert_eq!(model.forest.tree(PARTITION, Copies::settled(3)), Some(&tree_of(&model.stored)));
     }
@@ -197,7 +197,7 @@ proptest! {
             }
             tree
         };
-        let (own, theirs) = (tree(&records), tree(&changed));
+        let (local, remote) = (tree(&records), tree(&changed));
         let differ = changed.iter().filter(|(number, digest)| records.get(number) != Some(digest));
         let differ: std::collections::BTreeSet<u32> =
             differ.map(|(number, _)| shape.leaf(hash().tree_key(&key(*number)))).collect();
@@ -205,8 +205,8 @@ proptest! {
         let found = loop {
             prop_assert!(descent.nodes().len() <= crate::common::limits::SYNC_SUMS_MAX);
             let sums = |tree: &Tree| tree.sums(descent.level(), descent.nodes()).unwrap();
-            match descent.clone().compare(&sums(&own), &sums(&theirs)).unwrap() {
-                DescentStep::Deeper => { descent.compare(&sums(&own), &sums(&theirs)); }
+            match descent.clone().compare(&sums(&local), &sums(&remote)).unwrap() {
+                DescentStep::Deeper => { descent.compare(&sums(&local), &sums(&remote)); }
                 end => break end,
             }
         };
@@ -220,17 +220,17 @@ proptest! {
 
     #[test]
     fn digests_reveal_differences_in_both_directions(
-        own in prop::collection::btree_map(0..30_u64, 0..3_u64, 0..30),
-        theirs in prop::collection::btree_map(0..30_u64, 0..3_u64, 0..30),
+        local in prop::collection::btree_map(0..30_u64, 0..3_u64, 0..30),
+        remote in prop::collection::btree_map(0..30_u64, 0..3_u64, 0..30),
     ) {
-        let mut held = PeerDigests::new(&theirs.iter().map(|(key, digest)| (*key, *digest)).collect::<Vec<_>>());
+        let mut peer_digests = PeerDigests::new(&remote.iter().map(|(key, digest)| (*key, *digest)).collect::<Vec<_>>());
         let sent: Vec<u64> =
-            own.iter().filter(|(key, digest)| held.lacks(**key, **digest)).map(|(key, _)| *key).collect();
+            local.iter().filter(|(key, digest)| peer_digests.lacks(**key, **digest)).map(|(key, _)| *key).collect();
         let differ = |one: &BTreeMap<u64, u64>, other: &BTreeMap<u64, u64>| -> Vec<u64> {
             one.iter().filter(|(key, digest)| other.get(key) != Some(digest)).map(|(key, _)| *key).collect()
         };
-        prop_assert_eq!(sent, differ(&own, &theirs));
-        prop_assert_eq!(held.wanted(), differ(&theirs, &own));
+        prop_assert_eq!(sent, differ(&local, &remote));
+        prop_assert_eq!(peer_digests.wanted(), differ(&remote, &local));
     }
 }
 

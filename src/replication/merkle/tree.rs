@@ -111,7 +111,7 @@ impl Tree {
     }
 
     fn leaf_mut(&mut self, tree_key: u64) -> &mut u128 {
-        let at = usize::try_from(self.shape.leaf(tree_key)).expect("a shape has fewer than 32 bits");
-        &mut self.leaves[at]
+        let index = usize::try_from(self.shape.leaf(tree_key)).expect("a shape has fewer than 32 bits");
+        &mut self.leaves[index]
     }
 }

@@ -68,11 +68,11 @@ impl GetQuorum {
 
     /// Records a replica's reply.
     pub fn reply(&mut self, node: NodeId, digest: Option<u64>) -> GetStep {
-        let counts = match self.stop_waiting_for(node) {
+        let list = match self.stop_waiting_for(node) {
             Some(Role::Fallback) => &mut self.deferred,
             _ => &mut self.replies,
         };
-        counts.push((node, digest));
+        list.push((node, digest));
         self.step()
     }
 
@@ -86,8 +86,8 @@ impl GetQuorum {
     }
 
     fn stop_waiting_for(&mut self, node: NodeId) -> Option<Role> {
-        let at = self.waiting.iter().position(|(waiting, _)| *waiting == node)?;
-        Some(self.waiting.swap_remove(at).1)
+        let index = self.waiting.iter().position(|(waiting, _)| *waiting == node)?;
+        Some(self.waiting.swap_remove(index).1)
     }
 
     /// Returns the replies that count towards the quorum, with their digests.

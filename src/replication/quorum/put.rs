@@ -35,7 +35,7 @@ pub struct PutQuorum {
     waiting: Vec<SendTo>,
     acked: Vec<SendTo>,
     misses: Vec<ReplicaFailure>,
-    /// The failed owners for which no fallback node was available.
+    /// The owners that missed the write and for which no fallback node was available.
     uncovered: Vec<NodeId>,
     /// During an ownership change, the quorum size and members of each of the two owner sets. Otherwise empty.
     groups: Vec<(usize, Vec<NodeId>)>,
@@ -53,7 +53,7 @@ impl PutQuorum {
         is_up: impl Fn(NodeId) -> bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (Self, Vec<SendTo>) {
-        let mut find = Some(fallbacks);
+        let mut find_fallbacks = Some(fallbacks);
         let mut put = Self {
             needed: usize::from(needed),
             fallbacks: None,
@@ -69,8 +69,8 @@ impl PutQuorum {
             if is_up(owner) {
                 sends.push(SendTo { to: owner, hint: None });
             } else {
-                if let Some(find) = find.take() {
-                    put.fallbacks = Some(find().into());
+                if let Some(find_fallbacks) = find_fallbacks.take() {
+                    put.fallbacks = Some(find_fallbacks().into());
                 }
                 let reason = "is down".to_owned();
                 put.misses.push(ReplicaFailure { node: owner, reason, maybe_applied: false });
@@ -93,9 +93,9 @@ impl PutQuorum {
         if others.is_empty() {
             return Self::start(needed[0], owners, is_up, fallbacks);
         }
-        let mut all = owners.to_vec();
-        all.extend(others.iter().filter(|node| !owners.contains(node)));
-        let (mut put, sends) = Self::start(needed[0], &all, is_up, fallbacks);
+        let mut all_owners = owners.to_vec();
+        all_owners.extend(others.iter().filter(|node| !owners.contains(node)));
+        let (mut put, sends) = Self::start(needed[0], &all_owners, is_up, fallbacks);
         let groups = [owners, others].into_iter().zip(needed);
         put.groups = groups.map(|(group, needed)| (usize::from(needed).min(group.len()), group.to_vec())).collect();
         (put, sends)
@@ -152,8 +152,8 @@ impl PutQuorum {
         !self.acked.is_empty() || !self.waiting.is_empty() || self.misses.iter().any(|miss| miss.maybe_applied)
     }
 
-    /// Returns the failed owners that no fallback node covers. Once no request is outstanding, a node that has the
-    /// record must store hints for them.
+    /// Returns the owners that missed the write and that no fallback node covers. Once no request is outstanding, a
+    /// node that has the record must store hints for them.
     pub fn uncovered(&self) -> &[NodeId] {
         &self.uncovered
     }
@@ -170,32 +170,32 @@ impl PutQuorum {
     }
 
     fn stop_waiting_for(&mut self, node: NodeId) -> Option<SendTo> {
-        let at = self.waiting.iter().position(|send| send.to == node)?;
-        Some(self.waiting.swap_remove(at))
+        let index = self.waiting.iter().position(|send| send.to == node)?;
+        Some(self.waiting.swap_remove(index))
     }
 
     /// Returns whether the quorum would be met if `more` were acknowledged as well.
     fn is_met_with(&self, more: &[SendTo]) -> bool {
-        self.lacking(more) == 0
+        self.shortfall(more) == 0
     }
 
     /// Returns whether the outstanding requests plus `spare` fallback nodes could still meet the quorum.
-    fn is_met_with_more(&self, spare: usize) -> bool {
-        self.lacking(&self.waiting) <= spare
+    fn can_still_be_met(&self, spare: usize) -> bool {
+        self.shortfall(&self.waiting) <= spare
     }
 
     /// Returns the number of acknowledgements that would still be missing after `more`. During an ownership change,
     /// this is the larger shortfall of the two owner sets.
-    fn lacking(&self, more: &[SendTo]) -> usize {
+    fn shortfall(&self, more: &[SendTo]) -> usize {
         if self.groups.is_empty() {
             return self.needed.saturating_sub(self.acked.len() + more.len());
         }
-        let have = |group: &[NodeId]| {
+        let acked_in = |group: &[NodeId]| {
             let is_in_group = |send: &&SendTo| group.contains(&send.hint.unwrap_or(send.to));
             self.acked.iter().chain(more).filter(is_in_group).count()
         };
-        let lacking = |(needed, group): &(usize, Vec<NodeId>)| needed.saturating_sub(have(group));
-        self.groups.iter().map(lacking).max().unwrap_or(0)
+        let shortfall = |(needed, group): &(usize, Vec<NodeId>)| needed.saturating_sub(acked_in(group));
+        self.groups.iter().map(shortfall).max().unwrap_or(0)
     }
 
     /// Returns the next step. `Succeed` or `GiveUp` is returned only once, and all later replies yield `Wait`.
@@ -205,7 +205,7 @@ impl PutQuorum {
             PutStep::Wait
         } else if self.is_met_with(&[]) {
             PutStep::Succeed
-        } else if !self.is_met_with_more(spare) || self.waiting.is_empty() {
+        } else if !self.can_still_be_met(spare) || self.waiting.is_empty() {
             PutStep::GiveUp
         } else {
             PutStep::Wait
@@ -353,8 +353,8 @@ mod tests {
             let mut results = results.into_iter().cycle();
             let any = !queue.is_empty();
             while !queue.is_empty() {
-                let (succeeds, at) = results.next().unwrap();
-                let send = queue.swap_remove(at.index(queue.len()));
+                let (succeeds, index) = results.next().unwrap();
+                let send = queue.swap_remove(index.index(queue.len()));
                 let step = if succeeds {
                     put.ack(send.to)
                 } else {

@@ -37,24 +37,24 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Runs the loop that drops request IDs.
 pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
-    let replaced = base.replica.dedup();
+    let dedup = base.replica.dedup();
     loop {
-        let needed = replaced.lock().needed_until();
+        let needed = dedup.lock().needed_until();
         pause(limits::DEADLINE_MAX).await;
         let Some(until) = needed else { continue };
 
         let result = rule_out_duplicates(&base, &sync).await;
-        let names = replaced.lock().persisted.len();
+        let request_ids = dedup.lock().persisted.len();
         match result {
-            Ok(()) => replaced.lock().release(until),
-            Err(why) if names >= limits::RETRY_MARKERS_WARNING => {
+            Ok(()) => dedup.lock().release(until),
+            Err(reason) if request_ids >= limits::RETRY_MARKERS_WARNING => {
                 tracing::warn!(
-                    names,
-                    why,
+                    request_ids,
+                    reason,
                     "request IDs of retried writes are accumulating; start or remove the members that are down"
                 );
             }
-            Err(why) => tracing::debug!(names, why, "failed to release the request IDs of retried writes; will retry"),
+            Err(reason) => tracing::debug!(request_ids, reason, "failed to release the request IDs of retried writes; will retry"),
         }
     }
 }
@@ -72,7 +72,7 @@ async fn rule_out_duplicates(base: &Base, sync: &SyncState) -> Result<(), String
         if view.layout().next.is_some() || base.view().version() != view.version() {
             return Err("ownership is changing".to_owned());
         }
-        if sync.has_taken_all_since(delivered) {
+        if sync.has_received_all_since(delivered) {
             return Ok(());
         }
         if let Some(down) = view.others().find(|member| !base.peer(*member).is_connected()) {
@@ -87,7 +87,7 @@ async fn rule_out_duplicates(base: &Base, sync: &SyncState) -> Result<(), String
 async fn all_have_delivered(base: &Base) -> Result<(), String> {
     let view = base.view();
     for member in view.others() {
-        has_delivered(&base.peers, member).await.map_err(|why| format!("{}: {why}", view.name_of(member)))?;
+        has_delivered(&base.peers, member).await.map_err(|reason| format!("{}: {reason}", view.name_of(member)))?;
     }
     Ok(())
 }

@@ -81,7 +81,7 @@ impl Cluster<'_> {
 }
 
 impl Members for Cluster<'_> {
-    fn all(&self) -> Vec<NodeId> {
+    fn member_ids(&self) -> Vec<NodeId> {
         self.view.members().keys().copied().collect()
     }
 
@@ -89,7 +89,7 @@ impl Members for Cluster<'_> {
         Owners::of(&self.view, tree).read.to_vec()
     }
 
-    fn view(&self) -> u64 {
+    fn view_digest(&self) -> u64 {
         self.view.digest()
     }
 

@@ -22,7 +22,7 @@ use crate::wire::rpc::{Reply, Request};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of other members whose clocks must agree that a value has expired.
 const CLOCK_WITNESSES: usize = 2;
-/// The age at which a reading of their clocks is refreshed.
+/// The age at which a reading of those members' clocks is refreshed.
 const CLOCK_REFRESH: Duration = Duration::from_secs(60);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -65,8 +65,8 @@ async fn strip(repairer: &Repairer, now_ms: u64) {
     }
 }
 
-/// Checks whether every member can read stripped records. `upgraded` remembers the members that are known to, so that
-/// stripping continues while one of them is down.
+/// Checks whether every member can read stripped records. `upgraded` remembers the members that are known to support
+/// them, so that stripping continues while one of them is down.
 fn all_upgraded(repairer: &Repairer, upgraded: &mut BTreeSet<NodeId>) -> bool {
     let view = repairer.view();
     let is_upgraded = |member: &NodeId| match repairer.peer(*member).protocol() {

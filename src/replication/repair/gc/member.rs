@@ -13,7 +13,7 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
-use crate::replication::repair::gc::{HeaderScan, Mortal, grace_period, owned_trees};
+use crate::replication::repair::gc::{HeaderScan, ExpiringRecord, grace_period, owned_trees};
 use crate::replication::repair::{Repairer, recovery, sync};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::pace::Priority;
@@ -161,7 +161,7 @@ impl Member<'_> {
         // A batch that was announced before the window opened is missing from the window, so the sync must include it.
         self.repairer.replica.barrier().await?;
 
-        let (mut synced, foreign): (Vec<TreeId>, Vec<TreeId>) =
+        let (mut synced, unowned): (Vec<TreeId>, Vec<TreeId>) =
             trees.into_iter().partition(|tree| self.owners(*tree).contains(&self.repairer.id));
         let deadline = Instant::now() + SYNC_TIMEOUT;
         for peer in self.view.others() {
@@ -170,7 +170,7 @@ impl Member<'_> {
             synced.retain(|tree| !failed.contains(tree));
         }
 
-        for tree in foreign {
+        for tree in unowned {
             if self.holds_nothing(tree).await? {
                 synced.push(tree);
             }
@@ -299,10 +299,10 @@ impl Member<'_> {
     }
 
     /// Removes records that are still unchanged, and returns their number.
-    async fn remove(&self, tree: TreeId, records: &[Mortal]) -> Result<u64, ServeError> {
-        let namespace = |record: &Mortal| record::namespace_of(&record.key.key).unwrap_or_default().to_owned();
+    async fn remove(&self, tree: TreeId, records: &[ExpiringRecord]) -> Result<u64, ServeError> {
+        let namespace = |record: &ExpiringRecord| record::namespace_of(&record.key.key).unwrap_or_default().to_owned();
         let is_same_namespace =
-            |one: &Mortal, other: &Mortal| record::namespace_of(&one.key.key) == record::namespace_of(&other.key.key);
+            |one: &ExpiringRecord, other: &ExpiringRecord| record::namespace_of(&one.key.key) == record::namespace_of(&other.key.key);
 
         let mut purges = Vec::new();
         for chunk in records.chunk_by(is_same_namespace).flat_map(|records| records.chunks(PURGED_KEYS_MAX)) {

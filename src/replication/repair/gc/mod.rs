@@ -58,7 +58,7 @@ fn owned_trees(view: &ClusterView, node: NodeId) -> BTreeSet<TreeId> {
 }
 
 /// A record that is dead or will expire.
-struct Mortal {
+struct ExpiringRecord {
     key: StorageKey,
     digest: u64,
     lifetime: Lifetime,
@@ -80,7 +80,7 @@ impl<'a> HeaderScan<'a> {
     }
 
     /// Returns the records of the next page that die before `limit_ms`, or `None` at the end of the tree.
-    async fn next(&mut self, limit_ms: u64) -> Result<Option<Vec<Mortal>>, StoreError> {
+    async fn next(&mut self, limit_ms: u64) -> Result<Option<Vec<ExpiringRecord>>, StoreError> {
         if self.is_done {
             return Ok(None);
         }
@@ -93,12 +93,12 @@ impl<'a> HeaderScan<'a> {
 
         let bucket = base.locator.bucket_around(tree.partition)?;
         let copies = base.replica.trees().copies();
-        let mortal = |(key, header): (Bytes, Bytes)| {
+        let to_expiring = |(key, header): (Bytes, Bytes)| {
             let lifetime = record::lifetime(&header).filter(|lifetime| lifetime.dead_at < limit_ms)?;
             let digest = record::digest(&header)?;
             let is_in_tree = copies_of(&copies, &key) == Some(tree.copies);
-            is_in_tree.then_some(Mortal { key: StorageKey { bucket, key }, digest, lifetime })
+            is_in_tree.then_some(ExpiringRecord { key: StorageKey { bucket, key }, digest, lifetime })
         };
-        Ok(Some(page.items.into_iter().filter_map(mortal).collect()))
+        Ok(Some(page.items.into_iter().filter_map(to_expiring).collect()))
     }
 }

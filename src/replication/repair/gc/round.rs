@@ -28,17 +28,17 @@ use crate::model::types::NodeId;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::sync::TreeId;
 
-/// One tree is purged at a time for each this many members, so that a member rarely purges two trees at once.
+/// The number of members per concurrently purged tree, chosen so that a member rarely purges two trees at once.
 const MEMBERS_PER_PURGE: usize = 3;
 
 /// The members of a cluster.
 pub(super) trait Members {
-    fn all(&self) -> Vec<NodeId>;
+    fn member_ids(&self) -> Vec<NodeId>;
 
     fn owners(&self, tree: TreeId) -> Vec<NodeId>;
 
     /// Returns the digest of the view that lists these members.
-    fn view(&self) -> u64;
+    fn view_digest(&self) -> u64;
 
     /// Sends a request to a member. A rejection is returned as an error.
     async fn call(&self, member: NodeId, request: GcRequest) -> Result<GcReply, String>;
@@ -64,8 +64,8 @@ pub(super) async fn run(members: &impl Members) -> Result<Completed, String> {
         return Ok(Completed { due: due.len(), purged: 0 });
     }
 
-    // The second drain shows that every member runs in the middle of the grace period. A member that was suspended
-    // until then has the other half to process the messages that were waiting for it.
+    // The second drain proves that every member is running halfway through the grace period. A member that was
+    // suspended until then has the second half to process its queued messages.
     for _ in 0..2 {
         round.broadcast(GcStep::Drain).await?;
         members.wait().await;
@@ -88,13 +88,13 @@ struct Round<'a, M> {
 impl<'a, M: Members> Round<'a, M> {
     /// Begins the round on every member, and returns the trees that have tombstones to collect on any of them.
     async fn begin(members: &'a M) -> Result<(Self, Vec<TreeId>), String> {
-        let all = members.all();
-        let request = GcRequest::Begin { view: members.view() };
-        let replies = try_join_all(all.iter().map(|member| members.call(*member, request.clone()))).await?;
+        let member_ids = members.member_ids();
+        let request = GcRequest::Begin { view: members.view_digest() };
+        let replies = try_join_all(member_ids.iter().map(|member| members.call(*member, request.clone()))).await?;
 
-        let mut tokens = Vec::with_capacity(all.len());
+        let mut tokens = Vec::with_capacity(member_ids.len());
         let mut trees = BTreeSet::new();
-        for (member, reply) in all.into_iter().zip(replies) {
+        for (member, reply) in member_ids.into_iter().zip(replies) {
             let GcReply::Begun { token, due } = reply else { return Err(unexpected()) };
             tokens.push((member, token));
             trees.extend(due);

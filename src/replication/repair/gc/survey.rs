@@ -16,13 +16,13 @@ use crate::replication::replica::garbage::{NEVER, Tally};
 use crate::storage::StoreError;
 use crate::wire::sync::TreeId;
 
-/// The delay before the first survey, which leaves the store to the hash trees while they are built.
+/// The delay before the first survey, so that it does not compete with the scan that builds the hash trees.
 const START_DELAY: Duration = Duration::from_secs(10);
-/// The amount of work after which a survey rests.
+/// The amount of work after which a survey sleeps.
 const WORK_SLICE: Duration = Duration::from_millis(2);
-/// The length of a rest, as a multiple of the work before it.
-const REST_FACTOR: u32 = 9;
-/// The longest rest. A page can take arbitrarily long if the process is suspended.
+/// The length of a sleep, as a multiple of the work before it.
+const SLEEP_FACTOR: u32 = 9;
+/// The longest sleep. A page can take arbitrarily long if the process is suspended.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the survey loop.
@@ -48,12 +48,12 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             }
         }
 
-        note_overdue(&repairer);
+        update_overdue(&repairer);
         pause(interval).await;
     }
 }
 
-/// Surveys one tree, unless its tally is valid until the next pass. `worked` is the work since the last rest.
+/// Surveys one tree, unless its tally is valid until the next pass. `worked` is the time worked since the last sleep.
 async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Result<(), StoreError> {
     let trees = repairer.replica.trees();
     let now_ms = repairer.env.wall_ms();
@@ -71,7 +71,7 @@ async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Res
 
         *worked += began.elapsed();
         if *worked >= WORK_SLICE {
-            pause((std::mem::take(worked) * REST_FACTOR).min(SLEEP_MAX)).await;
+            pause((std::mem::take(worked) * SLEEP_FACTOR).min(SLEEP_MAX)).await;
         } else {
             tokio::task::yield_now().await;
         }
@@ -82,7 +82,7 @@ async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Res
 }
 
 /// Tracks for how long this node has held tombstones that are well past their minimum age.
-fn note_overdue(repairer: &Repairer) {
+fn update_overdue(repairer: &Repairer) {
     let Some(reap_after) = repairer.reap_after else { return };
     let oldest = repairer.replica.trees().garbage(|garbage| garbage.total().oldest);
     let is_overdue = repairer.env.wall_ms().saturating_sub(oldest) > millis(reap_after + 2 * limits::GC_GRACE);

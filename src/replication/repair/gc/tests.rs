@@ -131,8 +131,8 @@ struct World {
     superseded: BTreeSet<Dot>,
 }
 
-fn id(at: usize) -> NodeId {
-    NodeId(at as u64 + 1)
+fn id(node_index: usize) -> NodeId {
+    NodeId(node_index as u64 + 1)
 }
 
 fn storage_key() -> StorageKey {
@@ -163,7 +163,7 @@ impl World {
             max_events: rng.random_range(0..=if scenario == Scenario::StaleFallback { 8 } else { 2 }),
             // Replicas do not remember replaced versions forever, so the protocol must not rely on that memory.
             nodes: (0..=FALLBACK)
-                .map(|at| TestReplica { bucket_hints: rng.random(), deduplicates: false, ..TestReplica::new(id(at).0) })
+                .map(|node_index| TestReplica { bucket_hints: rng.random(), deduplicates: false, ..TestReplica::new(id(node_index).0) })
                 .collect(),
             token: 0,
             messages: Vec::new(),
@@ -177,8 +177,8 @@ impl World {
         }
     }
 
-    fn stored(&self, at: usize) -> Option<Bytes> {
-        self.nodes[at].stored.get(&storage_key()).cloned()
+    fn stored(&self, node_index: usize) -> Option<Bytes> {
+        self.nodes[node_index].stored.get(&storage_key()).cloned()
     }
 
     /// Advances all clocks by one millisecond.
@@ -190,56 +190,56 @@ impl World {
     fn run_events(&mut self, max: usize) {
         for _ in 0..self.rng.random_range(0..=max) {
             self.tick();
-            let (at, other) = (self.rng.random_range(OWNERS), self.rng.random_range(OWNERS));
+            let (node_index, other) = (self.rng.random_range(OWNERS), self.rng.random_range(OWNERS));
             let Ok(&(event, _)) = self.weights.choose_weighted(&mut self.rng, |(_, weight)| *weight) else { return };
             match event {
-                Event::Put => self.write(at, false),
-                Event::Delete => self.write(at, true),
+                Event::Put => self.write(node_index, false),
+                Event::Delete => self.write(node_index, true),
                 Event::Read => self.read(),
                 Event::Advance => self.advance_message(),
-                Event::Compare => self.compare(at, other),
+                Event::Compare => self.compare(node_index, other),
                 Event::Restart => {
-                    let at = if self.rng.random_bool(0.5) { at } else { FALLBACK };
-                    self.restart(at);
+                    let node_index = if self.rng.random_bool(0.5) { node_index } else { FALLBACK };
+                    self.restart(node_index);
                 }
             }
         }
     }
 
     /// Writes or deletes the key with the context of node `at`, and starts replicating to some of the other owners.
-    fn write(&mut self, at: usize, delete: bool) {
+    fn write(&mut self, node_index: usize, delete: bool) {
         self.tick();
-        let state = self.nodes[at].try_state(&storage_key());
+        let state = self.nodes[node_index].try_state(&storage_key());
         if delete && state.as_ref().is_none_or(|state| state.live(1).next().is_none()) {
             return;
         }
         let seen = state.map(|state| state.context().clone()).unwrap_or_default();
         self.superseded.extend(self.written.keys().filter(|dot| seen.covers(**dot)));
-        let mut mint = self.nodes[at].version(&storage_key(), Some(seen), &[]);
+        let mut mint = self.nodes[node_index].version(&storage_key(), Some(seen), &[]);
         if delete {
             mint.value = None;
         }
         let value = mint.value.clone();
-        let minted = self.nodes[at].run(&[single_mint(mint)]).pop().unwrap().unwrap().unwrap();
+        let minted = self.nodes[node_index].run(&[single_mint(mint)]).pop().unwrap().unwrap().unwrap();
         assert_eq!(self.written.insert(minted.dot, value), None, "a dot was assigned twice");
         let recipients = self.rng.random_range(0..OWNERS.len());
-        for to in OWNERS.filter(|to| *to != at).take(recipients) {
-            self.hold(at, to, minted.record.clone(), None, false);
+        for to in OWNERS.filter(|to| *to != node_index).take(recipients) {
+            self.enqueue(node_index, to, minted.record.clone(), None, false);
         }
     }
 
     /// Sets up the scenario: writes and deletes the key, and replicates that to some of the other nodes.
     fn begin(&mut self) {
-        let at = self.rng.random_range(OWNERS);
+        let node_index = self.rng.random_range(OWNERS);
         if matches!(self.scenario, Scenario::StaleFallback | Scenario::InFlightToFallback) {
-            self.write(at, false);
-            let record = self.stored(at).unwrap();
+            self.write(node_index, false);
+            let record = self.stored(node_index).unwrap();
             let target = self.rng.random_range(OWNERS);
-            self.hold(at, FALLBACK, record, Some(target), false);
+            self.enqueue(node_index, FALLBACK, record, Some(target), false);
             if self.scenario == Scenario::StaleFallback {
                 self.arrive(self.messages.len() - 1);
             }
-            self.write(at, true);
+            self.write(node_index, true);
             return self.sync_all();
         }
         if self.scenario == Scenario::SecondKey {
@@ -247,10 +247,10 @@ impl World {
             self.write_second_key(other);
         }
         for delete in [false, true] {
-            self.write(at, delete);
+            self.write(node_index, delete);
             self.run_events(8);
         }
-        match self.stored(at) {
+        match self.stored(node_index) {
             // All owners receive the delete, but not the second key.
             Some(record) if self.scenario == Scenario::SecondKey => {
                 OWNERS.for_each(|to| self.nodes[to].apply(&storage_key(), &record, &[]).unwrap());
@@ -261,16 +261,16 @@ impl World {
     }
 
     /// Writes the second key, unless it was already written.
-    fn write_second_key(&mut self, at: usize) {
+    fn write_second_key(&mut self, node_index: usize) {
         if self.second_value.is_none() {
             self.tick();
-            let mint = self.nodes[at].version(&other_key(), None, &[]);
+            let mint = self.nodes[node_index].version(&other_key(), None, &[]);
             self.second_value = mint.value.clone();
-            self.nodes[at].run(&[single_mint(mint)]).pop().unwrap().unwrap();
+            self.nodes[node_index].run(&[single_mint(mint)]).pop().unwrap().unwrap();
         }
     }
 
-    fn hold(&mut self, from: usize, to: usize, record: Bytes, hint: Option<usize>, delivers: bool) {
+    fn enqueue(&mut self, from: usize, to: usize, record: Bytes, hint: Option<usize>, delivers: bool) {
         self.messages.push(Message { from, to, record, hint, delivers, sent: false, open: true, age: 0 });
     }
 
@@ -287,12 +287,12 @@ impl World {
             let reader = self.rng.random_range(0..=FALLBACK);
             let delivers = reader == FALLBACK;
             if reader != target {
-                self.hold(reader, target, record, None, delivers);
+                self.enqueue(reader, target, record, None, delivers);
             }
         } else if self.rng.random_bool(self.fallback_rate) {
-            self.hold(from, FALLBACK, record, Some(target), false);
+            self.enqueue(from, FALLBACK, record, Some(target), false);
         } else {
-            self.hold(from, target, record, None, false);
+            self.enqueue(from, target, record, None, false);
         }
     }
 
@@ -324,13 +324,13 @@ impl World {
             return;
         };
         let delivered = record::digest(&message.record);
-        let of_record = if self.nodes[FALLBACK].bucket_hints { delivered.unwrap() } else { hint.digest };
+        let record_hint_digest = if self.nodes[FALLBACK].bucket_hints { delivered.unwrap() } else { hint.digest };
         let done = |storage_key, hint_digest, delivered| {
             let target = id(message.to);
             let drop_with = Some(OWNERS.map(id).collect());
             Op::RemoveHint(RemoveHint { storage_key, target, hint_digest, delivered, drop_with }, oneshot::channel().0)
         };
-        self.nodes[FALLBACK].run(&[done(storage_key(), of_record, delivered)]);
+        self.nodes[FALLBACK].run(&[done(storage_key(), record_hint_digest, delivered)]);
         if self.nodes[FALLBACK].bucket_hints && delivered == self.stored(FALLBACK).as_deref().and_then(record::digest) {
             // The record is still held for another owner, but this target now has the whole bucket.
             self.nodes[FALLBACK].run(&[done(hint_record::whole_bucket(storage_key().bucket), hint.digest, None)]);
@@ -364,36 +364,36 @@ impl World {
 
     /// Restarts a node, which keeps its store but loses its memory and connections. Records that other nodes have not
     /// sent yet survive.
-    fn restart(&mut self, at: usize) {
-        self.nodes[at].restart();
+    fn restart(&mut self, node_index: usize) {
+        self.nodes[node_index].restart();
         if self.omission == Omission::RestartCheck {
-            self.nodes[at].garbage.open_window(self.token);
+            self.nodes[node_index].garbage.open_window(self.token);
         }
-        self.messages.retain(|message| message.from != at && (message.to != at || !message.sent));
+        self.messages.retain(|message| message.from != node_index && (message.to != node_index || !message.sent));
     }
 
     /// Simulates an owner catching up after a rollback. It forgets each version that another owner has not seen
     /// although the version is no later than that owner's frontier, because such a version must have been dropped.
-    fn catch_up(&mut self, at: usize) {
-        self.restart(at);
-        let of = storage_key();
-        let namespace = record::namespace_of(&of.key).unwrap_or_default();
-        for other in OWNERS.filter(|other| *other != at) {
-            let there = &self.nodes[other];
-            let frontier = there.stored.get(&system::frontier_key(id(other), TREE.partition, namespace));
-            let frontier = system::decode_frontier(&there.hash, frontier);
-            let mut gone = Vec::new();
+    fn catch_up(&mut self, node_index: usize) {
+        self.restart(node_index);
+        let first_key = storage_key();
+        let namespace = record::namespace_of(&first_key.key).unwrap_or_default();
+        for other in OWNERS.filter(|other| *other != node_index) {
+            let other_node = &self.nodes[other];
+            let frontier = other_node.stored.get(&system::frontier_key(id(other), TREE.partition, namespace));
+            let frontier = system::decode_frontier(&other_node.hash, frontier);
+            let mut forgets = Vec::new();
             for storage_key in [storage_key(), other_key()] {
-                let (Some(here), held) =
-                    (self.nodes[at].try_state(&storage_key), there.try_state(&storage_key).unwrap_or_default())
+                let (Some(local_state), other_state) =
+                    (self.nodes[node_index].try_state(&storage_key), other_node.try_state(&storage_key).unwrap_or_default())
                 else {
                     continue;
                 };
-                let purged = |version: &&Version| version.stamp <= frontier && !held.context().covers(version.dot);
-                let dots = here.versions().iter().filter(purged).map(|version| version.dot).collect();
-                gone.push(Op::Forget(Forget { storage_key, dots }, oneshot::channel().0));
+                let purged = |version: &&Version| version.stamp <= frontier && !other_state.context().covers(version.dot);
+                let dots = local_state.versions().iter().filter(purged).map(|version| version.dot).collect();
+                forgets.push(Op::Forget(Forget { storage_key, dots }, oneshot::channel().0));
             }
-            self.nodes[at].run(&gone);
+            self.nodes[node_index].run(&forgets);
         }
     }
 
@@ -497,8 +497,8 @@ impl World {
         let mut expected: Vec<Bytes> = expected.filter_map(|(_, value)| value.clone()).collect();
         expected.sort_unstable();
         let second_value: Vec<Bytes> = self.second_value.iter().cloned().collect();
-        let shows = |at: usize| [storage_key(), other_key()].map(|storage_key| self.nodes[at].values(&storage_key));
-        OWNERS.into_iter().all(|at| shows(at) == [expected.clone(), second_value.clone()])
+        let shows = |node_index: usize| [storage_key(), other_key()].map(|storage_key| self.nodes[node_index].values(&storage_key));
+        OWNERS.into_iter().all(|node_index| shows(node_index) == [expected.clone(), second_value.clone()])
     }
 }
 
@@ -510,7 +510,7 @@ fn index_of(member: NodeId) -> usize {
 }
 
 impl Members for Model {
-    fn all(&self) -> Vec<NodeId> {
+    fn member_ids(&self) -> Vec<NodeId> {
         (0..=FALLBACK).map(id).collect()
     }
 
@@ -518,7 +518,7 @@ impl Members for Model {
         OWNERS.map(id).collect()
     }
 
-    fn view(&self) -> u64 {
+    fn view_digest(&self) -> u64 {
         0
     }
 
@@ -553,8 +553,8 @@ impl Model {
     }
 }
 
-/// Runs one history. The key is written, deleted and proposed for dropping twice, and a store may be rolled back at the
-/// end. Returns whether the final state is correct, and the number of replicas dropped.
+/// Runs one history. The key is twice written, deleted and garbage collected, and a store may be rolled back at the
+/// end. Returns whether the final state is correct, and the number of replicas purged.
 fn run_history(seed: u64, omission: Omission) -> (bool, usize) {
     let model = Model(RefCell::new(World::new(seed, omission)));
     for _ in 0..2 {
@@ -579,8 +579,8 @@ fn run_history(seed: u64, omission: Omission) -> (bool, usize) {
 fn rounds_never_resurrect_or_lose_a_value() {
     let mut purged = 0;
     for seed in 0..SEEDS {
-        let (right, copies) = run_history(seed, Omission::Nothing);
-        assert!(right, "seed {seed}");
+        let (is_correct, copies) = run_history(seed, Omission::Nothing);
+        assert!(is_correct, "seed {seed}");
         purged += copies;
     }
     assert!(purged > 500, "only {purged} copies were purged");

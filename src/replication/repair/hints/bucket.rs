@@ -45,14 +45,14 @@ pub(super) async fn deliver(
     }
 
     let hint_digest = bucket_hint.map_or(0, |bucket_hint| bucket_hint.digest);
-    let done = RemoveHint {
+    let removal = RemoveHint {
         storage_key: hint_record::whole_bucket(bucket),
         target,
         hint_digest,
         delivered: None,
         drop_with: None,
     };
-    repairer.replica.remove_hint(done).await.map_err(|error| error.to_string())
+    repairer.replica.remove_hint(removal).await.map_err(|error| error.to_string())
 }
 
 /// Delivers this node's records of a tree that it does not own. Delivered records are deleted only if cleanup has
@@ -71,13 +71,13 @@ async fn deliver_unowned(
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
         // This guard makes the confirmation of a newer layout wait for the page. Under that layout, this node may own
         // the records.
-        let by_layout = repairer.layout_users.begin();
+        let layout_guard = repairer.layout_users.begin();
         if repairer.view().version() != view.version() {
             return Err("ownership is changing".to_owned());
         }
 
         let as_hint = |(key, stored): (Bytes, Bytes)| {
-            copies_of(&copies, &key).filter(|number| *number == tree.copies)?;
+            copies_of(&copies, &key).filter(|key_copies| *key_copies == tree.copies)?;
             let storage_key = repairer.locator.storage_key_in(tree.partition, key)?;
             let hint = HintRecord { digest: record::digest(&stored).unwrap_or_default(), created_ms: 0 };
             Some((hint_record::storage_key(target, &storage_key).key, hint.encode()))
@@ -85,11 +85,11 @@ async fn deliver_unowned(
         let items: Vec<(Bytes, Bytes)> = records.into_iter().filter_map(as_hint).collect();
 
         let count = items.len();
-        let done = deliver_page(repairer, target, items, may_delete).await;
-        drop(by_layout);
-        if done.delivered < count {
+        let counts = deliver_page(repairer, target, items, may_delete).await;
+        drop(layout_guard);
+        if counts.delivered < count {
             walk.throttle().await;
-            return Err(format!("{} of {count} records were delivered", done.delivered));
+            return Err(format!("{} of {count} records were delivered", counts.delivered));
         }
     }
     Ok(())

@@ -35,11 +35,11 @@ const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the delivery loop.
 pub(crate) async fn deliver(repairer: Arc<Repairer>) {
-    let mut counted: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut counted_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
     let mut failed_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
         let view = repairer.view();
-        counted.retain(|target, _| view.members().contains_key(target));
+        counted_at.retain(|target, _| view.members().contains_key(target));
         for target in view.others() {
             let connected = repairer.peer(target).is_connected();
             let has_hints = repairer.replica.hint_budget().has_hints(target);
@@ -47,7 +47,7 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
 
             // Count every target's hints once, to find those stored before a restart. Recount periodically if the
             // target is reachable, or if its budget appears exhausted, which renewed hints can cause.
-            let due = match counted.get(&target) {
+            let due = match counted_at.get(&target) {
                 None => true,
                 Some(at) => {
                     at.elapsed() >= RECOUNT_INTERVAL
@@ -61,7 +61,7 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
                 } else {
                     failed_at.insert(target, Instant::now());
                 }
-                counted.insert(target, Instant::now());
+                counted_at.insert(target, Instant::now());
             }
         }
         wait_for_hints(&repairer, &view).await;
@@ -109,7 +109,7 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
         }
 
         let is_bucket_hint =
-            |key: &Bytes| hint_record::record_key(key).is_some_and(|of| hint_record::is_whole_bucket(&of));
+            |key: &Bytes| hint_record::record_key(key).is_some_and(|record_key| hint_record::is_whole_bucket(&record_key));
         let (bucket_hints, hints): (Vec<_>, Vec<_>) = page.into_iter().partition(|(key, _)| is_bucket_hint(key));
         for (key, value) in bucket_hints {
             succeeded &= deliver_bucket_hint(repairer, target, &key, &value, &mut remaining).await;
@@ -132,7 +132,7 @@ fn can_deliver(base: &Base, target: NodeId) -> bool {
     base.peer(target).is_connected() && base.replica.is_caught_up()
 }
 
-/// Delivers a bucket hint, or counts it in `left`. Returns `false` if a delivery was attempted and failed.
+/// Delivers a bucket hint, or counts it in `remaining`. Returns `false` if a delivery was attempted and failed.
 async fn deliver_bucket_hint(
     repairer: &Arc<Repairer>,
     target: NodeId,
@@ -149,15 +149,15 @@ async fn deliver_bucket_hint(
     }
 
     let delivered = bucket::deliver(repairer, target, bucket, bucket_hint).await;
-    if let Err(why) = &delivered {
-        tracing::debug!(%target, %bucket, why, "failed to deliver a bucket hint completely; will retry");
+    if let Err(reason) = &delivered {
+        tracing::debug!(%target, %bucket, reason, "failed to deliver a bucket hint completely; will retry");
         remaining.add_bucket_hint(bucket, created_ms);
     }
     delivered.is_ok()
 }
 
-/// Delivers a page of hints, or counts them in `left`. Returns `false` if delivery failed for some hints and succeeded
-/// for none.
+/// Delivers a page of hints, or counts them in `remaining`. Returns `false` if delivery failed for some hints and
+/// succeeded for none.
 async fn deliver_hints(
     repairer: &Arc<Repairer>,
     target: NodeId,
@@ -165,11 +165,11 @@ async fn deliver_hints(
     remaining: &mut HintCounts,
 ) -> bool {
     let count = items.len();
-    let made = |value: &Bytes| HintRecord::decode(value).map_or(0, |hint| hint.created_ms);
-    let hints: Vec<(usize, u64)> = items.iter().map(|(key, value)| (key.len() + value.len(), made(value))).collect();
+    let creation_time = |value: &Bytes| HintRecord::decode(value).map_or(0, |hint| hint.created_ms);
+    let hints: Vec<(usize, u64)> = items.iter().map(|(key, value)| (key.len() + value.len(), creation_time(value))).collect();
 
     let began = Instant::now();
-    let done = if can_deliver(repairer, target) {
+    let counts = if can_deliver(repairer, target) {
         deliver_page(repairer, target, items, true).await
     } else {
         DeliveryCounts::default()
@@ -177,8 +177,8 @@ async fn deliver_hints(
     repairer.pace.throttle(&repairer.meters, began.elapsed()).await;
 
     // A partly delivered page counts in full, because the outcomes of individual hints are not tracked.
-    if done.delivered < count {
+    if counts.delivered < count {
         hints.into_iter().for_each(|(bytes, created_ms)| remaining.add(bytes, created_ms));
     }
-    done.failed == 0 || done.delivered > 0
+    counts.failed == 0 || counts.delivered > 0
 }

@@ -51,13 +51,13 @@ pub(super) async fn deliver_page(
     items: Vec<(Bytes, Bytes)>,
     may_delete: bool,
 ) -> DeliveryCounts {
-    let mut page = DeliveryCounts::default();
+    let mut counts = DeliveryCounts::default();
     let work = repairer.in_flight.begin();
     let hints = match load_deliveries(repairer, target, items, may_delete).await {
         Ok(hints) => hints,
         Err(error) => {
             tracing::debug!(%target, %error, "failed to read hinted records; will retry");
-            return DeliveryCounts { failed: 1, ..page };
+            return DeliveryCounts { failed: 1, ..counts };
         }
     };
 
@@ -65,27 +65,27 @@ pub(super) async fn deliver_page(
     for message in pack(hints, limits::HINTS_IN_MESSAGE_MAX, size) {
         for outcome in deliver_message(repairer, target, message).await {
             match outcome {
-                Ok(()) => page.delivered += 1,
-                Err(ServeError::Unavailable(why)) => {
-                    page.failed += 1;
-                    tracing::debug!(%target, why, "failed to deliver a hint; will retry");
+                Ok(()) => counts.delivered += 1,
+                Err(ServeError::Unavailable(reason)) => {
+                    counts.failed += 1;
+                    tracing::debug!(%target, reason, "failed to deliver a hint; will retry");
                 }
                 // The error concerns only this record, so the remaining records can still be delivered.
                 Err(error) => tracing::warn!(%target, %error, "the target rejected a hinted record; will retry"),
             }
         }
 
-        if page.failed > 0 && page.delivered == 0 {
+        if counts.failed > 0 && counts.delivered == 0 {
             break;
         }
     }
 
     drop(work);
-    repairer.meters.hints_delivered.count(page.delivered);
-    if page.delivered > 0 {
-        tracing::debug!(%target, delivered = page.delivered, "hints delivered");
+    repairer.meters.hints_delivered.count(counts.delivered);
+    if counts.delivered > 0 {
+        tracing::debug!(%target, delivered = counts.delivered, "hints delivered");
     }
-    page
+    counts
 }
 
 /// Loads the records for a page of hints, in order. A corrupt hint is rewritten. A corrupt record is left to
@@ -106,7 +106,7 @@ async fn load_deliveries(
     let mut hints = Vec::with_capacity(entries.len());
     for ((storage_key, hint), record) in entries.into_iter().zip(records) {
         let hint_digest = hint.map_or(0, |hint| hint.digest);
-        let owners = drop_with(base, &storage_key);
+        let owners = owners_if_fallback(base, &storage_key);
         let is_fallback = owners.is_some();
         let drop_with = owners.filter(|_| may_delete);
 
@@ -135,10 +135,10 @@ async fn deliver_message(
     target: NodeId,
     hints: Vec<Delivery>,
 ) -> Vec<Result<(), ServeError>> {
-    let held = if is_large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
+    let target_digests = if is_large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
     let digest = |hint: &Delivery| hint.record.as_deref().and_then(record::digest);
     let to_send =
-        |hint: &&Delivery| hint.record.is_some() && held.get(&hint.storage_key).copied().flatten() != digest(hint);
+        |hint: &&Delivery| hint.record.is_some() && target_digests.get(&hint.storage_key).copied().flatten() != digest(hint);
     let sent: Vec<&Delivery> = hints.iter().filter(to_send).collect();
 
     let mut errors: BTreeMap<StorageKey, ServeError> = BTreeMap::new();
@@ -161,9 +161,9 @@ async fn deliver_message(
 
     let removals = hints.into_iter().map(|hint| {
         let delivered = hint.record.as_deref().and_then(record::digest);
-        let errors = errors.remove(&hint.storage_key);
+        let failure = errors.remove(&hint.storage_key);
         async move {
-            if let Some(error) = errors {
+            if let Some(error) = failure {
                 return Err(error);
             }
             let Delivery { storage_key, hint_digest, drop_with, .. } = hint;
@@ -189,7 +189,7 @@ async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTr
 }
 
 /// Returns the owners of a record, or `None` if this node is one of them.
-fn drop_with(base: &Base, storage_key: &StorageKey) -> Option<Vec<NodeId>> {
+fn owners_if_fallback(base: &Base, storage_key: &StorageKey) -> Option<Vec<NodeId>> {
     let view = base.view();
     let owners = Owners::of(&view, base.locator.tree_of(&view, storage_key)?).all();
     (!owners.contains(&base.id)).then_some(owners)

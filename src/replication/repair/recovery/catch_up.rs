@@ -3,7 +3,7 @@
 //! 1. For each tree, the node asks every other owner which of the local versions it has removed by garbage collection
 //!    (see `replica::dropped`), and discards those. Until then the node sends no record of the tree to any peer. A
 //!    version that no owner reports as removed stays, because it may be an acknowledged write that the others lost.
-//! 2. The node fences the ballots on which it may have voted.
+//! 2. The node makes the other owners reject the consensus ballots on which it may have voted (fencing).
 //! 3. The node runs one anti-entropy exchange per tree with every other owner. Later writes reach the node as they
 //!    reach any owner. It does not wait for equal roots, which are rare under heavy writes.
 
@@ -52,8 +52,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         wait_idle(repairer.replica.gate().wait_until(|gate| gate.catching_up().is_some())).await;
         let began = Instant::now();
         let start_id = repairer.replica.gate().own().start_id;
-        if let Err(why) = catch_up(repairer, began, start_id).await {
-            tracing::debug!(why, "failed to catch up; will start again");
+        if let Err(reason) = catch_up(repairer, began, start_id).await {
+            tracing::debug!(reason, "failed to catch up; will start again");
         }
         pause(RETRY_INTERVAL).await;
     }
@@ -88,7 +88,8 @@ async fn fence(base: &Base, began: Instant, start_id: u64) -> Result<(), String>
         let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
         match settle::fence_lost_votes(base, &owners.into_iter().filter(is_awaited).collect()).await {
             Ok(()) => return Ok(()),
-            Err(reason) => tracing::debug!(reason, "failed to fence ballots at the other owners; will retry"),
+            Err(reason) => tracing::debug!(reason, "failed to make the other owners reject the consensus ballots that this node may have voted on before \
+             it lost data; will retry"),
         }
         pause(RETRY_INTERVAL / 5).await;
     }
@@ -147,8 +148,8 @@ async fn check_tree(
 
         match discard_removed(repairer, (tree, peer), in_grace_period, scans).await {
             Ok(()) => checked.push(peer),
-            Err(why) => {
-                tracing::debug!(%peer, partition = %tree.partition, why, "failed to ask an owner for removed versions; will retry");
+            Err(reason) => {
+                tracing::debug!(%peer, partition = %tree.partition, reason, "failed to ask an owner for removed versions; will retry");
                 must_retry = true;
             }
         }
@@ -247,7 +248,7 @@ async fn discard_removed(
     let leaves = match descend(repairer, peer, tree).await {
         DescentResult::Equal => return Ok(()),
         DescentResult::Differ(leaves) => leaves,
-        DescentResult::Unknown(why) if in_grace_period => return Err(why),
+        DescentResult::Unknown(reason) if in_grace_period => return Err(reason),
         DescentResult::Unknown(_) | DescentResult::NotComparable => Leaves::All,
     };
 
@@ -260,11 +261,11 @@ async fn discard_removed(
         });
         let covered = covered.await.map_err(|error| error.to_string())?;
 
-        let older = |found: LeafRecord| {
+        let candidates = |found: LeafRecord| {
             let state = record::decode(repairer.locator.hash(), &found.key, &found.record).ok()?;
             DroppedRequest::candidates(found.key, &state, frontier)
         };
-        let keys = found.into_iter().filter_map(older).collect();
+        let keys = found.into_iter().filter_map(candidates).collect();
         discard_versions(repairer, tree, peer, keys).await?;
 
         match covered {
@@ -279,8 +280,8 @@ async fn discard_versions(base: &Base, tree: TreeId, peer: NodeId, keys: Vec<Key
         return Ok(());
     }
 
-    let answer = query_removed(&base.peers, tree, peer, keys.clone()).await?;
-    for ((key, _), dots) in keys.into_iter().zip(answer.dropped) {
+    let response = query_removed(&base.peers, tree, peer, keys.clone()).await?;
+    for ((key, _), dots) in keys.into_iter().zip(response.dropped) {
         if dots.is_empty() {
             continue;
         }

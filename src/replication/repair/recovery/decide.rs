@@ -37,9 +37,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason for catching up when the store holds less than other members have seen in it.
-const ROLLED_BACK: &str = "its store was rolled back to an older copy";
+const ROLLED_BACK: &str = "the store was rolled back to an older copy";
 /// The reason for catching up after the storage engine has detected missing records.
-const LOST_RECORDS: &str = "its store has lost records; if no other replica has them, run `dynamomini accept-loss`";
+const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
 /// The checkpoint sequence stored for a node that was not a member during a purge. Any store with which that node
 /// returns counts as rolled back.
 const MISSED_PURGE: u64 = u64::MAX;
@@ -77,13 +77,13 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Sends `now` to a member, and returns what that member had seen of this store before.
-async fn exchange_checkpoint(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> Option<LastSeen> {
-    match peers.request(peer, Request::Checkpoint(now), CallOptions::internal(REQUEST_TIMEOUT)).await {
+/// Sends `checkpoint` to a member, and returns what that member had seen of this store before.
+async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Checkpoint>) -> Option<LastSeen> {
+    match peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await {
         Ok(Reply::Checkpoint(seen)) => Some(seen),
         Ok(_) => None,
         Err(error) => {
-            tracing::debug!(%peer, why = error.reason, "failed to exchange checkpoints with a member; will retry");
+            tracing::debug!(%peer, error = error.reason, "failed to exchange checkpoints with a member; will retry");
             None
         }
     }
@@ -93,18 +93,18 @@ async fn exchange_checkpoint(peers: &Peers, peer: NodeId, now: Option<Checkpoint
 #[derive(Default)]
 struct Observations {
     checkpoints: Vec<Checkpoint>,
-    held: Vec<SeenWrite>,
+    writes: Vec<SeenWrite>,
     /// Whether any member remembers no write. That member may have seen writes before it restarted.
-    has_blank: bool,
+    has_member_without_writes: bool,
 }
 
 impl Observations {
-    fn of(sights: impl Iterator<Item = LastSeen>) -> Self {
+    fn of(responses: impl Iterator<Item = LastSeen>) -> Self {
         let mut seen = Self::default();
-        for sight in sights {
-            seen.checkpoints.extend(sight.checkpoint);
-            seen.has_blank |= sight.held.is_empty();
-            seen.held.extend(sight.held);
+        for response in responses {
+            seen.checkpoints.extend(response.checkpoint);
+            seen.has_member_without_writes |= response.held.is_empty();
+            seen.writes.extend(response.held);
         }
         seen
     }
@@ -121,10 +121,10 @@ async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
         let received =
             join_all(pending.map(|peer| async { (*peer, exchange_checkpoint(&repairer.peers, *peer, None).await) }))
                 .await;
-        responses.extend(received.into_iter().filter_map(|(peer, answer)| Some((peer, answer?))));
+        responses.extend(received.into_iter().filter_map(|(peer, response)| Some((peer, response?))));
 
-        let half = !responses.is_empty() && 2 * responses.len() >= others.len() && began.elapsed() >= MAJORITY_TIMEOUT;
-        if responses.len() >= others.len() || half || began.elapsed() >= STARTUP_TIMEOUT {
+        let has_majority = !responses.is_empty() && 2 * responses.len() >= others.len() && began.elapsed() >= MAJORITY_TIMEOUT;
+        if responses.len() >= others.len() || has_majority || began.elapsed() >= STARTUP_TIMEOUT {
             let is_complete = responses.len() >= others.len();
             repairer.recovery.heard().extend(responses.keys());
             return (Observations::of(responses.into_values()), is_complete);
@@ -133,21 +133,21 @@ async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
     }
 }
 
-/// Returns the reason why the store must catch up, or `None` if it can be trusted. `lacks` is set if the store is
-/// missing a write that another member has seen in it.
+/// Returns the reason why the store must catch up, or `None` if it can be trusted. `lacks_writes` is set if the store
+/// is missing a write that another member has seen in it.
 fn catch_up_reason(
     stored: Option<&OwnCheckpoint>,
     epoch_kept: bool,
     known: &[Checkpoint],
-    lacks: bool,
+    lacks_writes: bool,
 ) -> Option<&'static str> {
     match stored {
         // If no member has seen this node, this is its first start. A lost store may have accepted writes before it
         // sent its first checkpoint, so those writes count as evidence too.
-        None => (lacks || !known.is_empty()).then_some("its store was lost"),
-        Some(stored) if lacks || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => Some(ROLLED_BACK),
-        Some(_) if !epoch_kept => Some("its store may have lost writes"),
-        Some(stored) => (!stored.served).then_some("it had not caught up when it stopped"),
+        None => (lacks_writes || !known.is_empty()).then_some("the store was lost"),
+        Some(stored) if lacks_writes || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => Some(ROLLED_BACK),
+        Some(_) if !epoch_kept => Some("the store may have lost writes"),
+        Some(stored) => (!stored.served).then_some("the node had not caught up when it stopped"),
     }
 }
 
@@ -167,9 +167,9 @@ async fn assess_store(repairer: &Repairer) {
 async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -> Result<(), StoreError> {
     let mut epoch = base.replica.epoch();
     let stored = base.replica.own_checkpoint().await?;
-    let lacks = last_seen_writes::lacks(base, &seen.held).await?;
+    let lacks_writes = last_seen_writes::lacks_any(base, &seen.writes).await?;
     let reason =
-        catch_up_reason(stored.as_ref(), stored.is_some_and(|stored| stored.epoch == epoch), &seen.checkpoints, lacks);
+        catch_up_reason(stored.as_ref(), stored.is_some_and(|stored| stored.epoch == epoch), &seen.checkpoints, lacks_writes);
     // The lost records may include the store's own checkpoint, in which case the store looks new.
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
@@ -177,12 +177,12 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     // If this store is an older copy, the lost part may have assigned dots in this epoch. A new dot in the same epoch
     // would cover those versions and remove them from every replica. So the epoch changes unless a rollback is ruled
     // out, which needs every member to respond and, after a crash, to remember a write.
-    let may_be_rolled_back = reason.is_some() || !is_complete || (seen.has_blank && base.replica.was_left_open());
+    let may_be_rolled_back = reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.was_left_open());
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.served) {
         // Check for free space first, because a renewal that fails on a full disk would also stop reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;
-        let why = reason.unwrap_or("not every member could confirm that the store is current");
-        epoch = base.replica.renew(epoch, why).await?;
+        let renewal_reason = reason.unwrap_or("not every member could confirm that the store is current");
+        epoch = base.replica.renew(epoch, renewal_reason).await?;
     }
 
     let starts = stored
@@ -229,9 +229,9 @@ async fn store_startup_checkpoint(base: &Base, own: OwnCheckpoint, is_trusted: b
 
 /// Starts catching up if the storage engine has changed its epoch on its own.
 async fn detect_loss(repairer: &Repairer) {
-    let known = repairer.replica.gate().snapshot();
-    if !known.is_renewing && repairer.replica.epoch() != known.epoch {
-        start_catching_up(repairer, "its store lost writes while the node was running", known.own.starts).await;
+    let gate = repairer.replica.gate().snapshot();
+    if !gate.is_renewing && repairer.replica.epoch() != gate.epoch {
+        start_catching_up(repairer, "the store lost writes while the node was running", gate.own.starts).await;
     }
 }
 
@@ -351,7 +351,7 @@ pub(crate) async fn send_final_checkpoint(repairer: &Repairer, time_limit: Durat
 pub(crate) async fn serve_checkpoint(
     repairer: &Repairer,
     from: &Identity,
-    now: Option<Checkpoint>,
+    reported: Option<Checkpoint>,
 ) -> Result<LastSeen, ServeError> {
     let Identity::Node(name) = from else {
         return Err(ServeError::Forbidden("only nodes can exchange checkpoints".to_owned()));
@@ -362,12 +362,12 @@ pub(crate) async fn serve_checkpoint(
         let _guard = repairer.recovery.checkpoint_lock.lock().await;
         let epoch = repairer.replica.epoch();
         let known = repairer.replica.checkpoint_of(peer).await?;
-        if let Some(now) =
-            now.filter(|now| known.is_none_or(|known| now.is_ahead_of(&known) && !known.is_ahead_of(now)))
+        if let Some(reported) =
+            reported.filter(|reported| known.is_none_or(|known| reported.is_ahead_of(&known) && !known.is_ahead_of(reported)))
         {
-            repairer.replica.write_checkpoints(epoch, &[(peer, now)]).await?;
+            repairer.replica.write_checkpoints(epoch, &[(peer, reported)]).await?;
         }
-        Ok(LastSeen { checkpoint: known, held: last_seen_writes::held_by(repairer, peer).await? })
+        Ok(LastSeen { checkpoint: known, held: last_seen_writes::last_seen_at(repairer, peer).await? })
     };
     response.await.map_err(|error: StoreError| storage_error(&error))
 }
@@ -382,12 +382,12 @@ pub(crate) async fn store_checkpoints(
     let members: BTreeSet<NodeId> = repairer.view().members().keys().copied().collect();
     let known = repairer.replica.checkpoints().await?;
 
-    let beyond = |node: &NodeId, now: &Checkpoint| known.get(node).is_none_or(|known| now.is_ahead_of(known));
+    let is_newer = |node: &NodeId, reported: &Checkpoint| known.get(node).is_none_or(|known| reported.is_ahead_of(known));
     let sent = checkpoints.iter().filter(|(node, _)| *node != repairer.id && members.contains(node));
-    let mut changed: Vec<(NodeId, Checkpoint)> = sent.filter(|(node, now)| beyond(node, now)).copied().collect();
+    let mut changed: Vec<(NodeId, Checkpoint)> = sent.filter(|(node, reported)| is_newer(node, reported)).copied().collect();
 
-    let gone = known.iter().filter(|(node, checkpoint)| !members.contains(node) && checkpoint.sequence != MISSED_PURGE);
-    changed.extend(gone.map(|(node, checkpoint)| (*node, Checkpoint { sequence: MISSED_PURGE, ..*checkpoint })));
+    let former_members = known.iter().filter(|(node, checkpoint)| !members.contains(node) && checkpoint.sequence != MISSED_PURGE);
+    changed.extend(former_members.map(|(node, checkpoint)| (*node, Checkpoint { sequence: MISSED_PURGE, ..*checkpoint })));
     repairer.replica.write_checkpoints(epoch, &changed).await
 }
 
@@ -398,25 +398,25 @@ mod tests {
 
     #[test]
     fn only_a_current_store_is_trusted() {
-        let at = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
-        let own = |served| OwnCheckpoint { checkpoint: at(3, 7, 5), epoch: Epoch(1), served };
+        let checkpoint = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
+        let own = |served| OwnCheckpoint { checkpoint: checkpoint(3, 7, 5), epoch: Epoch(1), served };
         let trusted = [
             catch_up_reason(None, false, &[], false),
             catch_up_reason(Some(&own(true)), true, &[], false),
-            catch_up_reason(Some(&own(true)), true, &[at(3, 7, 4), at(2, 1, 9)], false),
+            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 7, 4), checkpoint(2, 1, 9)], false),
         ];
         assert_eq!(trusted, [None; 3]);
         let untrusted = [
-            catch_up_reason(None, false, &[at(1, 1, 0)], false),
+            catch_up_reason(None, false, &[checkpoint(1, 1, 0)], false),
             catch_up_reason(None, false, &[], true),
-            catch_up_reason(Some(&own(true)), true, &[at(3, 7, 5)], true),
-            catch_up_reason(Some(&own(true)), true, &[at(2, 1, 9), at(4, 1, 0)], false),
-            catch_up_reason(Some(&own(true)), true, &[at(3, 7, 6)], false),
-            catch_up_reason(Some(&own(true)), true, &[at(3, 8, 0)], false),
+            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 7, 5)], true),
+            catch_up_reason(Some(&own(true)), true, &[checkpoint(2, 1, 9), checkpoint(4, 1, 0)], false),
+            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 7, 6)], false),
+            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 8, 0)], false),
             catch_up_reason(
                 Some(&own(true)),
                 true,
-                &[at(1, 7, 0), Checkpoint { sequence: MISSED_PURGE, ..at(3, 7, 0) }],
+                &[checkpoint(1, 7, 0), Checkpoint { sequence: MISSED_PURGE, ..checkpoint(3, 7, 0) }],
                 false,
             ),
             catch_up_reason(Some(&own(true)), false, &[], false),

@@ -13,25 +13,25 @@ use crate::storage::StoreError;
 use crate::wire::recovery::SeenWrite;
 
 /// Returns the last writes that this node saw in a peer's store.
-pub(super) async fn held_by(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
-    let PeerWrites { acknowledged: took, coordinated: wrote } = base.replica.last_seen_writes().seen(node);
-    let mut held: Vec<SeenWrite> =
-        took.into_iter().map(|(storage_key, dot)| SeenWrite { slot: key_ref(&storage_key), dots: vec![dot] }).collect();
+pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
+    let PeerWrites { acknowledged, coordinated } = base.replica.last_seen_writes().seen(node);
+    let mut writes: Vec<SeenWrite> =
+        acknowledged.into_iter().map(|(storage_key, dot)| SeenWrite { slot: key_ref(&storage_key), dots: vec![dot] }).collect();
 
-    if let Some(storage_key) = wrote {
+    if let Some(storage_key) = coordinated {
         // The peer certainly stored its own dots. It may not have received those of other nodes.
-        let seen = base.replica.context(&storage_key).await?.unwrap_or_default();
-        let own = seen.entries().iter().filter(|(actor, _)| actor.node == node);
-        let dots = own.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();
-        held.push(SeenWrite { slot: key_ref(&storage_key), dots });
+        let context = base.replica.context(&storage_key).await?.unwrap_or_default();
+        let peer_entries = context.entries().iter().filter(|(actor, _)| actor.node == node);
+        let dots = peer_entries.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();
+        writes.push(SeenWrite { slot: key_ref(&storage_key), dots });
     }
-    Ok(held)
+    Ok(writes)
 }
 
 /// Checks whether this store lacks any of the writes that other members saw in it.
-pub(super) async fn lacks(base: &Base, held: &[SeenWrite]) -> Result<bool, StoreError> {
+pub(super) async fn lacks_any(base: &Base, writes: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
-    for SeenWrite { slot: storage_key, dots } in held {
+    for SeenWrite { slot: storage_key, dots } in writes {
         let Ok(storage_key) = base.locator.storage_key_of(storage_key.clone()) else { continue };
         let tree = base.locator.tree_of(&view, &storage_key);
         // A record that this node does not own may have been removed legitimately.
@@ -40,8 +40,8 @@ pub(super) async fn lacks(base: &Base, held: &[SeenWrite]) -> Result<bool, Store
         }
 
         // A corrupt record is no evidence of a rollback.
-        let Some(seen) = base.replica.context(&storage_key).await? else { continue };
-        if dots.iter().any(|dot| !seen.covers(*dot)) {
+        let Some(context) = base.replica.context(&storage_key).await? else { continue };
+        if dots.iter().any(|dot| !context.covers(*dot)) {
             return Ok(true);
         }
     }

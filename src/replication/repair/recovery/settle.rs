@@ -1,8 +1,8 @@
 //! Recovery from forgotten consensus promises (see `docs/design/consensus.md`).
 //!
-//! A node that has restarted does not know which ballots it has promised, so it confirms no older proposal. To *settle*,
-//! it has the other owners reject those ballots and then exchanges its partitions with them. Afterwards every proposal
-//! that relied on a forgotten promise is either here or can no longer be accepted.
+//! A node that has restarted does not know which ballots it has promised, so it confirms no older proposal. To recover,
+//! it makes the other owners reject those ballots (fencing) and then exchanges its partitions with them. Afterwards
+//! every proposal that relied on a forgotten promise is either stored locally or can no longer be accepted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::wire::consensus::Fenced;
 /// How long a promise may stay open before its proposer is assumed to be gone.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-/// Runs the loop that settles whenever promises may have been forgotten or abandoned.
+/// Runs the loop that recovers whenever promises may have been forgotten or abandoned.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let acceptor = repairer.replica.acceptor();
     let mut abandoned = Ballot::NONE;
@@ -40,14 +40,15 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
 
         let Some(unsettled) = acceptor.unsettled(abandoned) else { continue };
-        match settle(&repairer, &unsettled).await {
+        match recover(&repairer, &unsettled).await {
             Ok(()) => acceptor.settled(&unsettled),
-            Err(reason) => tracing::debug!(reason, "failed to settle consensus promises; will retry"),
+            Err(reason) => tracing::debug!(reason, "failed to recover forgotten consensus promises; will retry, and linearizable operations need extra \
+             round trips until then"),
         }
     }
 }
 
-async fn settle(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), String> {
+async fn recover(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), String> {
     let (version, epoch) = (repairer.view().version(), repairer.replica.epoch());
     let mut pending = pairs(repairer);
     let owners: BTreeSet<NodeId> = pending.iter().map(|(_, owner)| *owner).collect();

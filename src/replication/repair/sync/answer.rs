@@ -36,9 +36,9 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
     }
 
     match repairer.replica.current_root(tree) {
-        Some(own) if own == root.root => {
-            let spread = repairer.sync.random(|rng| rng.random_range(super::JITTER));
-            repairer.sync.schedule().verified(peer, tree, Some(own), Instant::now(), spread);
+        Some(local_root) if local_root == root.root => {
+            let jitter = repairer.sync.random(|rng| rng.random_range(super::JITTER));
+            repairer.sync.schedule().verified(peer, tree, Some(local_root), Instant::now(), jitter);
             RootVerdict::Equal
         }
         Some(_)
@@ -74,7 +74,7 @@ pub(crate) async fn records(
     let peer = peer_id(from)?;
     begin(repairer, peer, request.tree)?;
     let catching_up = || ServeError::Unavailable("this node is catching up and may hold deleted records".to_owned());
-    let offered = repairer.replica.offer_epoch(request.tree).ok_or_else(catching_up)?;
+    let epoch = repairer.replica.offer_epoch(request.tree).ok_or_else(catching_up)?;
     check_limit(request.held.len(), limits::SYNC_DIGESTS_MAX)?;
     check_limit(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
 
@@ -89,12 +89,12 @@ pub(crate) async fn records(
         after: bytes(request.after),
         until: bytes(request.until),
     };
-    let mut held = PeerDigests::new(&request.held);
+    let mut peer_digests = PeerDigests::new(&request.held);
 
     let mut records = Vec::new();
     let mut size = 0;
     let covered = walk(repairer, &range, |found| {
-        if held.lacks(found.tree_key, found.digest) {
+        if peer_digests.lacks(found.tree_key, found.digest) {
             size += found.key.len() + found.record.len();
             records.push((Blob(found.key), Blob(found.record)));
         }
@@ -102,13 +102,13 @@ pub(crate) async fn records(
     });
     let covered = covered.await.map_err(|error| storage_error(&error))?;
 
-    if repairer.replica.offer_epoch(request.tree) != Some(offered) {
+    if repairer.replica.offer_epoch(request.tree) != Some(epoch) {
         return Err(catching_up());
     }
 
     drop(permit);
     repairer.pace.throttle_with(super::exchange::priority(repairer, peer), &repairer.meters, began.elapsed()).await;
-    Ok(RecordsPage { records, covered: covered.map(Blob), wanted: held.wanted() })
+    Ok(RecordsPage { records, covered: covered.map(Blob), wanted: peer_digests.wanted() })
 }
 
 /// Validates a request about a tree, and leases the partition to the peer.

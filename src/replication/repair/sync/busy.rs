@@ -17,7 +17,7 @@ const LEASE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy)]
 enum Holder {
-    Own,
+    Local,
     Peer(NodeId, Instant),
 }
 
@@ -30,13 +30,13 @@ pub(crate) struct PartitionLocks {
 /// A guard that reserves a partition for a local exchange until it is dropped.
 #[derive(Debug)]
 pub(crate) struct PartitionGuard<'a> {
-    busy: &'a PartitionLocks,
+    locks: &'a PartitionLocks,
     partition: PartitionId,
 }
 
 impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
-        self.busy.held().remove(&self.partition);
+        self.locks.held().remove(&self.partition);
     }
 }
 
@@ -46,13 +46,13 @@ impl PartitionLocks {
     }
 
     /// Reserves a partition for a local exchange. Returns `None` if the partition is busy.
-    pub(crate) fn hold(&self, partition: PartitionId) -> Option<PartitionGuard<'_>> {
+    pub(crate) fn try_lock(&self, partition: PartitionId) -> Option<PartitionGuard<'_>> {
         let mut held = self.held();
         if is_taken(&held, partition, None) {
             return None;
         }
-        held.insert(partition, Holder::Own);
-        Some(PartitionGuard { busy: self, partition })
+        held.insert(partition, Holder::Local);
+        Some(PartitionGuard { locks: self, partition })
     }
 
     /// Grants or renews a peer's lease on a partition. Returns `false` if another exchange is using the partition.
@@ -68,7 +68,7 @@ impl PartitionLocks {
     /// Ends the peer's lease on the partition, if it has one.
     pub(crate) fn end_lease(&self, partition: PartitionId, peer: NodeId) {
         let mut held = self.held();
-        if matches!(held.get(&partition), Some(Holder::Peer(of, _)) if *of == peer) {
+        if matches!(held.get(&partition), Some(Holder::Peer(holder, _)) if *holder == peer) {
             held.remove(&partition);
         }
     }
@@ -81,8 +81,8 @@ impl PartitionLocks {
 
 fn is_taken(held: &BTreeMap<PartitionId, Holder>, partition: PartitionId, peer: Option<NodeId>) -> bool {
     match held.get(&partition) {
-        Some(Holder::Own) => true,
-        Some(Holder::Peer(of, until)) => Some(*of) != peer && *until > Instant::now(),
+        Some(Holder::Local) => true,
+        Some(Holder::Peer(holder, expires_at)) => Some(*holder) != peer && *expires_at > Instant::now(),
         None => false,
     }
 }
@@ -93,20 +93,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn partition_has_one_exchange_at_a_time() {
-        let busy = PartitionLocks::default();
-        let at = PartitionId(1);
-        let hold = busy.hold(at).unwrap();
-        assert!(busy.hold(at).is_none());
-        assert!(!busy.grant_lease(at, NodeId(1)));
-        drop(hold);
-        assert!(busy.grant_lease(at, NodeId(1)) && busy.grant_lease(at, NodeId(1)));
-        assert!(!busy.grant_lease(at, NodeId(2)));
-        assert!(busy.hold(at).is_none());
-        busy.end_lease(at, NodeId(2));
-        assert!(busy.hold(at).is_none(), "another peer holds the lease");
+        let locks = PartitionLocks::default();
+        let partition = PartitionId(1);
+        let guard = locks.try_lock(partition).unwrap();
+        assert!(locks.try_lock(partition).is_none());
+        assert!(!locks.grant_lease(partition, NodeId(1)));
+        drop(guard);
+        assert!(locks.grant_lease(partition, NodeId(1)) && locks.grant_lease(partition, NodeId(1)));
+        assert!(!locks.grant_lease(partition, NodeId(2)));
+        assert!(locks.try_lock(partition).is_none());
+        locks.end_lease(partition, NodeId(2));
+        assert!(locks.try_lock(partition).is_none(), "another peer holds the lease");
         tokio::time::advance(LEASE * 2).await;
-        assert!(busy.grant_lease(at, NodeId(2)), "the lease of a silent peer must expire");
-        busy.end_lease(at, NodeId(2));
-        assert!(busy.hold(at).is_some());
+        assert!(locks.grant_lease(partition, NodeId(2)), "the lease of a silent peer must expire");
+        locks.end_lease(partition, NodeId(2));
+        assert!(locks.try_lock(partition).is_some());
     }
 }

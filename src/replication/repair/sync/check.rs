@@ -26,20 +26,20 @@ const RESCAN_PAUSE_FACTOR: u32 = 19;
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let mut next_check = Instant::now() + limits::TREE_CHECK_INTERVAL;
     let mut index = 0;
-    let mut tried = None;
+    let mut last_tried = None;
 
     loop {
         repairer.replica.follow_epoch();
-        let maintained = repairer.sync.known();
+        let maintained = repairer.sync.maintained();
         // After a split, `maintained` can briefly lag behind the forest. Skip partitions that the forest does not have.
         let unknown = repairer.replica.trees().with(|forest| {
             let is_in_forest = |partition| forest.partitions().place(partition).is_some();
-            next_unknown(&maintained, tried, |partition| forest.is_known(partition) || !is_in_forest(partition))
+            next_unknown(&maintained, last_tried, |partition| forest.is_known(partition) || !is_in_forest(partition))
         });
-        tried = unknown.or(tried);
+        last_tried = unknown.or(last_tried);
 
         let Ok(count) = u32::try_from(maintained.len().max(1)) else { return };
-        let (partition, pause) = match unknown {
+        let (partition, pause_factor) = match unknown {
             Some(partition) => (partition, 0),
             None if Instant::now() >= next_check && !maintained.is_empty() => {
                 next_check = Instant::now() + limits::TREE_CHECK_INTERVAL / count;
@@ -53,7 +53,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             }
         };
 
-        if let Err(error) = scan_partition(&repairer, partition, pause).await {
+        if let Err(error) = scan_partition(&repairer, partition, pause_factor).await {
             tracing::debug!(%partition, %error, "failed to scan a partition for its hash trees; will retry");
             env::pause(RETRY_DELAY).await;
         }
@@ -63,58 +63,58 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 /// Returns the next unknown partition after `tried`, wrapping around, so that an unreadable partition cannot starve the
 /// others.
 fn next_unknown(
-    owned: &[PartitionId],
-    tried: Option<PartitionId>,
+    partitions: &[PartitionId],
+    last_tried: Option<PartitionId>,
     is_known: impl Fn(PartitionId) -> bool,
 ) -> Option<PartitionId> {
-    let (before, after) = owned.split_at(owned.partition_point(|partition| Some(*partition) <= tried));
+    let (before, after) = partitions.split_at(partitions.partition_point(|partition| Some(*partition) <= last_tried));
     after.iter().chain(before).copied().find(|partition| !is_known(*partition))
 }
 
 /// Scans one partition to its end, or until the scan is invalidated.
-async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> Result<(), StoreError> {
+async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause_factor: u32) -> Result<(), StoreError> {
     repairer.replica.trees().with(|forest| forest.begin_scan(partition));
     let mut unreadable = 0;
     loop {
         let began = Instant::now();
-        let Some(window) = repairer.replica.trees().with(crate::replication::merkle::Forest::next_page) else {
+        let Some(cursor) = repairer.replica.trees().with(crate::replication::merkle::Forest::next_page) else {
             return Ok(());
         };
-        let (items, more, damaged) = page(repairer, &window).await?;
-        unreadable += damaged;
+        let (items, more, corrupt) = read_page(repairer, &cursor).await?;
+        unreadable += corrupt;
 
         // If the store's epoch changed during the read, the page does not belong to the epoch of the trees.
         if repairer.replica.follow_epoch() {
             return Ok(());
         }
-        let page = repairer.replica.trees().with(|forest| forest.apply_page(&window, items, more));
+        let progress = repairer.replica.trees().with(|forest| forest.apply_page(&cursor, items, more));
 
         let worked = began.elapsed();
         // Catching up compares trees, so it cannot proceed until they are built.
         let priority = Priority::urgent_if(repairer.replica.gate().catching_up().is_some());
         repairer.pace.throttle_with(priority, &repairer.meters, worked).await;
-        if pause == 0 && page != ScanProgress::Stale {
+        if pause_factor == 0 && progress != ScanProgress::Stale {
             // Yield instead of sleeping: a timer takes at least 1 ms, far longer than scanning an empty partition.
             tokio::task::yield_now().await;
         } else {
-            env::pause(worked * pause).await;
+            env::pause(worked * pause_factor).await;
         }
 
-        match page {
+        match progress {
             ScanProgress::More => {}
             ScanProgress::Stale => return Ok(()),
-            page => {
-                finish(repairer, partition, page, unreadable);
+            progress => {
+                finish(repairer, partition, progress, unreadable);
                 return Ok(());
             }
         }
     }
 }
 
-async fn page(base: &Base, window: &PageCursor) -> Result<(Vec<ScannedRecord>, bool, u64), StoreError> {
+async fn read_page(base: &Base, cursor: &PageCursor) -> Result<(Vec<ScannedRecord>, bool, u64), StoreError> {
     let limit = limits::TREE_PAGE_MAX;
     let bytes = limits::TREE_PAGE_BYTES;
-    let page = base.replica.scan(window.partition, &[], window.after.as_deref(), (limit, bytes)).await?;
+    let page = base.replica.scan(cursor.partition, &[], cursor.after.as_deref(), (limit, bytes)).await?;
     let copies = base.replica.trees().copies();
     let mut items = Vec::with_capacity(page.items.len());
 
@@ -122,8 +122,8 @@ async fn page(base: &Base, window: &PageCursor) -> Result<(Vec<ScannedRecord>, b
     if page.corrupt_regions > 0 {
         base.meters.records_damaged.increment();
         tracing::warn!(
-            partition = %window.partition,
-            places = page.corrupt_regions,
+            partition = %cursor.partition,
+            regions = page.corrupt_regions,
             "the store's files have corrupt regions; the missing records will be repaired from other replicas"
         );
     }
@@ -133,16 +133,16 @@ async fn page(base: &Base, window: &PageCursor) -> Result<(Vec<ScannedRecord>, b
         if let Some(error) = error {
             unreadable += 1;
             base.meters.records_damaged.increment();
-            tracing::warn!(partition = %window.partition, %error, "found a corrupt record; it will be repaired from other replicas");
+            tracing::warn!(partition = %cursor.partition, %error, "found a corrupt record; it will be repaired from other replicas");
         }
         items.push(item);
     }
     Ok((items, page.more, unreadable))
 }
 
-fn finish(repairer: &Repairer, partition: PartitionId, page: ScanProgress, unreadable: u64) {
+fn finish(repairer: &Repairer, partition: PartitionId, progress: ScanProgress, unreadable: u64) {
     let meters = &repairer.meters;
-    match page {
+    match progress {
         ScanProgress::Built => meters.trees_built.increment(),
         ScanProgress::Verified => meters.trees_checked.increment(),
         _ => {
@@ -151,7 +151,7 @@ fn finish(repairer: &Repairer, partition: PartitionId, page: ScanProgress, unrea
         }
     }
 
-    if page != ScanProgress::Verified || unreadable > 0 {
+    if progress != ScanProgress::Verified || unreadable > 0 {
         repairer.sync.schedule().expedite(None, Some(partition), Instant::now());
     }
 }
@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn unreadable_partition_does_not_starve_the_others() {
-        let owned = [1, 4, 7].map(PartitionId);
-        let next = |tried: Option<u32>, known: &[u32]| {
-            let next = next_unknown(&owned, tried.map(PartitionId), |partition| known.contains(&partition.0));
+        let partitions = [1, 4, 7].map(PartitionId);
+        let next = |last_tried: Option<u32>, known: &[u32]| {
+            let next = next_unknown(&partitions, last_tried.map(PartitionId), |partition| known.contains(&partition.0));
             next.map(|partition| partition.0)
         };
         assert_eq!([next(None, &[]), next(Some(1), &[]), next(Some(7), &[])], [Some(1), Some(4), Some(1)]);

@@ -121,9 +121,9 @@ impl Exchange<'_> {
     }
 
     /// Compares a tree outside the schedule, and synchronizes it if it differs.
-    pub(crate) async fn once(&self, tree: TreeId) -> Result<Transferred, SyncError> {
+    pub(crate) async fn sync_once(&self, tree: TreeId) -> Result<Transferred, SyncError> {
         let busy = || SyncError::Local("another exchange of the partition is in progress".to_owned());
-        let _hold = self.repairer.sync.locks.hold(tree.partition).ok_or_else(busy)?;
+        let _guard = self.repairer.sync.locks.try_lock(tree.partition).ok_or_else(busy)?;
         let _work = self.repairer.in_flight.begin();
 
         match self.compare_root(tree).await? {
@@ -145,23 +145,23 @@ impl Exchange<'_> {
         let mut failed = Failures::default();
 
         loop {
-            let (own, until) = self.own(&range).await?;
+            let (local, until) = self.list_local_records(&range).await?;
             range.until = until;
-            let read = began.elapsed();
-            let page = self.page(&range, &own).await?;
+            let read_time = began.elapsed();
+            let page = self.request_page(&range, &local).await?;
 
             // The peer throttles its own work, so the time spent waiting for its page is not counted here.
-            let worked = Instant::now();
+            let work_started = Instant::now();
             let covered = page.covered.as_ref().map(|key| key.0.clone()).or_else(|| range.until.clone());
             if self.purpose != Purpose::HandOver {
                 let received = self.merge_received(tree, &page, &mut failed).await;
                 transferred.received += received;
-                self.note_copied(received, &page);
+                self.record_copy_progress(received, &page);
             }
-            transferred.sent += self.send(tree, &page, own, &covered, &mut failed).await?;
+            transferred.sent += self.send(tree, &page, local, &covered, &mut failed).await?;
 
             let priority = priority(self.repairer, self.peer);
-            self.repairer.pace.throttle_with(priority, &self.repairer.meters, read + worked.elapsed()).await;
+            self.repairer.pace.throttle_with(priority, &self.repairer.meters, read_time + work_started.elapsed()).await;
             began = Instant::now();
 
             match covered {
@@ -178,7 +178,7 @@ impl Exchange<'_> {
             }
         }
 
-        self.repairer.sync.count(self.peer, |traffic| {
+        self.repairer.sync.add_traffic(self.peer, |traffic| {
             traffic.records_in += transferred.received;
             traffic.records_out += transferred.sent;
         });
@@ -187,7 +187,7 @@ impl Exchange<'_> {
     }
 
     /// Adds a received page to the copy task's progress and metrics.
-    fn note_copied(&self, records: u64, page: &RecordsPage) {
+    fn record_copy_progress(&self, records: u64, page: &RecordsPage) {
         if self.purpose == Purpose::Copy {
             let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.len()).sum();
             self.repairer.ownership.copied(records, bytes as u64);
@@ -201,7 +201,7 @@ impl Exchange<'_> {
         let mut descent = Descent::new(self.repairer.replica.trees().shape());
         loop {
             let request = SumsRequest { tree, level: descent.level(), nodes: descent.nodes().to_vec() };
-            let theirs = match self.call_peer(Request::SyncSums(request), self.repairer.replica_timeout).await? {
+            let remote = match self.call_peer(Request::SyncSums(request), self.repairer.replica_timeout).await? {
                 Reply::SyncSums(sums) => sums,
                 other => return Err(unexpected(other).into()),
             };
@@ -209,10 +209,10 @@ impl Exchange<'_> {
             // Read the local sums after the peer's, so that a write replicated during the request is likely to be in
             // both.
             self.repairer.replica.follow_epoch();
-            let own = self.repairer.replica.trees().sums(tree, descent.level(), descent.nodes());
-            let own = own.ok_or_else(|| SyncError::Local("the local hash tree is being rebuilt".to_owned()))?;
+            let local = self.repairer.replica.trees().sums(tree, descent.level(), descent.nodes());
+            let local = local.ok_or_else(|| SyncError::Local("the local hash tree is being rebuilt".to_owned()))?;
 
-            match descent.compare(&own, &theirs) {
+            match descent.compare(&local, &remote) {
                 Some(DescentStep::Deeper) => {}
                 Some(DescentStep::Equal) => return Ok(None),
                 Some(DescentStep::Differ(leaves)) => return Ok(Some(leaves)),
@@ -223,24 +223,24 @@ impl Exchange<'_> {
 
     /// Lists the local records in the range, up to the limit for one message. Also returns the last key scanned if the
     /// list ends before the range does.
-    async fn own(&self, range: &LeafRange) -> Result<(Vec<LocalRecord>, Option<Bytes>), SyncError> {
-        let mut own = Vec::new();
+    async fn list_local_records(&self, range: &LeafRange) -> Result<(Vec<LocalRecord>, Option<Bytes>), SyncError> {
+        let mut list_local_records = Vec::new();
         let until = walk(self.repairer, range, |found| {
             let size = found.key.len() + found.record.len();
-            own.push(LocalRecord { key: found.key, tree_key: found.tree_key, digest: found.digest, size });
-            own.len() < limits::SYNC_DIGESTS_MAX
+            list_local_records.push(LocalRecord { key: found.key, tree_key: found.tree_key, digest: found.digest, size });
+            list_local_records.len() < limits::SYNC_DIGESTS_MAX
         });
         let until = until.await?;
-        Ok((own, until))
+        Ok((list_local_records, until))
     }
 
-    async fn page(&self, range: &LeafRange, own: &[LocalRecord]) -> Result<RecordsPage, SyncError> {
+    async fn request_page(&self, range: &LeafRange, local: &[LocalRecord]) -> Result<RecordsPage, SyncError> {
         let request = RecordsRequest {
             tree: range.tree,
             leaves: range.leaves.to_list(),
             after: range.after.clone().map(Blob),
             until: range.until.clone().map(Blob),
-            held: own.iter().map(|own| (own.tree_key, own.digest)).collect(),
+            held: local.iter().map(|local| (local.tree_key, local.digest)).collect(),
         };
 
         match self.call_peer(Request::SyncRecords(request), PAGE_TIMEOUT).await? {
@@ -278,29 +278,29 @@ impl Exchange<'_> {
         &self,
         tree: TreeId,
         page: &RecordsPage,
-        own: Vec<LocalRecord>,
+        local: Vec<LocalRecord>,
         covered: &Option<Bytes>,
         failed: &mut Failures,
     ) -> Result<u64, SyncError> {
         let wanted: std::collections::BTreeSet<u64> = page.wanted.iter().copied().collect();
-        let theirs: BTreeMap<&[u8], Option<u64>> =
+        let remote: BTreeMap<&[u8], Option<u64>> =
             page.records.iter().map(|(key, record)| (&*key.0, record::digest(record))).collect();
 
-        let own = own.into_iter().filter(|own| wanted.contains(&own.tree_key));
-        let own = own.filter(|own| covered.as_ref().is_none_or(|covered| own.key <= *covered));
-        let own =
-            own.filter_map(|own| Some((self.repairer.locator.storage_key_in(tree.partition, own.key)?, own.size)));
+        let local = local.into_iter().filter(|local| wanted.contains(&local.tree_key));
+        let local = local.filter(|local| covered.as_ref().is_none_or(|covered| local.key <= *covered));
+        let local =
+            local.filter_map(|local| Some((self.repairer.locator.storage_key_in(tree.partition, local.key)?, local.size)));
 
         let mut sent = 0;
         // Batch by the sizes seen during the scan, so that only about one message of records is read at a time.
-        for found in pack(own, limits::SYNC_RECORDS_MAX, |(_, size)| *size) {
+        for found in pack(local, limits::SYNC_RECORDS_MAX, |(_, size)| *size) {
             let storage_keys: Vec<StorageKey> = found.into_iter().map(|(storage_key, _)| storage_key).collect();
             let not_offered = || SyncError::Local("this node is catching up and may hold deleted records".to_owned());
-            let offered = self.repairer.replica.offer_epoch(tree).ok_or_else(not_offered)?;
+            let epoch = self.repairer.replica.offer_epoch(tree).ok_or_else(not_offered)?;
 
             let records = self.repairer.replica.fetch(storage_keys.clone()).await;
             let records = records.map_err(|error| SyncError::Local(error.to_string()))?;
-            if self.repairer.replica.offer_epoch(tree) != Some(offered) {
+            if self.repairer.replica.offer_epoch(tree) != Some(epoch) {
                 return Err(not_offered());
             }
 
@@ -309,9 +309,9 @@ impl Exchange<'_> {
             for (storage_key, record) in storage_keys.iter().zip(records) {
                 let Some(record) = record else { continue };
                 // Do not send back a record that came from the peer and superseded the local one.
-                let known = theirs.get(&*storage_key.key).copied().flatten();
+                let remote_digest = remote.get(&*storage_key.key).copied().flatten();
                 let verify = || self.repairer.replica.verify(&storage_key.key, &record);
-                if known == record::digest(&record) || verify().is_err() {
+                if remote_digest == record::digest(&record) || verify().is_err() {
                     continue;
                 }
 
@@ -342,7 +342,7 @@ impl Exchange<'_> {
     async fn call_peer(&self, request: Request, timeout: Duration) -> Result<Reply, SyncError> {
         let response = self.repairer.peers.request_in_bulk(self.peer, request, Instant::now() + timeout).await;
         let (reply, bytes) = response?;
-        self.repairer.sync.count(self.peer, |traffic| {
+        self.repairer.sync.add_traffic(self.peer, |traffic| {
             traffic.bytes_in += bytes.received;
             traffic.bytes_out += bytes.sent;
         });
@@ -358,9 +358,9 @@ struct Failures {
 }
 
 impl Failures {
-    fn add(&mut self, why: &impl ToString) {
+    fn add(&mut self, error: &impl ToString) {
         if self.count == 0 {
-            self.first = why.to_string();
+            self.first = error.to_string();
         }
         self.count += 1;
     }

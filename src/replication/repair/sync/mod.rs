@@ -67,19 +67,19 @@ pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId
 
 /// Synchronizes a tree in both directions, as part of the copy task of an ownership change.
 pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
-    (Exchange { repairer, peer, purpose: Purpose::Copy }).once(tree).await
+    (Exchange { repairer, peer, purpose: Purpose::Copy }).sync_once(tree).await
 }
 
 /// Synchronizes a tree in both directions. On success, each side has merged every record that the other had before.
 pub(crate) async fn exchange(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
-    (Exchange { repairer, peer, purpose: Purpose::Repair }).once(tree).await
+    (Exchange { repairer, peer, purpose: Purpose::Repair }).sync_once(tree).await
 }
 
 /// Keeps exchanges away from a partition until the guard is dropped. Returns `None` if the partition stays busy.
 pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Option<PartitionGuard<'_>> {
     for _ in 0..RESERVE_ATTEMPTS {
-        if let Some(hold) = repairer.sync.locks.hold(partition) {
-            return Some(hold);
+        if let Some(guard) = repairer.sync.locks.try_lock(partition) {
+            return Some(guard);
         }
         tokio::time::sleep(RESERVE_DELAY).await;
     }
@@ -116,5 +116,5 @@ pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeI
 
 /// Sends a peer the records of a tree that it lacks. On success, the peer has all of this node's records in the tree.
 pub(crate) async fn hand_over(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
-    (Exchange { repairer, peer, purpose: Purpose::HandOver }).once(tree).await
+    (Exchange { repairer, peer, purpose: Purpose::HandOver }).sync_once(tree).await
 }

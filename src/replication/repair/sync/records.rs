@@ -33,12 +33,12 @@ pub(crate) struct LeafRecord {
     pub(crate) record: Bytes,
 }
 
-/// Passes each record in the range to `take`, until `take` returns `false` or the scan limit is reached. Returns the
+/// Passes each record in the range to `visit`, until `visit` returns `false` or the scan limit is reached. Returns the
 /// last key examined if the scan stopped early, or `None` at the end of the range.
 pub(crate) async fn walk(
     base: &Base,
     range: &LeafRange,
-    mut take: impl FnMut(LeafRecord) -> bool,
+    mut visit: impl FnMut(LeafRecord) -> bool,
 ) -> Result<Option<Bytes>, StoreError> {
     let shape = base.replica.trees().shape();
     let copies = base.replica.trees().copies();
@@ -63,7 +63,7 @@ pub(crate) async fn walk(
                 base.replica.trees().item(&copies, &key, &record).filter(|(item, _)| item.copies == range.tree.copies);
             let Some(digest) = item.and_then(|(item, _)| item.digest) else { continue };
 
-            if !take(LeafRecord { key: key.clone(), tree_key, digest, record }) {
+            if !visit(LeafRecord { key: key.clone(), tree_key, digest, record }) {
                 return Ok(Some(key));
             }
         }

@@ -17,7 +17,7 @@ use crate::wire::tasks::{Task, TaskKind, TaskState};
 
 /// Returns whether the trees are built for all partitions that this node may have to compare.
 pub(crate) fn all_trees_built(repairer: &Repairer) -> bool {
-    let maintained = repairer.sync.known();
+    let maintained = repairer.sync.maintained();
     repairer.replica.trees().with(|forest| maintained.iter().all(|partition| forest.is_known(*partition)))
 }
 
@@ -93,9 +93,9 @@ pub(crate) fn repair_state(repairer: &Repairer) -> RepairState {
     let oldest = peers.iter().map(|peer| peer.oldest_ms).collect::<Option<Vec<u64>>>();
     let verified_ms = oldest.and_then(|ages| ages.into_iter().max());
 
-    let mut refused: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut rejected: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (peer, _) in lock(&repairer.sync.rejected).iter() {
-        *refused.entry(*peer).or_default() += 1;
+        *rejected.entry(*peer).or_default() += 1;
     }
     let stuck = repairer.sync.schedule().stuck();
 
@@ -103,7 +103,7 @@ pub(crate) fn repair_state(repairer: &Repairer) -> RepairState {
     let named = |counts: BTreeMap<NodeId, u64>| {
         counts.into_iter().map(|(peer, count)| (view.name_of(peer), count)).collect::<Vec<_>>()
     };
-    RepairState { verified_ms, refused: named(refused), stuck: named(stuck) }
+    RepairState { verified_ms, refused: named(rejected), stuck: named(stuck) }
 }
 
 /// Returns the anti-entropy status for each peer.
@@ -112,12 +112,12 @@ pub(crate) fn status(repairer: &Repairer) -> SyncStatus {
     let known =
         repairer.replica.trees().with(|forest| owned.iter().filter(|partition| forest.is_known(**partition)).count());
     let view = repairer.view();
-    let peers = view.others().filter_map(|peer| with_peer(repairer, peer));
+    let peers = view.others().filter_map(|peer| peer_status(repairer, peer));
     SyncStatus { partitions: owned.len() as u64, known: known as u64, peers: peers.collect() }
 }
 
-fn with_peer(repairer: &Repairer, peer: NodeId) -> Option<PeerSync> {
-    let progress = repairer.sync.schedule().with_peer(peer);
+fn peer_status(repairer: &Repairer, peer: NodeId) -> Option<PeerSync> {
+    let progress = repairer.sync.schedule().peer_progress(peer);
     let traffic = lock(&repairer.sync.traffic).get(&peer).copied().unwrap_or_default();
     (progress.pairs > 0).then(|| PeerSync {
         name: repairer.view().name_of(peer),

@@ -31,22 +31,22 @@ const RETRY_JITTER: Range<Duration> = Duration::ZERO..Duration::from_millis(500)
 /// Runs the anti-entropy loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let repairer = &repairer;
-    let mut followed: Option<Arc<ClusterView>> = None;
+    let mut scheduled_view: Option<Arc<ClusterView>> = None;
     let mut connected: BTreeMap<NodeId, Instant> = BTreeMap::new();
 
     loop {
         let view = repairer.view();
-        if followed.as_ref().is_none_or(|followed| !Arc::ptr_eq(followed, &view)) {
-            repairer.sync.follow(repairer.id, &view);
-            followed = Some(view.clone());
+        if scheduled_view.as_ref().is_none_or(|scheduled_view| !Arc::ptr_eq(scheduled_view, &view)) {
+            repairer.sync.apply_view(repairer.id, &view);
+            scheduled_view = Some(view.clone());
         }
-        note_connections(repairer, &view, &mut connected);
+        track_connections(repairer, &view, &mut connected);
 
         // A node that is catching up synchronizes with every other owner itself, so comparing would duplicate the work.
         let is_catching_up = repairer.replica.gate().catching_up().is_some();
         let usable = |peer: NodeId| {
-            let settled = connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY);
-            settled
+            let is_past_connect_delay = connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY);
+            is_past_connect_delay
                 && !is_catching_up
                 && !repairer.peer(peer).is_catching_up()
                 && !repairer.replica.hint_budget().is_delivering(peer)
@@ -79,7 +79,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 }
 
 /// Tracks when peers connected, and makes all comparisons with a newly connected peer due.
-fn note_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTreeMap<NodeId, Instant>) {
+fn track_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTreeMap<NodeId, Instant>) {
     connected.retain(|peer, _| repairer.peer(*peer).is_connected());
     for peer in view.others() {
         if !connected.contains_key(&peer) && repairer.peer(peer).is_connected() {
@@ -118,41 +118,41 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
         }
     }
 
-    let any = !differ.is_empty();
+    let any_differed = !differ.is_empty();
     for tree in differ {
         sync_tree(&exchange, tree).await;
     }
-    any
+    any_differed
 }
 
 /// Runs one exchange, checks whether the trees are now equal, and schedules the next comparison.
 async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
     let repairer = exchange.repairer;
     let peer = exchange.peer;
-    let Some(hold) = repairer.sync.locks.hold(tree.partition) else {
+    let Some(guard) = repairer.sync.locks.try_lock(tree.partition) else {
         return reschedule(&repairer.sync, peer, tree, None, RootVerdict::Later);
     };
     let began = Instant::now();
     let work = repairer.in_flight.begin();
 
     let outcome = match exchange.run(tree).await {
-        Ok(moved) => {
+        Ok(transferred) => {
             let TreeId { partition, copies } = tree;
-            tracing::debug!(%peer, %partition, %copies, moved.received, moved.sent, "anti-entropy exchange completed");
-            repairer.sync.schedule().taken(peer, tree, began);
+            tracing::debug!(%peer, %partition, %copies, transferred.received, transferred.sent, "anti-entropy exchange completed");
+            repairer.sync.schedule().record_received(peer, tree, began);
             exchange.compare_root(tree).await
         }
         Err(error) => Err(error),
     };
-    drop((hold, work));
+    drop((guard, work));
 
     let verdict = outcome.unwrap_or_else(|error| {
-        note_failure(repairer, peer, tree, &error);
+        log_failure(repairer, peer, tree, &error);
         RootVerdict::Differs
     });
 
     if verdict == RootVerdict::Equal {
-        repairer.sync.note_rejection(peer, tree, false);
+        repairer.sync.record_rejection(peer, tree, false);
     }
     reschedule(&repairer.sync, peer, tree, None, verdict);
 
@@ -163,11 +163,11 @@ async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
 }
 
 /// Logs a failed exchange. Rejected records may persist across retries, so they produce a warning, but only once.
-fn note_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
+fn log_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
     let TreeId { partition, copies } = tree;
     if let SyncError::Records(count, _) = error {
         repairer.meters.sync_refused.count(*count);
-        if repairer.sync.note_rejection(peer, tree, true) {
+        if repairer.sync.record_rejection(peer, tree, true) {
             tracing::warn!(%peer, %partition, %copies, %error, "replicas differ because records were rejected; will retry without further warnings");
             return;
         }
@@ -178,13 +178,13 @@ fn note_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncErr
 /// Schedules the next comparison according to the verdict. `root` is the compared root, if known.
 fn reschedule(sync: &SyncState, peer: NodeId, tree: TreeId, root: Option<u128>, verdict: RootVerdict) {
     let now = Instant::now();
-    let long = sync.random(|rng| rng.random_range(JITTER));
-    let short = sync.random(|rng| rng.random_range(RETRY_JITTER));
+    let interval_jitter = sync.random(|rng| rng.random_range(JITTER));
+    let retry_jitter = sync.random(|rng| rng.random_range(RETRY_JITTER));
 
     let mut schedule = sync.schedule();
     match verdict {
-        RootVerdict::Equal => schedule.verified(peer, tree, root, now, long),
-        RootVerdict::Later => schedule.retry_soon(peer, tree, now, short),
-        RootVerdict::Differs | RootVerdict::NotOwner => schedule.postpone(peer, tree, now, short),
+        RootVerdict::Equal => schedule.verified(peer, tree, root, now, interval_jitter),
+        RootVerdict::Later => schedule.retry_soon(peer, tree, now, retry_jitter),
+        RootVerdict::Differs | RootVerdict::NotOwner => schedule.postpone(peer, tree, now, retry_jitter),
     }
 }

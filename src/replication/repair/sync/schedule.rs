@@ -28,13 +28,13 @@ struct Comparison {
     verified: Option<Instant>,
     /// This node has received everything that the peer held at this time. It is tracked separately from `verified`,
     /// because a tree with a constantly written key may never be found equal.
-    taken: Option<Instant>,
+    received_at: Option<Instant>,
     /// The root when the trees were last equal. `None` forces a comparison even if the local tree is unchanged.
     root: Option<u128>,
     due: Instant,
     failures: u32,
     /// Whether the comparison may run up to `EARLY` before it is due.
-    early: bool,
+    may_run_early: bool,
 }
 
 /// The comparisons with one peer. There can be a hundred thousand, so they are indexed by due time.
@@ -49,9 +49,9 @@ impl PeerSchedule {
     /// Modifies a comparison, if it exists, and updates its position in the queues.
     fn change(&mut self, tree: TreeId, change: impl FnOnce(&mut Comparison)) {
         let Some(comparison) = self.comparisons.get_mut(&tree) else { return };
-        self.queues[usize::from(comparison.early)].remove(&(comparison.due, tree));
+        self.queues[usize::from(comparison.may_run_early)].remove(&(comparison.due, tree));
         change(comparison);
-        self.queues[usize::from(comparison.early)].insert((comparison.due, tree));
+        self.queues[usize::from(comparison.may_run_early)].insert((comparison.due, tree));
     }
 
     fn first_due(&self) -> Option<Instant> {
@@ -70,7 +70,7 @@ impl PeerSchedule {
     }
 
     /// Returns the comparisons of one partition, or of all partitions if `None`.
-    fn of(&self, partition: Option<PartitionId>) -> impl Iterator<Item = (&TreeId, &Comparison)> {
+    fn in_partition(&self, partition: Option<PartitionId>) -> impl Iterator<Item = (&TreeId, &Comparison)> {
         let first = TreeId { partition: partition.unwrap_or(PartitionId(0)), copies: Copies::settled(0) };
         let from = self.comparisons.range(first..);
         from.take_while(move |(tree, _)| partition.is_none_or(|partition| partition == tree.partition))
@@ -98,15 +98,15 @@ pub(crate) struct Progress {
 
 impl Schedule {
     /// Replaces the set of comparisons. Existing ones keep their state, and new ones are due immediately.
-    pub(crate) fn follow(&mut self, wanted: &BTreeSet<(NodeId, TreeId)>, now: Instant) {
-        let new = Comparison { verified: None, taken: None, root: None, due: now, failures: 0, early: false };
+    pub(crate) fn set_pairs(&mut self, wanted: &BTreeSet<(NodeId, TreeId)>, now: Instant) {
+        let new = Comparison { verified: None, received_at: None, root: None, due: now, failures: 0, may_run_early: false };
         let before = std::mem::take(self);
 
         for &(peer, tree) in wanted {
             let comparison = before.get(peer, tree).copied().unwrap_or(new);
-            let with = self.peers.entry(peer).or_default();
-            with.comparisons.insert(tree, comparison);
-            with.queues[usize::from(comparison.early)].insert((comparison.due, tree));
+            let peer_schedule = self.peers.entry(peer).or_default();
+            peer_schedule.comparisons.insert(tree, comparison);
+            peer_schedule.queues[usize::from(comparison.may_run_early)].insert((comparison.due, tree));
         }
     }
 
@@ -115,8 +115,8 @@ impl Schedule {
     }
 
     fn change(&mut self, peer: NodeId, tree: TreeId, change: impl FnOnce(&mut Comparison)) {
-        if let Some(with) = self.peers.get_mut(&peer) {
-            with.change(tree, change);
+        if let Some(peer_schedule) = self.peers.get_mut(&peer) {
+            peer_schedule.change(tree, change);
         }
     }
 
@@ -124,19 +124,19 @@ impl Schedule {
     /// interval plus `jitter`.
     pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, jitter: Duration) {
         let due = now + limits::SYNC_INTERVAL + jitter;
-        let verified = Comparison { verified: Some(now), taken: Some(now), root, due, failures: 0, early: true };
+        let verified = Comparison { verified: Some(now), received_at: Some(now), root, due, failures: 0, may_run_early: true };
         self.change(peer, tree, |comparison| *comparison = verified);
     }
 
     /// Records that an exchange that started at `began` received everything that the peer held.
-    pub(crate) fn taken(&mut self, peer: NodeId, tree: TreeId, began: Instant) {
-        self.change(peer, tree, |comparison| comparison.taken = Some(began));
+    pub(crate) fn record_received(&mut self, peer: NodeId, tree: TreeId, began: Instant) {
+        self.change(peer, tree, |comparison| comparison.received_at = Some(began));
     }
 
     /// Returns whether this node has received everything that the other owners held at `since`.
-    pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
-        let mut all = self.peers.values().flat_map(|with| with.comparisons.values());
-        all.all(|comparison| comparison.taken.is_some_and(|taken| taken >= since))
+    pub(crate) fn has_received_all_since(&self, since: Instant) -> bool {
+        let mut comparisons = self.peers.values().flat_map(|peer_schedule| peer_schedule.comparisons.values());
+        comparisons.all(|comparison| comparison.received_at.is_some_and(|received_at| received_at >= since))
     }
 
     /// Skips a due comparison if the trees were recently equal and the local root has not changed. If the peer's tree
@@ -156,7 +156,7 @@ impl Schedule {
         self.change(peer, tree, |comparison| {
             comparison.due = now + INITIAL_BACKOFF * (1 << comparison.failures.min(BACKOFF_DOUBLINGS_MAX)) + jitter;
             comparison.failures = comparison.failures.saturating_add(1);
-            comparison.early = false;
+            comparison.may_run_early = false;
         });
     }
 
@@ -164,16 +164,16 @@ impl Schedule {
     pub(crate) fn retry_soon(&mut self, peer: NodeId, tree: TreeId, now: Instant, jitter: Duration) {
         self.change(peer, tree, |comparison| {
             comparison.due = now + NOT_READY_DELAY + jitter;
-            comparison.early = false;
+            comparison.may_run_early = false;
         });
     }
 
     /// Makes comparisons due immediately. `peer` and `partition` are optional filters.
     pub(crate) fn expedite(&mut self, peer: Option<NodeId>, partition: Option<PartitionId>, now: Instant) {
-        for (_, with) in self.peers.iter_mut().filter(|(of, _)| peer.is_none_or(|peer| peer == **of)) {
-            let trees: Vec<TreeId> = with.of(partition).map(|(tree, _)| *tree).collect();
+        for (_, peer_schedule) in self.peers.iter_mut().filter(|(id, _)| peer.is_none_or(|peer| peer == **id)) {
+            let trees: Vec<TreeId> = peer_schedule.in_partition(partition).map(|(tree, _)| *tree).collect();
             for tree in trees {
-                with.change(tree, |comparison| {
+                peer_schedule.change(tree, |comparison| {
                     comparison.root = None;
                     comparison.due = comparison.due.min(now);
                     comparison.failures = 0;
@@ -185,7 +185,7 @@ impl Schedule {
     /// Returns the usable peer with the most overdue comparison, and one message of its trees that are due or nearly
     /// due, most overdue first.
     pub(crate) fn next(&self, now: Instant, usable: impl Fn(NodeId) -> bool) -> Option<(NodeId, Vec<TreeId>)> {
-        let firsts = self.peers.iter().filter_map(|(peer, with)| Some((with.first_due()?, *peer)));
+        let firsts = self.peers.iter().filter_map(|(peer, peer_schedule)| Some((peer_schedule.first_due()?, *peer)));
         let (_, peer) = firsts.filter(|(due, peer)| *due <= now && usable(*peer)).min()?;
         Some((peer, self.peers.get(&peer)?.due_trees(now)))
     }
@@ -193,19 +193,19 @@ impl Schedule {
     /// Counts the stuck comparisons per peer. With the backoff, they have been failing for about ten minutes or more.
     pub(crate) fn stuck(&self) -> BTreeMap<NodeId, u64> {
         let count =
-            |with: &PeerSchedule| with.comparisons.values().filter(|one| one.failures >= STUCK_FAILURES).count() as u64;
-        self.peers.iter().map(|(peer, with)| (*peer, count(with))).filter(|(_, count)| *count > 0).collect()
+            |peer_schedule: &PeerSchedule| peer_schedule.comparisons.values().filter(|comparison| comparison.failures >= STUCK_FAILURES).count() as u64;
+        self.peers.iter().map(|(peer, peer_schedule)| (*peer, count(peer_schedule))).filter(|(_, count)| *count > 0).collect()
     }
 
     /// Returns the progress of the comparisons with one peer.
-    pub(crate) fn with_peer(&self, peer: NodeId) -> Progress {
-        progress(self.peers.get(&peer).into_iter().flat_map(|with| with.comparisons.values()), None)
+    pub(crate) fn peer_progress(&self, peer: NodeId) -> Progress {
+        progress(self.peers.get(&peer).into_iter().flat_map(|peer_schedule| peer_schedule.comparisons.values()), None)
     }
 
     /// Returns the progress of the comparisons of each tree.
     pub(crate) fn by_tree(&self, partition: Option<PartitionId>, since: Instant) -> BTreeMap<TreeId, Progress> {
         let mut comparisons: BTreeMap<TreeId, Vec<&Comparison>> = BTreeMap::new();
-        for (tree, comparison) in self.peers.values().flat_map(|with| with.of(partition)) {
+        for (tree, comparison) in self.peers.values().flat_map(|peer_schedule| peer_schedule.in_partition(partition)) {
             comparisons.entry(*tree).or_default().push(comparison);
         }
         comparisons.into_iter().map(|(tree, comparisons)| (tree, progress(comparisons, Some(since)))).collect()
@@ -238,7 +238,7 @@ mod tests {
     fn schedule(now: Instant) -> Schedule {
         let mut schedule = Schedule::default();
         let pairs = [1, 2].into_iter().flat_map(|peer| (0..3).map(move |at| (NodeId(peer), tree(at))));
-        schedule.follow(&pairs.collect(), now);
+        schedule.set_pairs(&pairs.collect(), now);
         schedule
     }
 
@@ -273,7 +273,7 @@ mod tests {
         let now = Instant::now();
         let all = || (0..limits::PARTITIONS_MAX).map(tree);
         let mut schedule = Schedule::default();
-        schedule.follow(&all().map(|tree| (NodeId(1), tree)).collect(), now);
+        schedule.set_pairs(&all().map(|tree| (NodeId(1), tree)).collect(), now);
         all().for_each(|tree| schedule.retry_soon(NodeId(1), tree, now, NONE));
 
         for tree in all() {
@@ -290,7 +290,7 @@ mod tests {
     async fn failures_back_off_until_expedited() {
         let now = Instant::now();
         let mut schedule = schedule(now);
-        schedule.follow(&BTreeSet::from([(NodeId(1), tree(0))]), now);
+        schedule.set_pairs(&BTreeSet::from([(NodeId(1), tree(0))]), now);
         schedule.postpone(NodeId(1), tree(0), now, NONE);
         assert!(schedule.next(now + INITIAL_BACKOFF, |_| true).is_some());
         schedule.postpone(NodeId(1), tree(0), now, NONE);
@@ -342,6 +342,6 @@ mod tests {
         schedule.verified(NodeId(2), tree(0), None, now + SECOND, NONE);
         let progress = schedule.by_tree(None, now + SECOND)[&tree(0)];
         assert_eq!(progress, Progress { pairs: 2, verified: 2, done: 1, oldest: Some(now) });
-        assert_eq!(schedule.with_peer(NodeId(2)), Progress { pairs: 3, verified: 1, done: 0, oldest: None });
+        assert_eq!(schedule.peer_progress(NodeId(2)), Progress { pairs: 3, verified: 1, done: 0, oldest: None });
     }
 }

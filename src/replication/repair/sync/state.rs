@@ -22,7 +22,7 @@ pub(crate) struct SyncState {
     owned: Mutex<Arc<[PartitionId]>>,
     /// The partitions whose trees are maintained. Initially these are the owned partitions. After any ownership change
     /// they are all partitions, because this node may have to fetch or hand over any of them.
-    known: Mutex<Arc<[PartitionId]>>,
+    maintained: Mutex<Arc<[PartitionId]>>,
     pub(super) locks: PartitionLocks,
     /// Limits the number of pages that are assembled for peers concurrently.
     pub(super) page_permits: Semaphore,
@@ -63,7 +63,7 @@ impl SyncState {
         Self {
             schedule: Mutex::default(),
             owned: Mutex::new(Arc::from([])),
-            known: Mutex::new(Arc::from([])),
+            maintained: Mutex::new(Arc::from([])),
             locks: PartitionLocks::default(),
             page_permits: Semaphore::new(limits::SYNC_CONCURRENT_PAGES_MAX),
             traffic: Mutex::default(),
@@ -81,11 +81,11 @@ impl SyncState {
         lock(&self.owned).clone()
     }
 
-    pub(super) fn known(&self) -> Arc<[PartitionId]> {
-        lock(&self.known).clone()
+    pub(super) fn maintained(&self) -> Arc<[PartitionId]> {
+        lock(&self.maintained).clone()
     }
 
-    pub(super) fn count(&self, peer: NodeId, add: impl FnOnce(&mut SyncTraffic)) {
+    pub(super) fn add_traffic(&self, peer: NodeId, add: impl FnOnce(&mut SyncTraffic)) {
         add(lock(&self.traffic).entry(peer).or_default());
     }
 
@@ -101,44 +101,44 @@ impl SyncState {
 
     /// Returns the number of peers with which the tree remains different because of rejected records.
     pub(super) fn rejected(&self, tree: TreeId) -> u32 {
-        let count = lock(&self.rejected).iter().filter(|(_, of)| *of == tree).count();
+        let count = lock(&self.rejected).iter().filter(|(_, rejected_tree)| *rejected_tree == tree).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// See [`Schedule::has_taken_all_since`].
-    pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
-        self.schedule().has_taken_all_since(since)
+    /// See [`Schedule::has_received_all_since`].
+    pub(crate) fn has_received_all_since(&self, since: Instant) -> bool {
+        self.schedule().has_received_all_since(since)
     }
 
     /// Records whether an exchange had rejected records. Returns `true` only for a new rejection, so that one that
     /// recurs on every retry produces a single warning.
-    pub(super) fn note_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
-        let mut noted = lock(&self.rejected);
+    pub(super) fn record_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
+        let mut pairs = lock(&self.rejected);
         if rejected {
-            return noted.insert((peer, tree));
+            return pairs.insert((peer, tree));
         }
-        noted.remove(&(peer, tree));
+        pairs.remove(&(peer, tree));
         false
     }
 
     /// Updates the schedule to compare each tree that this node owns in `view` with the tree's other owners.
-    pub(super) fn follow(&self, own: NodeId, view: &ClusterView) {
+    pub(super) fn apply_view(&self, local_id: NodeId, view: &ClusterView) {
         let mut pairs = BTreeSet::new();
         let mut owned = BTreeSet::new();
         for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
-            for partition in ring.owned(own) {
+            for partition in ring.owned(local_id) {
                 owned.insert(partition);
-                let others = ring.preference_list(partition).iter().filter(|peer| **peer != own);
+                let others = ring.preference_list(partition).iter().filter(|peer| **peer != local_id);
                 pairs.extend(others.map(|peer| (*peer, TreeId { partition, copies })));
             }
         }
 
         let owned: Arc<[PartitionId]> = owned.into_iter().collect();
         let all = || view.partitions().iter().collect();
-        *lock(&self.known) = if view.version() == 0 { owned.clone() } else { all() };
+        *lock(&self.maintained) = if view.version() == 0 { owned.clone() } else { all() };
         *lock(&self.owned) = owned;
 
-        self.schedule().follow(&pairs, Instant::now());
+        self.schedule().set_pairs(&pairs, Instant::now());
         lock(&self.rejected).retain(|pair| pairs.contains(pair));
         lock(&self.traffic).retain(|peer, _| view.members().contains_key(peer));
     }
@@ -155,7 +155,7 @@ mod tests {
     fn repeated_rejection_warns_once_until_trees_are_equal() {
         let sync = SyncState::new(StdRng::seed_from_u64(1));
         let tree = |partition: u32| TreeId { partition: PartitionId(partition), copies: Copies::settled(3) };
-        let note = |peer, at, rejected| sync.note_rejection(NodeId(peer), tree(at), rejected);
+        let note = |peer, at, rejected| sync.record_rejection(NodeId(peer), tree(at), rejected);
         assert_eq!([note(1, 1, true), note(1, 1, true), note(1, 2, true), note(2, 1, true)], [true, false, true, true]);
         assert!(!note(1, 1, false));
         assert_eq!([note(1, 1, true), note(1, 2, true)], [true, false]);
