@@ -49,7 +49,7 @@ impl Totals {
             gets: meters.gets.get(),
             scans: meters.scans.get(),
             failures: meters.quorum_failures.get(),
-            corrupt_records: meters.records_damaged.get(),
+            corrupt_records: meters.records_corrupt.get(),
             put: meters.requests(RequestKind::Put).read(),
             get: meters.requests(RequestKind::Get).read(),
         }
@@ -58,7 +58,11 @@ impl Totals {
 
 impl ActivityHistory {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(HistoryState { intervals: VecDeque::new(), totals: Totals::default(), sampled_at: Instant::now() }))
+        Self(Mutex::new(HistoryState {
+            intervals: VecDeque::new(),
+            totals: Totals::default(),
+            sampled_at: Instant::now(),
+        }))
     }
 
     fn state(&self) -> MutexGuard<'_, HistoryState> {
@@ -102,7 +106,7 @@ impl ActivityHistory {
     /// Returns the number of corrupt records found in the last hour.
     pub(crate) fn corrupt_records(&self, meters: &Meters) -> u64 {
         let before = self.state().intervals.front().map_or(0, |(_, before, _)| *before);
-        meters.records_damaged.get().saturating_sub(before)
+        meters.records_corrupt.get().saturating_sub(before)
     }
 }
 
@@ -115,7 +119,7 @@ mod tests {
     async fn keeps_one_hour_of_intervals() {
         let history = ActivityHistory::new();
         let meters = Meters::default();
-        meters.records_damaged.increment();
+        meters.records_corrupt.increment();
         for number in 0..INTERVALS_KEPT {
             meters.puts.count(number);
             meters.record_request(RequestKind::Put, RequestOutcome::Ok, Duration::from_millis(1));

@@ -86,7 +86,7 @@ pub(crate) struct Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         if self.admission.work.available_permits() == 0 {
-            self.admission.duration(self.started.elapsed());
+            self.admission.record_duration(self.started.elapsed());
         }
         self.admission.bytes.release(self.bytes);
         self.admission.work.add_permits(self.units);
@@ -124,7 +124,8 @@ impl Admission {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Admitted, ServeError> {
-        let bytes_guard = self.bytes.hold_within(self.limits.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
+        let bytes_guard =
+            self.bytes.hold_within(self.limits.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
         let units = units.clamp(1, self.limits.work);
         let permits = u32::try_from(units).unwrap_or(u32::MAX);
         if let Ok(permit) = self.work.try_acquire_many(permits) {
@@ -166,11 +167,10 @@ impl Admission {
     }
 
     /// Updates the average duration. Concurrent updates may overwrite each other, which is harmless.
-    fn duration(&self, duration: Duration) {
+    fn record_duration(&self, duration: Duration) {
         let duration = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let average = self.mean_duration_us.load(Ordering::Relaxed);
-        let next =
-            if average == 0 { duration } else { (average.saturating_mul(15).saturating_add(duration)) / 16 };
+        let next = if average == 0 { duration } else { (average.saturating_mul(15).saturating_add(duration)) / 16 };
         self.mean_duration_us.store(next, Ordering::Relaxed);
     }
 

@@ -75,7 +75,8 @@ pub(crate) async fn accept(
     let _spans = spans(caller.label, proposals.iter().map(|(trace, _)| *trace));
     // A proposer that skips phase 1 builds on its own record, so it has stored the base. Remember that write in order
     // to detect a later rollback of the proposer's disk.
-    let last_unprepared = proposals.iter().rev().find(|(_, proposal)| proposal.unprepared.is_some() && proposal.base > Ballot::NONE);
+    let last_unprepared =
+        proposals.iter().rev().find(|(_, proposal)| proposal.unprepared.is_some() && proposal.base > Ballot::NONE);
     if let (Some((_, accept)), Identity::Node(name)) = (last_unprepared, caller.identity) {
         let key = base.locator.storage_key_of(accept.key.clone())?;
         base.replica.last_seen_writes().record_acknowledged(ClusterHash::node_id(name), &key, accept.base.dot());

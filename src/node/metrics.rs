@@ -251,7 +251,11 @@ fn queues(core: &Core) -> Vec<Family> {
         capacity,
         shed,
         bytes,
-        Family::gauge("dynamomini_requests_in_flight", "Requests in progress.", to_u64(core.meters.requests_open.get())),
+        Family::gauge(
+            "dynamomini_requests_in_flight",
+            "Requests in progress.",
+            to_u64(core.meters.requests_in_flight.get()),
+        ),
         Family::gauge(
             "dynamomini_hints",
             "Hints that this node stores for other nodes.",

@@ -228,7 +228,7 @@ impl Node {
         let trees = Arc::new(Trees::new(&view, engine.epoch()));
         let peers = Peers::new(&endpoint, &links, id, env);
         let view_trees = trees.clone();
-        let views = Arc::new(Views::new(view, peers.clone(), move |next| view_trees.follow(next)));
+        let views = Arc::new(Views::new(view, peers.clone(), move |next| view_trees.apply_view(next)));
 
         let (gossip, prepared) = Gossip::prepare(&views, &peers, gossip, env)?;
         if let Some(path) = trees_path.clone() {

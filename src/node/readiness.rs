@@ -116,6 +116,10 @@ mod tests {
         assert_eq!(certificate_problem(&leaf, 15_000), None);
         assert!(certificate_problem(&leaf, 9_000).unwrap().contains("not valid yet"));
         assert!(certificate_problem(&leaf, 21_000).unwrap().contains("the node's certificate has expired"));
-        assert!(certificate_problem(&ChainLink { is_leaf: false, ..leaf }, 21_000).unwrap().contains("CA CN=shop has expired"));
+        assert!(
+            certificate_problem(&ChainLink { is_leaf: false, ..leaf }, 21_000)
+                .unwrap()
+                .contains("CA CN=shop has expired")
+        );
     }
 }

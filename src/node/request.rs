@@ -95,7 +95,7 @@ impl RequestTracker {
         let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
         // A waiting watch does not count as in flight.
         if kind != RequestKind::Watch {
-            core.meters.requests_open.hold().keep();
+            core.meters.requests_in_flight.hold().keep();
         }
 
         // These requests also occur in an idle cluster, so they do not count as activity.
@@ -166,7 +166,7 @@ impl RequestTracker {
 impl Drop for RequestTracker {
     fn drop(&mut self) {
         if self.kind != RequestKind::Watch {
-            self.core.meters.requests_open.release(1);
+            self.core.meters.requests_in_flight.release(1);
         }
     }
 }

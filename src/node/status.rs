@@ -37,7 +37,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         counters: core.meters.counters().map(|(name, _, count)| (name.to_owned(), count.get())).to_vec(),
         process: core.process.host.usage(),
         connections: u64::try_from(core.peers.endpoint().open_connections()).unwrap_or(u64::MAX),
-        in_flight: core.meters.requests_open.get() as u64,
+        in_flight: core.meters.requests_in_flight.get() as u64,
         not_ready: readiness::not_ready_reasons(core),
         requests: non_empty(RequestKind::ALL.map(|kind| (kind.label(), core.meters.requests(counted_as(kind)).read()))),
         gossip: core.gossip.summary().await,

@@ -38,7 +38,8 @@ pub(crate) async fn serve(
         TaskOrder::Pause(id) => tasks::set_paused(&core.rebalancer, id, true).await?,
         TaskOrder::Resume(id) => tasks::set_paused(&core.rebalancer, id, false).await?,
     };
-    let local_tasks: Vec<Task> = tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).collect();
+    let local_tasks: Vec<Task> =
+        tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).collect();
 
     let mut report = TasksReport { tasks: local_tasks, found, silent: Vec::new() };
     if everywhere {

@@ -127,7 +127,8 @@ fn settings(base: &Base) -> Vec<(String, String)> {
 /// Returns the peers that have a problem. Without gossip, their state is derived from the connections.
 fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
     let view = base.view();
-    let summaries: BTreeMap<NodeId, PeerSummary> = summaries.into_iter().map(|report_peer| (report_peer.node, report_peer)).collect();
+    let summaries: BTreeMap<NodeId, PeerSummary> =
+        summaries.into_iter().map(|report_peer| (report_peer.node, report_peer)).collect();
     let report_peer = |node: NodeId| {
         let unreached = base.peers.disconnection(node);
         let from_connection_state = || PeerSummary {

@@ -64,11 +64,21 @@ async fn examine(core: &Core) -> Examination {
         {
             node_report.gc = report;
         }
-        QueryResult { node: name, report: result, at_ms: sent_ms.saturating_add(half_rtt_ms), uncertainty_ms: half_rtt_ms }
+        QueryResult {
+            node: name,
+            report: result,
+            at_ms: sent_ms.saturating_add(half_rtt_ms),
+            uncertainty_ms: half_rtt_ms,
+        }
     });
 
     let (mut reports, local_report) = tokio::join!(join_all(requests), checkup::build_report(core));
-    reports.push(QueryResult { node: local_report.node.clone(), at_ms: local_report.wall_ms, uncertainty_ms: 0, report: Ok(local_report) });
+    reports.push(QueryResult {
+        node: local_report.node.clone(),
+        at_ms: local_report.wall_ms,
+        uncertainty_ms: 0,
+        report: Ok(local_report),
+    });
     reports.sort_by(|one, other| one.node.cmp(&other.node));
     let findings = doctor::examine(&reports);
     Examination { reports, findings }

@@ -9,7 +9,7 @@ mod key;
 
 use std::sync::Arc;
 
-pub(crate) use collect::{activity, examination, cached_examination};
+pub(crate) use collect::{activity, cached_examination, examination};
 pub(crate) use explain::{ExplainGuard, unwrap_explain};
 
 use crate::node::activity;

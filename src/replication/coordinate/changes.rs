@@ -183,7 +183,7 @@ impl WatchPoll<'_> {
             if let Some((offset, entry)) = chunk.first()
                 && size(&items) >= limits::SCAN_PAGE_BYTES
             {
-                let watermark = entry.before.min(page.reach);
+                let watermark = entry.before.min(page.watermark);
                 return Ok((items, self.node_cursor(watermark, *offset)));
             }
 
@@ -192,7 +192,7 @@ impl WatchPoll<'_> {
             let storage_keys = new.map(|(_, entry)| (entry.storage_key.clone(), source(entry.replaces)));
             items.extend(self.changed_items(storage_keys.collect()).await?);
         }
-        Ok((items, self.node_cursor(page.reach, page.next)))
+        Ok((items, self.node_cursor(page.watermark, page.next)))
     }
 
     fn node_cursor(&self, watermark: Watermark, offset: JournalOffset) -> NodeCursor {
@@ -225,8 +225,9 @@ impl WatchPoll<'_> {
                 // known once all nodes have reported well beyond its stamp.
                 let reported = |node: &NodeId| {
                     let watermark = self.known.cursor(*node).and_then(|cursor| cursor.reach);
-                    watermark
-                        .is_some_and(|watermark| version.stamp.wall_ms().saturating_add(REPLAY_MS) <= watermark.stamp.wall_ms())
+                    watermark.is_some_and(|watermark| {
+                        version.stamp.wall_ms().saturating_add(REPLAY_MS) <= watermark.stamp.wall_ms()
+                    })
                 };
                 version.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
             }
@@ -288,7 +289,8 @@ impl WatchPoll<'_> {
 
         coordinator.pace.throttle(&coordinator.meters, started.elapsed()).await;
         let is_done = cursor.bucket.0 >= coordinator.locator.buckets().count();
-        let continuation = if is_done { Continuation::Told(then) } else { Continuation::Read(RecordScan { then, cursor }) };
+        let continuation =
+            if is_done { Continuation::Told(then) } else { Continuation::Read(RecordScan { then, cursor }) };
         Ok(ChangesReply { items, onward: continuation, lacks_deletes: self.lacks_deletes() })
     }
 

@@ -93,7 +93,8 @@ impl LocalRead {
         }
         let (digest, state) = match &stored.value {
             Some(record) => {
-                let state = decode_one(coordinator.locator.hash(), &location.storage_key.key, record, stored.is_checked);
+                let state =
+                    decode_one(coordinator.locator.hash(), &location.storage_key.key, record, stored.is_checked);
                 (record::digest(record), state.ok()?)
             }
             None => (None, Siblings::new()),

@@ -625,7 +625,11 @@ impl<'a> QuorumRead<'a> {
     fn stale_owners(&self, owners: &[NodeId], state: &Siblings) -> (Bytes, Vec<NodeId>) {
         let merged = record::encode(self.coordinator.locator.hash(), &self.storage_key.key, state);
         let digest = record::digest(&merged);
-        let stale = self.quorum.replies().iter().filter(|(node, replica_digest)| *replica_digest != digest && owners.contains(node));
+        let stale = self
+            .quorum
+            .replies()
+            .iter()
+            .filter(|(node, replica_digest)| *replica_digest != digest && owners.contains(node));
         let stale = stale.map(|(node, _)| *node).collect();
         (merged, stale)
     }
@@ -731,9 +735,10 @@ async fn read_local(
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
         let ticket = fetch_options.confirmed.then(|| base.replica.acceptor().ticket(&storage_key));
-        let stored = base.replica.fetch_held(vec![storage_key.clone()], Some(options.deadline)).await?;
+        let stored = base.replica.fetch_stored(vec![storage_key.clone()], Some(options.deadline)).await?;
         let stored = stored.into_iter().next().unwrap_or_default();
-        let is_confirmed = ticket.is_none_or(|ticket| base.replica.confirms(&storage_key, ticket, stored.value.as_ref()));
+        let is_confirmed =
+            ticket.is_none_or(|ticket| base.replica.confirms(&storage_key, ticket, stored.value.as_ref()));
         if is_confirmed { stored.into() } else { Fetched::Unconfirmed.into() }
     };
     base.replica.check_still_readable(epoch).map(|()| response)
@@ -748,7 +753,7 @@ pub(crate) async fn fetch(
 ) -> Vec<Result<Fetched, ServeError>> {
     let tickets = storage_keys.iter().filter(|_| confirmed).map(|key| base.replica.acceptor().ticket(key));
     let mut tickets = tickets.collect::<Vec<_>>().into_iter();
-    let records = match base.replica.fetch_held(storage_keys.clone(), Some(deadline)).await {
+    let records = match base.replica.fetch_stored(storage_keys.clone(), Some(deadline)).await {
         Ok(records) => records,
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };

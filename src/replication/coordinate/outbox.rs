@@ -177,7 +177,9 @@ pub(super) async fn send_batch<T>(
             }
             Err(error) => Err(error.clone()),
         };
-        peers.call_recorder().call_completed(trace, call_id, || result.as_ref().err().map(|error| error.reason.clone()));
+        peers
+            .call_recorder()
+            .call_completed(trace, call_id, || result.as_ref().err().map(|error| error.reason.clone()));
         result
     };
     calls.into_iter().map(end).collect()

@@ -40,7 +40,8 @@ pub(super) async fn read_peers(
 ) -> bool {
     // An unresponsive owner, which may be the cause of the retry, must leave time for the write itself.
     let started = Instant::now();
-    let timeout = (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);
+    let timeout =
+        (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);
     let options = scope.call_options(started + timeout);
 
     let is_reachable_peer = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();

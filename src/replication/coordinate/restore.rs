@@ -79,7 +79,8 @@ pub(crate) async fn merge(
         owners.into_iter().for_each(|owner| targets.entry(owner).or_default().push(index));
     }
     let options = scope.in_background().call_options(scope.deadline);
-    let sent = targets.iter().map(|(node, indexes)| send(base, *node, indexes.iter().map(|index| &records[*index]), options));
+    let sent =
+        targets.iter().map(|(node, indexes)| send(base, *node, indexes.iter().map(|index| &records[*index]), options));
     let outcomes = join_all(sent).await;
 
     let mut misses: Vec<ReplicaFailure> = Vec::new();

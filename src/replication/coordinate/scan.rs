@@ -130,7 +130,8 @@ impl Scan<'_> {
         let mut concurrency = 1;
 
         while next_bucket < buckets {
-            let reads = (next_bucket..buckets).take(concurrency).map(|bucket| self.read_bucket(Bucket(bucket), after.take()));
+            let reads =
+                (next_bucket..buckets).take(concurrency).map(|bucket| self.read_bucket(Bucket(bucket), after.take()));
             let mut pages = std::pin::pin!(stream::iter(reads).buffered(concurrency));
             while let Some(page) = pages.next().await {
                 let page = page?;

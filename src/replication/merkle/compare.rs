@@ -84,8 +84,13 @@ impl Descent {
         }
 
         let pairs = local.iter().zip(remote);
-        let differ: Vec<u32> =
-            self.nodes.iter().zip(pairs).filter(|(_, (local, remote))| local != remote).map(|(node, _)| *node).collect();
+        let differ: Vec<u32> = self
+            .nodes
+            .iter()
+            .zip(pairs)
+            .filter(|(_, (local, remote))| local != remote)
+            .map(|(node, _)| *node)
+            .collect();
         if differ.is_empty() {
             return Some(DescentStep::Equal);
         }

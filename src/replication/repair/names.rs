@@ -54,7 +54,9 @@ pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
                     "request IDs of retried writes are accumulating; start or remove the members that are down"
                 );
             }
-            Err(reason) => tracing::debug!(request_ids, reason, "failed to release the request IDs of retried writes; will retry"),
+            Err(reason) => {
+                tracing::debug!(request_ids, reason, "failed to release the request IDs of retried writes; will retry")
+            }
         }
     }
 }

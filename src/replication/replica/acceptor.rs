@@ -18,7 +18,7 @@ use crate::storage::StorageKey;
 
 /// The distance from the highest known ballot to a new ceiling.
 pub(crate) const CEILING_MARGIN: u64 = 1 << 32;
-/// The highest ballot that the wall clock can seed, which leaves room to count on.
+/// The highest ballot that the wall clock can seed, which leaves headroom for later ballots.
 const SEED_MAX: u64 = 1 << 61;
 /// The number of change counters that keys share. A collision only sends an operation to the slow path.
 const COUNTERS: usize = 16 * 1024;
@@ -33,7 +33,8 @@ struct State {
     is_loaded: bool,
     /// The highest ballot that this node has used or heard of.
     highest: Ballot,
-    /// The stored ceiling, with the storage epoch in which it was stored.
+    /// The persisted ceiling, which is an upper bound on all promised ballots, with the storage epoch in which it was
+    /// stored.
     ceiling: (Ballot, Epoch),
     /// Ballots up to this one are rejected for every key.
     fence: Ballot,
@@ -58,10 +59,10 @@ pub(crate) struct Ticket {
 /// The reason why an owner does not confirm its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unconfirmed {
-    /// A round for the key is in progress, or its proposer went away.
+    /// A round for the key is in progress, or its proposer has abandoned it.
     Contended,
     /// The owner may have forgotten a promise or a proposal.
-    Unsettled,
+    NeedsRecovery,
 }
 
 /// The result of writing a batch.
@@ -72,9 +73,9 @@ pub(crate) enum BatchResult {
     Unknown,
 }
 
-/// The state that one run of settling clears.
+/// The forgotten or abandoned promises that one recovery pass clears (see `repair::recovery::settle`).
 #[derive(Debug)]
-pub(crate) struct Unsettled {
+pub(crate) struct PendingRecovery {
     /// All promises up to this ballot are cleared.
     pub(crate) ballot: Ballot,
     corrupt: BTreeSet<StorageKey>,
@@ -100,7 +101,7 @@ impl Acceptor {
         self.0.lock()
     }
 
-    /// Takes the ceiling that the previous process has stored.
+    /// Loads the ceiling that the previous process stored.
     pub(crate) fn load(&self, ceiling: Ballot, epoch: Epoch) {
         let mut state = self.state();
         state.is_loaded = true;
@@ -120,7 +121,7 @@ impl Acceptor {
         state.highest
     }
 
-    /// Notes a ballot of another node.
+    /// Records a ballot that another node has used.
     pub(crate) fn observe(&self, ballot: Ballot) {
         let mut state = self.state();
         state.highest = state.highest.max(ballot);
@@ -133,7 +134,7 @@ impl Acceptor {
         (!is_covered).then(|| state.highest.max(ballot).plus(CEILING_MARGIN))
     }
 
-    /// Notes that a new ceiling is on disk.
+    /// Records that a new ceiling is on disk.
     pub(crate) fn ceiling_stored(&self, ceiling: Ballot, epoch: Epoch) {
         self.state().ceiling = (ceiling, epoch);
     }
@@ -239,7 +240,7 @@ impl Acceptor {
         self.state().floor(key, accepted)
     }
 
-    /// Notes that the batch stores a proposal that arrived by a merge, which is not a vote.
+    /// Records that the batch stores a proposal that arrived by a merge, which is not a vote.
     pub(super) fn merging(&self, key: &StorageKey, ballot: Ballot) {
         self.state().begin_storing(key, ballot);
     }
@@ -282,7 +283,7 @@ impl Acceptor {
         state.highest = state.highest.max(ballot);
     }
 
-    /// Assumes that any key may have a promise up to this ballot, until the node has settled.
+    /// Assumes that any key may have a promise up to this ballot, until the next recovery pass completes.
     pub(crate) fn forget_up_to(&self, ballot: Ballot) {
         self.state().forget_up_to(ballot);
     }
@@ -299,24 +300,25 @@ impl Acceptor {
         self.state().promise(key, ballot);
     }
 
-    /// Returns the state that settling would clear, if there is any. Promises up to `abandoned` count as abandoned by
-    /// their proposers.
-    pub(crate) fn unsettled(&self, abandoned: Ballot) -> Option<Unsettled> {
+    /// Returns the state that a recovery pass would clear, if there is any. Promises up to `abandoned` count as
+    /// abandoned by their proposers.
+    pub(crate) fn pending_recovery(&self, abandoned: Ballot) -> Option<PendingRecovery> {
         let state = self.state();
         let open = state.promises.values().copied().filter(|ballot| *ballot <= abandoned);
         let ballot = open.fold(state.forgotten, Ballot::max);
         let is_needed = state.is_loaded && (ballot > Ballot::NONE || !state.corrupt.is_empty());
-        is_needed.then(|| Unsettled { ballot, corrupt: state.corrupt.clone() })
+        is_needed.then(|| PendingRecovery { ballot, corrupt: state.corrupt.clone() })
     }
 
-    /// Clears that state. All owners must have fenced its ballot and then exchanged their records with this node.
-    pub(crate) fn settled(&self, unsettled: &Unsettled) {
+    /// Completes a recovery pass. All owners must have fenced its ballot and then exchanged their records with this
+    /// node.
+    pub(crate) fn complete_recovery(&self, pending: &PendingRecovery) {
         let mut state = self.state();
-        if state.forgotten <= unsettled.ballot {
+        if state.forgotten <= pending.ballot {
             state.forgotten = Ballot::NONE;
         }
-        state.promises.retain(|_, ballot| *ballot > unsettled.ballot);
-        state.corrupt.retain(|key| !unsettled.corrupt.contains(key));
+        state.promises.retain(|_, ballot| *ballot > pending.ballot);
+        state.corrupt.retain(|key| !pending.corrupt.contains(key));
         // A record that was read before the exchange may be older than one of these promises.
         state.changes.iter_mut().for_each(|changes| *changes = changes.wrapping_add(1));
     }
@@ -342,7 +344,7 @@ impl State {
         }
         let may_have_forgotten = ballot > Ballot::NONE && ballot <= self.forgotten;
         if !self.is_loaded || may_have_forgotten || self.corrupt.contains(key) {
-            return Err(Unconfirmed::Unsettled);
+            return Err(Unconfirmed::NeedsRecovery);
         }
         Ok(())
     }
@@ -427,11 +429,14 @@ mod tests {
     }
 
     #[test]
-    fn restarted_acceptor_confirms_old_proposals_only_after_settling() {
-        assert_eq!(confirm(&Acceptor::new(0), 3), Err(Unconfirmed::Unsettled));
+    fn restarted_acceptor_confirms_old_proposals_only_after_recovery() {
+        assert_eq!(confirm(&Acceptor::new(0), 3), Err(Unconfirmed::NeedsRecovery));
         let acceptor = loaded(10);
-        assert_eq!([0, 3, 11].map(|ballot| confirm(&acceptor, ballot)), [Ok(()), Err(Unconfirmed::Unsettled), Ok(())]);
-        acceptor.settled(&acceptor.unsettled(Ballot::NONE).unwrap());
+        assert_eq!(
+            [0, 3, 11].map(|ballot| confirm(&acceptor, ballot)),
+            [Ok(()), Err(Unconfirmed::NeedsRecovery), Ok(())]
+        );
+        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
         assert_eq!(confirm(&acceptor, 3), Ok(()));
         assert_eq!(acceptor.prepare(&KEY, Ballot(3), Ballot(10)), Err(Ballot(10)), "the fence stays");
     }
@@ -444,7 +449,7 @@ mod tests {
             acceptor.inherit(&StorageKey { bucket: Bucket(0), key: number.to_string().into() }, Ballot(2));
         }
         assert!(acceptor.state().promises.len() < limits::PROMISES_MAX);
-        assert_eq!(confirm(&acceptor, 1), Err(Unconfirmed::Unsettled));
+        assert_eq!(confirm(&acceptor, 1), Err(Unconfirmed::NeedsRecovery));
         assert!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(4)).is_err());
     }
 }

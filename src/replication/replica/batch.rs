@@ -111,8 +111,8 @@ pub(crate) struct BatchPlan {
     /// The update to apply to the deduplication table once the batch is stored.
     pub(crate) dedup_update: DedupUpdate,
     /// A key that now has many siblings, with its sibling count.
-    pub(crate) crowded: Option<(StorageKey, usize)>,
-    /// The new ceiling, if the batch stores one.
+    pub(crate) many_siblings: Option<(StorageKey, usize)>,
+    /// The new ballot ceiling, if the batch stores one.
     pub(crate) ceiling: Option<Ballot>,
     entries: BTreeMap<StorageKey, BatchEntry>,
 }
@@ -140,7 +140,7 @@ struct BatchEntry {
     /// The decoded record.
     state: Option<Siblings>,
     /// Set if a newer release wrote the stored record, which must then be left untouched.
-    newer: Option<RecordError>,
+    format_error: Option<RecordError>,
     /// Whether the record must be written.
     dirty: bool,
     /// Whether the record must be deleted.
@@ -186,19 +186,19 @@ impl BatchEntry {
     }
 
     fn new(stored: StoredRecord) -> Self {
-        let (state, newer) = match stored.state {
+        let (state, format_error) = match stored.state {
             Some(Ok(state)) => (Some(state), None),
-            Some(Err(newer @ RecordError::UnknownFormat(_))) => (None, Some(newer)),
+            Some(Err(format_error @ RecordError::UnknownFormat(_))) => (None, Some(format_error)),
             // A corrupt record is treated as absent and overwritten.
             Some(Err(RecordError::Corrupt | RecordError::Malformed)) | None => (None, None),
         };
 
         let before = match stored.bytes.as_deref().map(record::digest) {
             None => PreviousRecord::Absent,
-            Some(Some(digest)) if state.is_some() || newer.is_some() => PreviousRecord::Digest(digest),
+            Some(Some(digest)) if state.is_some() || format_error.is_some() => PreviousRecord::Digest(digest),
             Some(_) => PreviousRecord::Unreadable,
         };
-        Self { record: stored.bytes, state, newer, before, ..Self::default() }
+        Self { record: stored.bytes, state, format_error, before, ..Self::default() }
     }
 }
 
@@ -209,22 +209,22 @@ pub(crate) fn plan(
     stored: Vec<StoredRecord>,
     context: &mut PlanContext<'_>,
 ) -> BatchPlan {
-    let unread = HeaderOnlyRecords::new(&storage_keys, &stored);
+    let header_only = HeaderOnlyRecords::new(&storage_keys, &stored);
     let entries =
         storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, BatchEntry::new(stored)));
     let mut batch = Planner {
         entries: entries.collect(),
         context,
-        forgets: false,
+        writes_floor: false,
         replaced: Vec::new(),
         retried: Vec::new(),
-        crowded: None,
+        many_siblings: None,
         promised: Ballot::NONE,
     };
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
-    let Planner { mut entries, context, forgets, replaced, mut retried, crowded, promised } = batch;
-    let needs_full_records = unread.needed(|storage_key| entries.get(storage_key)?.written_versions());
+    let Planner { mut entries, context, writes_floor, replaced, mut retried, many_siblings, promised } = batch;
+    let needs_full_records = header_only.needed(|storage_key| entries.get(storage_key)?.written_versions());
     for (storage_key, entry) in &mut entries {
         if let (None, Some(state)) = (&entry.record, &entry.state) {
             entry.record = Some(record::encode(context.hash, &storage_key.key, state));
@@ -237,7 +237,7 @@ pub(crate) fn plan(
 
     let mut mutations = Vec::with_capacity(entries.len());
     // Write the floor even if it is unchanged: a store that was wiped while the node was running has lost it.
-    if forgets {
+    if writes_floor {
         let value = system::encode_floor(context.hash, context.floor.get());
         mutations.push(Mutation::Put { slot: system::floor_key(context.node), value });
     }
@@ -275,7 +275,17 @@ pub(crate) fn plan(
         }
     }
 
-    BatchPlan { mutations, headers, needs_full_records, outcomes, changed, dedup_update, crowded, ceiling, entries }
+    BatchPlan {
+        mutations,
+        headers,
+        needs_full_records,
+        outcomes,
+        changed,
+        dedup_update,
+        many_siblings,
+        ceiling,
+        entries,
+    }
 }
 
 /// Creates or renews the batch's hints and bucket hints. Must run after the records have their final encoding.
@@ -305,13 +315,13 @@ struct Planner<'a, 'b> {
     entries: BTreeMap<StorageKey, BatchEntry>,
     context: &'a mut PlanContext<'b>,
     /// Whether the batch deletes a record, which requires storing the counter floor.
-    forgets: bool,
+    writes_floor: bool,
     /// The requests whose versions the batch replaces.
     replaced: Vec<Fingerprint>,
     /// The retried requests that their records no longer list.
     retried: Vec<Fingerprint>,
     /// The last key with many siblings.
-    crowded: Option<(StorageKey, usize)>,
+    many_siblings: Option<(StorageKey, usize)>,
     /// The highest ballot that the stored ceiling must cover after this batch.
     promised: Ballot,
 }
@@ -324,9 +334,9 @@ struct RemovedRequests {
 }
 
 impl RemovedRequests {
-    fn since(before: Option<&Siblings>, now: &Siblings) -> Self {
-        let retried = before.map_or_else(Vec::new, |before| now.retries_evicted_since(before));
-        Self { replaced: now.replaced_since(before), retried }
+    fn since(before: Option<&Siblings>, after: &Siblings) -> Self {
+        let retried = before.map_or_else(Vec::new, |before| after.retries_evicted_since(before));
+        Self { replaced: after.replaced_since(before), retried }
     }
 }
 
@@ -359,8 +369,8 @@ impl Planner<'_, '_> {
     /// Returns the entry of a record that may be changed. A corrupt record counts as absent.
     fn entry(&mut self, storage_key: &StorageKey) -> Result<&mut BatchEntry, ServeError> {
         let entry = self.entries.entry(storage_key.clone()).or_default();
-        if let Some(newer) = &entry.newer {
-            return Err(ServeError::Unavailable(newer.to_string()));
+        if let Some(format_error) = &entry.format_error {
+            return Err(ServeError::Unavailable(format_error.to_string()));
         }
         Ok(entry)
     }
@@ -456,7 +466,7 @@ impl Planner<'_, '_> {
             *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
             self.record_replaced(&mint.storage_key, removed);
             if siblings >= siblings::MANY_SIBLINGS {
-                self.crowded = Some((mint.storage_key.clone(), siblings));
+                self.many_siblings = Some((mint.storage_key.clone(), siblings));
             }
         }
 
@@ -466,8 +476,9 @@ impl Planner<'_, '_> {
     /// Checks whether the client has seen a version that this replica lacks, either in its context or by request ID.
     /// The new version's stamp must be later than the stamps of all such versions.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
-        let is_known = |name: &RequestId| {
-            state.applies(name.plain()) || self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, *name)
+        let is_known = |request_id: &RequestId| {
+            state.applies(request_id.plain())
+                || self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, *request_id)
         };
         !state.context().includes(&mint.seen) || mint.after.last().is_some_and(|last| !is_known(last))
     }
@@ -491,7 +502,7 @@ impl Planner<'_, '_> {
     /// Records that a deleted record held this node's dots up to `count`, so that those dots are never assigned again.
     fn raise_floor(&mut self, count: u64) {
         self.context.floor.raise(count);
-        self.forgets = true;
+        self.writes_floor = true;
     }
 
     fn merge(&mut self, apply: &Apply) -> Result<Merged, ServeError> {
@@ -546,8 +557,9 @@ impl Planner<'_, '_> {
         let vote = match unprepared {
             None => acceptor.accept(key, accepted, *base, ballot),
             Some(Unprepared { age_ms, .. }) => {
-                // The proposer has not asked this replica. So reject if its reply would have changed the proposal: it
-                // has versions that the proposer lacks, or cannot rule out that a request was applied before.
+                // The proposer skipped phase 1, so reject the proposal if this replica's promise would have changed it:
+                // the replica has versions that the proposer lacks, or cannot rule out that a request was applied
+                // before.
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
                 let is_new =
@@ -642,7 +654,7 @@ impl Planner<'_, '_> {
         let unseen = sent.filter(|_| !is_as_sent).and_then(|sent| state.unseen_by(&sent));
 
         let removed = RemovedRequests::since(entry.state.as_ref(), &state);
-        *entry = BatchEntry { record, state: Some(state), dirty: true, drop: false, newer: None, ..*entry };
+        *entry = BatchEntry { record, state: Some(state), dirty: true, drop: false, format_error: None, ..*entry };
         self.record_replaced(&apply.storage_key, removed);
         Ok(Merged { unseen, deduplicated })
     }
@@ -675,13 +687,13 @@ impl Planner<'_, '_> {
 
         // A bucket hint for this target does not keep the record alive, because the target now has the current record.
         // The bucket hint itself stays for the other records.
-        let own = self.actor();
+        let local_actor = self.actor();
         let Some(entry) = self.entries.get_mut(&removal.storage_key).filter(|entry| is_last && !entry.dirty) else {
             return;
         };
 
         let handed_over = removal.delivered.is_some();
-        let count = entry.state.as_ref().map_or(0, |state| state.context().count(own));
+        let count = entry.state.as_ref().map_or(0, |state| state.context().count(local_actor));
         if (handed_over || entry.before == PreviousRecord::Unreadable) && count <= limits::REAP_COUNT_MAX {
             entry.drop = true;
             self.raise_floor(count);
@@ -727,9 +739,9 @@ impl Planner<'_, '_> {
 
     /// Removes a record that has the given digest and that this batch has not changed, and returns its state.
     fn remove(&mut self, storage_key: &StorageKey, digest: u64) -> Option<Siblings> {
-        let own = self.actor();
+        let local_actor = self.actor();
         let entry = self.entries.get_mut(storage_key)?;
-        let count = entry.state.as_ref()?.context().count(own);
+        let count = entry.state.as_ref()?.context().count(local_actor);
         // A client can put any count into a context, and the floor of all keys must not follow an absurd one.
         if entry.dirty || entry.drop || entry.before != PreviousRecord::Digest(digest) || count > limits::REAP_COUNT_MAX
         {
@@ -769,7 +781,7 @@ impl Planner<'_, '_> {
 
     /// Removes versions, and deletes the record if none remain. Returns whether any version was removed.
     fn forget(&mut self, forget: &Forget) -> bool {
-        let own = self.actor();
+        let local_actor = self.actor();
         let Some(entry) = self.entries.get_mut(&forget.storage_key) else { return false };
         let Some(mut state) = entry.state.clone().filter(|_| !entry.drop) else { return false };
         if !state.forget(&forget.dots) {
@@ -778,7 +790,7 @@ impl Planner<'_, '_> {
 
         if state.versions().is_empty() {
             (entry.drop, entry.dirty, entry.state, entry.record) = (true, false, None, None);
-            self.raise_floor(state.context().count(own));
+            self.raise_floor(state.context().count(local_actor));
         } else {
             *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
         }

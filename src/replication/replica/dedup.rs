@@ -136,7 +136,7 @@ impl DedupTable {
         self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
     }
 
-    /// Notes that requests up to now may have been applied without this replica.
+    /// Records that requests up to now may have been applied without this replica's knowledge.
     pub(crate) fn restart_history(&mut self) {
         self.complete_since = Instant::now();
     }
@@ -214,24 +214,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn retention_is_bounded_by_count_and_age() {
-        let mut replaced = DedupTable { generation_max: 10, ..DedupTable::new(Epoch(1)) };
-        (0..1_000).for_each(|fingerprint| replaced.remember(vec![fingerprint]));
+        let mut table = DedupTable { generation_max: 10, ..DedupTable::new(Epoch(1)) };
+        (0..1_000).for_each(|fingerprint| table.remember(vec![fingerprint]));
         let min_kept = 10 * u128::from(GENERATIONS - 1);
         assert!(
-            (1_000 - min_kept..1_000).all(|fingerprint| replaced.contains(fingerprint))
-                && !replaced.contains(1_000 - min_kept - 11)
+            (1_000 - min_kept..1_000).all(|fingerprint| table.contains(fingerprint))
+                && !table.contains(1_000 - min_kept - 11)
         );
-        assert!(replaced.generations.iter().map(FingerprintSet::len).sum::<usize>() <= 10 * GENERATIONS as usize);
+        assert!(table.generations.iter().map(FingerprintSet::len).sum::<usize>() <= 10 * GENERATIONS as usize);
         for _ in 1..GENERATIONS {
             tokio::time::advance(limits::REPLACED_RETENTION / (GENERATIONS - 1)).await;
-            assert!(replaced.contains(999));
-            replaced.remember(vec![1]);
+            assert!(table.contains(999));
+            table.remember(vec![1]);
         }
         tokio::time::advance(limits::REPLACED_RETENTION).await;
-        replaced.remember(vec![1]);
-        assert!(replaced.contains(1) && !replaced.contains(999));
-        assert!(replaced.is_for_epoch(Epoch(1)) && !replaced.is_for_epoch(Epoch(2)));
-        replaced.reload(Epoch(2), DedupStore::default());
-        assert!(!replaced.contains(1), "the store may have lost the replacing version");
+        table.remember(vec![1]);
+        assert!(table.contains(1) && !table.contains(999));
+        assert!(table.is_for_epoch(Epoch(1)) && !table.is_for_epoch(Epoch(2)));
+        table.reload(Epoch(2), DedupStore::default());
+        assert!(!table.contains(1), "the store may have lost the replacing version");
     }
 }

@@ -54,7 +54,8 @@ pub(crate) struct DedupStore {
     next: u64,
     /// Entries below this number are no longer needed, because no duplicate of their requests is left.
     needed_from: u64,
-    /// If the store has gaps, the tag that ends every entry written since they were detected.
+    /// If the store has gaps (log ranges lost to corruption), the tag that ends every entry written since they were
+    /// detected.
     gap_tag: Option<Fingerprint>,
 }
 
@@ -87,7 +88,7 @@ impl DedupStore {
         };
 
         if self.gap_tag.is_some() && fingerprints.pop() != self.gap_tag {
-            // The entry predates the gaps, which may have swallowed the only copy of the replacing versions.
+            // The entry predates the gaps, in which the only copy of the replacing versions may have been lost.
             self.add(number, Vec::new());
             return self.release(self.next);
         }

@@ -56,7 +56,7 @@ impl Replica {
         // Read the records after the frontiers. A record collected in between is then missing but not behind the
         // frontier.
         let records = self.fetch(storage_keys.clone()).await?;
-        let held = storage_keys.iter().zip(records).map(|(storage_key, record)| match record {
+        let local = storage_keys.iter().zip(records).map(|(storage_key, record)| match record {
             None => Some(Siblings::new()),
             Some(record) => record::decode(self.locator.hash(), &storage_key.key, &record).ok(),
         });
@@ -64,7 +64,7 @@ impl Replica {
         let frontier_of =
             |key: &[u8]| record::namespace_of(key).and_then(|name| frontiers.get(name)).copied().unwrap_or_default();
         let dropped =
-            keys.iter().zip(held).map(|((key, versions), held)| dropped(versions, held.as_ref(), frontier_of(key)));
+            keys.iter().zip(local).map(|((key, versions), local)| dropped(versions, local.as_ref(), frontier_of(key)));
         let dropped = dropped.collect();
         let frontier = frontiers.values().copied().max().unwrap_or_default();
 
@@ -95,12 +95,12 @@ fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = 
 }
 
 /// Returns the versions that were collected, given this owner's record. An unreadable record (`None`) proves nothing.
-fn dropped(versions: &[(Dot, Stamp)], held: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
-    let Some(held) = held else { return Vec::new() };
-    // A value that is proposed again keeps its stamp. So any ballot here shows that the key's proposals were not
-    // dropped.
+fn dropped(versions: &[(Dot, Stamp)], local: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
+    let Some(local) = local else { return Vec::new() };
+    // A value that is proposed again keeps its stamp, so any local ballot shows that the key's proposals were not
+    // collected.
     let is_known =
-        |dot: Dot| held.context().covers(dot) || dot.actor == Actor::REGISTER && held.ballot() > Ballot::NONE;
+        |dot: Dot| local.context().covers(dot) || dot.actor == Actor::REGISTER && local.ballot() > Ballot::NONE;
     let is_collected = |(dot, stamp): &&(Dot, Stamp)| *stamp <= frontier && !is_known(*dot);
     versions.iter().filter(is_collected).map(|(dot, _)| *dot).collect()
 }
@@ -125,9 +125,9 @@ mod tests {
         let dot = |counter| Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter };
         let mut context = Context::new();
         context.add(dot(1));
-        let held = Siblings::from_context(context);
+        let local = Siblings::from_context(context);
         let versions = [(dot(1), Stamp(3)), (dot(2), Stamp(5)), (dot(3), Stamp(6))];
-        assert_eq!(dropped(&versions, Some(&held), Stamp(5)), [dot(2)]);
+        assert_eq!(dropped(&versions, Some(&local), Stamp(5)), [dot(2)]);
         assert_eq!(dropped(&versions, Some(&Siblings::new()), Stamp(9)), [dot(1), dot(2), dot(3)]);
         assert_eq!(dropped(&versions, Some(&Siblings::new()), Stamp(0)), []);
         assert_eq!(dropped(&versions, None, Stamp(9)), [], "an unreadable record proves nothing");

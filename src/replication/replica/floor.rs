@@ -14,7 +14,7 @@ impl DotFloor {
         self.0
     }
 
-    /// Notes the removal of a record with this counter.
+    /// Records the removal of a record with this counter.
     pub(crate) fn raise(&mut self, counter: u64) {
         self.0 = self.0.max(counter).max(1);
     }

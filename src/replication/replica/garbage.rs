@@ -106,7 +106,7 @@ impl Garbage {
         self.window.as_ref().filter(|window| window.token == token)
     }
 
-    /// Notes a change to a record. It must be called before the change can be read from the store.
+    /// Records a change to a record. It must be called before the change can be read from the store.
     pub(crate) fn announce(&mut self, tree: TreeId, dead_at: u64) {
         if let Some(window) = &mut self.window {
             let earliest = window.written.entry(tree).or_insert(NEVER);
@@ -126,7 +126,7 @@ impl Garbage {
         }
     }
 
-    /// Notes a write once it can be read from the store, so that a survey that has missed the record is repeated.
+    /// Records a write once it can be read from the store, so that a survey that has missed the record is repeated.
     pub(crate) fn stored(&mut self, tree: TreeId, dead_at: u64) {
         if dead_at != NEVER {
             let summary = self.summary(tree);
@@ -163,7 +163,7 @@ impl Garbage {
         }
     }
 
-    /// Notes that `count` records below a watermark were removed, and requests a new survey of the tree.
+    /// Records that `count` records below a watermark were removed, and requests a new survey of the tree.
     pub(crate) fn purged(&mut self, tree: TreeId, watermark: u64, count: u64) {
         if let Some(tally) = &mut self.summary(tree).tally {
             *tally = Tally { dead: tally.dead.saturating_sub(count), oldest: tally.oldest.max(watermark), next: 0 };
@@ -212,14 +212,14 @@ impl Garbage {
 
     /// Returns the time at which the first queued record expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        self.expiring.first().map(|(at, _)| *at)
+        self.expiring.first().map(|(dead_at, _)| *dead_at)
     }
 
     /// Removes and returns up to `limit` queued keys that have expired by `now_ms`.
     pub(crate) fn take_expired(&mut self, now_ms: u64, limit: usize) -> Vec<StorageKey> {
         let mut keys = Vec::new();
         while keys.len() < limit
-            && self.next_expiry().is_some_and(|at| at <= now_ms)
+            && self.next_expiry().is_some_and(|dead_at| dead_at <= now_ms)
             && let Some((_, key)) = self.expiring.pop_first()
         {
             self.expiring_bytes -= ENTRY_BYTES + key.key.len();
@@ -296,8 +296,8 @@ mod tests {
         let mut garbage = Garbage::default();
         assert!(!garbage.queue_expiry(&key(0), expiring(1, limits::STRIPPED_VALUE_MIN - 1), 0));
         assert!(!garbage.queue_expiry(&key(0), expiring(millis(limits::EXPIRY_HORIZON) + 1, 1_000), 0));
-        for at in (1..=20_000).rev() {
-            assert_eq!(garbage.queue_expiry(&key(at), expiring(at, 1_000), 0), at == 20_000);
+        for dead_at in (1..=20_000).rev() {
+            assert_eq!(garbage.queue_expiry(&key(dead_at), expiring(dead_at, 1_000), 0), dead_at == 20_000);
         }
 
         assert!(garbage.expiring_bytes <= limits::EXPIRY_QUEUE_BYTES_MAX);

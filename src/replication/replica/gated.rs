@@ -36,9 +36,9 @@ impl Replica {
     /// Returns a record if this node serves reads and the record is available without I/O.
     pub(crate) fn read_cached(&self, storage_key: &StorageKey) -> Option<StoredValue> {
         let epoch = Some(self.epoch()).filter(|epoch| self.gate.serves_reads(*epoch))?;
-        let held = self.engine.get_cached(std::slice::from_ref(storage_key))?.pop();
+        let stored = self.engine.get_cached(std::slice::from_ref(storage_key))?.pop();
         let _span = tracing::debug_span!("storage_read", keys = 1);
-        self.check_still_readable(epoch).ok().and(held)
+        self.check_still_readable(epoch).ok().and(stored)
     }
 
     /// Reads records in order to send them to other nodes. Fails while this node is catching up, because it may still

@@ -165,13 +165,13 @@ impl HintBudget {
 
         let counts = budget.entry(target).or_default();
         let admitted = counts.count < self.max_per_target;
-        let note = |counts: &mut HintCounts| match admitted {
+        let add_hint = |counts: &mut HintCounts| match admitted {
             true => counts.add(hint_record::size(storage_key), wall_ms),
             false => counts.add_bucket_hint(storage_key.bucket, wall_ms),
         };
 
-        note(counts);
-        self.counting().get_mut(&target).into_iter().for_each(note);
+        add_hint(counts);
+        self.counting().get_mut(&target).into_iter().for_each(add_hint);
         admitted
     }
 
@@ -201,18 +201,18 @@ impl HintBudget {
     }
 
     /// Returns the totals per target, and whether all members have been counted since the node started.
-    pub(crate) fn report(&self, own: NodeId, view: &ClusterView, now: u64) -> (Vec<HintsFor>, bool) {
+    pub(crate) fn report(&self, local_id: NodeId, view: &ClusterView, now_ms: u64) -> (Vec<HintsFor>, bool) {
         let counts = self.counts();
-        let line = |(target, counts): (&NodeId, &HintCounts)| HintsFor {
+        let summarize = |(target, counts): (&NodeId, &HintCounts)| HintsFor {
             name: view.name_of(*target),
             count: counts.count,
             bytes: counts.bytes,
-            oldest_ms: counts.oldest_ms.map_or(0, |oldest| now.saturating_sub(oldest)),
+            oldest_ms: counts.oldest_ms.map_or(0, |oldest| now_ms.saturating_sub(oldest)),
             marked: counts.hinted_buckets.len() as u64,
         };
 
-        let lines = counts.iter().filter(|(_, counts)| !counts.is_empty()).map(line).collect();
-        (lines, view.members().keys().all(|node| *node == own || counts.contains_key(node)))
+        let summaries = counts.iter().filter(|(_, counts)| !counts.is_empty()).map(summarize).collect();
+        (summaries, view.members().keys().all(|node| *node == local_id || counts.contains_key(node)))
     }
 }
 

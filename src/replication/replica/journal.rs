@@ -70,7 +70,7 @@ pub(crate) struct JournalPage {
     /// The offset at which the next page starts.
     pub(crate) next: JournalOffset,
     /// This node's watermark at `next`.
-    pub(crate) reach: Watermark,
+    pub(crate) watermark: Watermark,
     /// Whether more entries are already available.
     pub(crate) more: bool,
 }
@@ -162,11 +162,12 @@ impl Journal {
             number += 1;
         }
 
-        let rest = usize::try_from(number - first).ok().and_then(|at| state.entries.get(at)).map(|entry| entry.before);
+        let rest =
+            usize::try_from(number - first).ok().and_then(|index| state.entries.get(index)).map(|entry| entry.before);
         let more = rest.is_some();
-        let reach = rest.unwrap_or_else(|| watermark_before(epoch, floor, wall_ms()));
-        let reach = state.issue_watermark(reach);
-        Some(JournalPage { entries, next: JournalOffset { number, ..offset }, reach, more })
+        let watermark = rest.unwrap_or_else(|| watermark_before(epoch, floor, wall_ms()));
+        let watermark = state.issue_watermark(watermark);
+        Some(JournalPage { entries, next: JournalOffset { number, ..offset }, watermark, more })
     }
 
     /// Waits for the next change. Create the future before polling, so that no change is missed.
@@ -196,11 +197,11 @@ impl JournalState {
     }
 
     /// Limits a watermark so that it excludes in-flight and uncertain batches, and records it as given out.
-    fn issue_watermark(&mut self, known: Watermark) -> Watermark {
+    fn issue_watermark(&mut self, candidate: Watermark) -> Watermark {
         let uncertain = self.uncertain.map(|(before, _)| before);
-        let reach = [self.in_flight, uncertain].into_iter().flatten().fold(known, Watermark::min);
-        self.max_watermark = self.max_watermark.max(reach.stamp);
-        reach
+        let watermark = [self.in_flight, uncertain].into_iter().flatten().fold(candidate, Watermark::min);
+        self.max_watermark = self.max_watermark.max(watermark.stamp);
+        watermark
     }
 
     fn add(&mut self, storage_key: &StorageKey, replaces: bool, before: Watermark) {
@@ -287,14 +288,14 @@ mod tests {
     async fn records_changes_in_order_while_watched() {
         let journal = Journal::new(7);
         write(&journal, 10, &["a/0"]);
-        let (offset, reach) = journal.now(EPOCH, 0, || 20);
-        assert_eq!((offset, reach), (JournalOffset { journal_id: 7, number: 0 }, watermark_before(EPOCH, 0, 20)));
+        let (offset, watermark) = journal.now(EPOCH, 0, || 20);
+        assert_eq!((offset, watermark), (JournalOffset { journal_id: 7, number: 0 }, watermark_before(EPOCH, 0, 20)));
 
         write(&journal, 30, &["a/1", "b/1"]);
         write(&journal, 40, &["a/2"]);
         let page = since(&journal, offset, "a/").unwrap();
         assert_eq!(keys(&page), [b"a/1", b"a/2"]);
-        assert_eq!((page.next.number, page.more, page.reach), (3, false, watermark_before(EPOCH, 0, 1_000)));
+        assert_eq!((page.next.number, page.more, page.watermark), (3, false, watermark_before(EPOCH, 0, 1_000)));
         assert!(since(&journal, page.next, "a/").unwrap().entries.is_empty());
         assert!(
             since(&journal, JournalOffset { journal_id: 8, number: 0 }, "").is_none(),
@@ -338,7 +339,9 @@ mod tests {
         assert!(since(&journal, offset, "").is_none());
         let late = JournalOffset { number: page.next.number + 100, ..offset };
         let page = since(&journal, late, "").unwrap();
-        assert!(page.more && page.entries.len() == limits::CHANGES_MAX && page.reach == watermark_before(EPOCH, 0, 40));
+        assert!(
+            page.more && page.entries.len() == limits::CHANGES_MAX && page.watermark == watermark_before(EPOCH, 0, 40)
+        );
         assert!(journal.lock().bytes <= limits::JOURNAL_BYTES_MAX);
     }
 }

@@ -30,25 +30,25 @@ impl LastSeenWrites {
     }
 
     fn update(&self, node: NodeId, update: impl FnOnce(&mut PeerWrites)) {
-        let mut all = self.lock();
-        if all.len() < limits::MEMBERS_MAX || all.contains_key(&node) {
-            update(all.entry(node).or_default());
+        let mut peers = self.lock();
+        if peers.len() < limits::MEMBERS_MAX || peers.contains_key(&node) {
+            update(peers.entry(node).or_default());
         }
     }
 
     /// Returns the last known writes of a peer.
-    pub(crate) fn seen(&self, node: NodeId) -> PeerWrites {
+    pub(crate) fn get(&self, node: NodeId) -> PeerWrites {
         self.lock().get(&node).cloned().unwrap_or_default()
     }
 
     /// Records that an owner acknowledged a version.
     pub(crate) fn record_acknowledged(&self, node: NodeId, storage_key: &StorageKey, dot: Dot) {
-        self.update(node, |seen| seen.acknowledged = Some((storage_key.detached(), dot)));
+        self.update(node, |writes| writes.acknowledged = Some((storage_key.detached(), dot)));
     }
 
     /// Records that this node stored a record from an owner that may have coordinated the write.
     pub(crate) fn record_coordinated(&self, node: NodeId, storage_key: &StorageKey) {
-        self.update(node, |seen| seen.coordinated = Some(storage_key.detached()));
+        self.update(node, |writes| writes.coordinated = Some(storage_key.detached()));
     }
 
     /// Forgets all writes. Called before tombstones are collected, when checkpoints take over their role.

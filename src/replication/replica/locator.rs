@@ -87,7 +87,7 @@ impl KeyLocator {
     /// Validates and converts a storage key received in a message.
     pub(crate) fn storage_key_of(&self, reference: StorageKeyRef) -> Result<StorageKey, ServeError> {
         if reference.bucket.0 >= self.buckets.count() {
-            return Err(self.unknown_part(format!("bucket {}", reference.bucket)));
+            return Err(self.not_in_cluster(format!("bucket {}", reference.bucket)));
         }
         let max_len = limits::KEY_MAX + limits::NAMESPACE_NAME_MAX + 1;
         if reference.key.is_empty() || reference.key.len() > max_len {
@@ -96,8 +96,8 @@ impl KeyLocator {
         Ok(StorageKey { bucket: reference.bucket, key: reference.key.0 })
     }
 
-    /// Checks whether a record is stored in the bucket that its key belongs to.
-    pub(crate) fn bucket_around(&self, partition: PartitionId) -> Result<Bucket, StoreError> {
+    /// Returns the bucket that contains a partition. Fails if the partition spans several buckets.
+    pub(crate) fn bucket_containing(&self, partition: PartitionId) -> Result<Bucket, StoreError> {
         let around = self.buckets.around(partition).map(|around| Bucket(around.number()));
         around.ok_or_else(|| StoreError::Misuse(format!("partition {partition} spans several buckets")))
     }
@@ -124,10 +124,10 @@ impl KeyLocator {
     /// Rejects a partition that this cluster does not have.
     pub(crate) fn check_partition(&self, partition: PartitionId) -> Result<(), ServeError> {
         let is_known = self.buckets.around(partition).is_some() && !partition.is_finer_than_any();
-        if is_known { Ok(()) } else { Err(self.unknown_part(format!("partition {partition}"))) }
+        if is_known { Ok(()) } else { Err(self.not_in_cluster(format!("partition {partition}"))) }
     }
 
-    fn unknown_part(&self, what: String) -> ServeError {
+    fn not_in_cluster(&self, what: String) -> ServeError {
         let count = self.buckets.count();
         let text = format!("{what} does not exist in a cluster created with {count} partitions");
         ServeError::Invalid(format!("{text}: cluster.partitions must be the same on all nodes"))

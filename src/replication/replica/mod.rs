@@ -73,7 +73,7 @@ use crate::replication::replica::op::{Op, Purge, ReplyTo};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
 use crate::replication::replica::send_times::SendTimes;
-use crate::replication::replica::size_cache::SizeGauge;
+use crate::replication::replica::size_cache::SizeCache;
 use crate::replication::replica::trees::Trees;
 use crate::replication::replica::walk::{Walk, WalkRange};
 use crate::replication::replica::writes::{QueuedWrite, Writer};
@@ -95,7 +95,7 @@ pub(crate) struct Replica {
     trees: Arc<Trees>,
     gate: Arc<ReadGate>,
     journal: Arc<Journal>,
-    size: Arc<SizeGauge>,
+    size: Arc<SizeCache>,
     dedup: SharedDedupTable,
     acceptor: Arc<Acceptor>,
     hint_budget: Arc<HintBudget>,
@@ -260,7 +260,7 @@ impl Replica {
     /// Stores hints that these targets lack a local record.
     pub(crate) async fn store_hints(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
         let hint_keys = self.hint_keys(&storage_key, targets);
-        self.hint(storage_key, hint_keys).await
+        self.write_hints(storage_key, hint_keys).await
     }
 
     /// Like [`Self::store_hints`], but only logs a failure. Used for writes that are acknowledged in any case.
@@ -269,15 +269,15 @@ impl Replica {
             return;
         }
 
-        self.meters.hints_kept.count(targets.len());
+        self.meters.hints_created.count(targets.len());
         if let Err(error) = self.store_hints(storage_key, &targets).await {
-            self.meters.hints_refused.increment();
+            self.meters.hints_failed.increment();
             tracing::warn!(%error, "failed to store a hint; anti-entropy will repair the owner");
         }
     }
 
     /// Writes the given hint keys for a local record.
-    pub(crate) async fn hint(&self, storage_key: StorageKey, hints: Vec<StorageKey>) -> Result<(), ServeError> {
+    pub(crate) async fn write_hints(&self, storage_key: StorageKey, hints: Vec<StorageKey>) -> Result<(), ServeError> {
         self.submit(|reply| Op::Hint(storage_key, hints, reply)).await
     }
 
@@ -321,13 +321,13 @@ impl Replica {
 
     /// Reads records without verifying them.
     pub(crate) async fn fetch(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
-        let held = self.fetch_held(storage_keys, None).await?;
-        Ok(held.into_iter().map(|held| held.value).collect())
+        let stored = self.fetch_stored(storage_keys, None).await?;
+        Ok(stored.into_iter().map(|stored| stored.value).collect())
     }
 
     /// Like [`Self::fetch`], but also reports whether each record is already verified. The read is dropped if it has
     /// not started by `deadline`.
-    pub(crate) async fn fetch_held(
+    pub(crate) async fn fetch_stored(
         &self,
         storage_keys: Vec<StorageKey>,
         deadline: Option<Instant>,
@@ -361,7 +361,7 @@ impl Replica {
     }
 
     /// Iterates over the entries of the system bucket whose keys start with `prefix`.
-    pub(crate) fn walk_hints(&self, prefix: &[u8], limit: usize) -> Walk<'_> {
+    pub(crate) fn walk_system(&self, prefix: &[u8], limit: usize) -> Walk<'_> {
         Walk::system(&self.engine, prefix, limit)
     }
 
@@ -405,7 +405,7 @@ impl Replica {
 
     /// Counts and logs an unreadable record, and marks its hash tree for a rebuild.
     pub(crate) fn report_unreadable(&self, partition: PartitionId, error: &RecordError) {
-        self.meters.records_damaged.increment();
+        self.meters.records_corrupt.increment();
         self.trees.suspect(partition);
         tracing::warn!(%partition, %error, "found an unreadable record; it will be repaired from the other replicas");
     }

@@ -39,7 +39,7 @@ pub(crate) enum Op {
     RemoveHint(RemoveHint, ReplyTo<()>),
     /// Remove a record that was handed over to its owners.
     Cleanup(Cleanup, ReplyTo<bool>),
-    /// Remove dead records for good, and return their number.
+    /// Remove dead records permanently, and return their number.
     Purge(Purge, ReplyTo<usize>),
     /// Strip the values from those of these records that have expired by the given time, and return their number.
     Strip(Vec<StorageKey>, u64, ReplyTo<usize>),
@@ -49,7 +49,7 @@ pub(crate) enum Op {
     Prepare(StorageKey, Ballot, ReplyTo<Result<PrepareVote, ServeError>>),
     /// Vote on proposals, and store those that are accepted; one vote each, in order.
     Accept(Vec<Proposal>, ReplyTo<Vec<Result<Vote, ServeError>>>),
-    /// Raise the stored ceiling above this ballot, if necessary.
+    /// Raise the persisted ballot ceiling above this ballot, if necessary.
     CoverBallot(Ballot, ReplyTo<()>),
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct Proposal {
     pub(crate) apply: Apply,
     /// The decoded record.
     pub(crate) state: Siblings,
-    /// The ballot of the record that it was built on.
+    /// The ballot of the record that the proposal was built on.
     pub(crate) base: Ballot,
     /// Set if phase 1 was skipped. Its age includes the time in transit.
     pub(crate) unprepared: Option<Unprepared>,
@@ -211,7 +211,7 @@ pub(crate) fn fitting_len(applies: &[Apply]) -> usize {
 /// Tracks how full one operation is.
 #[derive(Debug, Default)]
 pub(crate) struct OpCapacity {
-    storage_keys: usize,
+    storage_key_count: usize,
     bytes: usize,
 }
 
@@ -222,9 +222,9 @@ impl OpCapacity {
     }
 
     fn fill(&mut self, hints: usize, bytes: usize) -> bool {
-        self.storage_keys += 1 + hints;
+        self.storage_key_count += 1 + hints;
         self.bytes += bytes;
-        self.storage_keys <= KEYS_MAX && self.bytes <= OP_BYTES_MAX
+        self.storage_key_count <= KEYS_MAX && self.bytes <= OP_BYTES_MAX
     }
 }
 
@@ -303,7 +303,7 @@ impl Op {
     }
 
     /// Returns the maximum number of storage keys that the operation reads.
-    pub(crate) fn storage_keys(&self) -> usize {
+    pub(crate) fn storage_key_count(&self) -> usize {
         let extra = match self {
             Self::Mint(mints, _) => mints.iter().map(|mint| mint.hints.len()).sum(),
             Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),

@@ -45,7 +45,7 @@ const WINDOW_MAX: Duration = Duration::from_secs(2);
 const SAMPLES_MIN: u64 = 100;
 /// One request in this many may be slow.
 const SLOW_ONE_IN: u64 = 100;
-/// Background work is negligible if it takes less than the reciprocal of this of the time.
+/// Background work is negligible if it takes less than one part in this many of the time.
 const NEGLIGIBLE_ONE_IN: u32 = 100;
 /// The age at which baseline samples start to expire.
 const BASELINE_AGE: Duration = Duration::from_secs(5);
@@ -183,16 +183,16 @@ impl Pace {
 impl PaceState {
     /// Adjusts the share if the current window has enough samples.
     fn adjust(&mut self, now: Instant, requests: Latencies, target: Duration) {
-        let passed = now - self.since;
-        if passed < WINDOW {
+        let elapsed = now - self.since;
+        if elapsed < WINDOW {
             return;
         }
 
         let recent: Latencies = std::array::from_fn(|kind| requests[kind].since(&self.before[kind]));
         let no_requests = recent.iter().all(|recent| recent.count() == 0);
-        let idle = self.worked * NEGLIGIBLE_ONE_IN < passed;
-        let (known, slow) = self.count_slow(&recent, target);
-        if !no_requests && !self.no_requests && !idle && known < SAMPLES_MIN && passed < WINDOW_MAX {
+        let idle = self.worked * NEGLIGIBLE_ONE_IN < elapsed;
+        let (samples, slow) = self.count_slow(&recent, target);
+        if !no_requests && !self.no_requests && !idle && samples < SAMPLES_MIN && elapsed < WINDOW_MAX {
             return;
         }
 
@@ -201,8 +201,8 @@ impl PaceState {
         }
         self.share = match () {
             () if no_requests => (self.share * 2).min(FULL),
-            () if self.no_requests || idle || known == 0 => FLOOR,
-            () if slow > (known / SLOW_ONE_IN).max(1) => (self.share / 2).max(FLOOR),
+            () if self.no_requests || idle || samples == 0 => FLOOR,
+            () if slow > (samples / SLOW_ONE_IN).max(1) => (self.share / 2).max(FLOOR),
             () => (self.share + self.share / 4).min(FULL),
         };
 
@@ -216,8 +216,9 @@ impl PaceState {
     fn count_slow(&self, recent: &Latencies, target: Duration) -> (u64, u64) {
         let threshold =
             |kind| self.baseline.p99(kind).map(|baseline| target.min(baseline * SLOWDOWN_MAX.0 / SLOWDOWN_MAX.1));
-        let known = recent.iter().enumerate().filter_map(|(kind, recent)| Some((recent, threshold(kind)?)));
-        known.fold((0, 0), |(all, slow), (recent, max)| (all + recent.count(), slow + recent.longer_than(max)))
+        let with_baseline = recent.iter().enumerate().filter_map(|(kind, recent)| Some((recent, threshold(kind)?)));
+        with_baseline
+            .fold((0, 0), |(total, slow), (recent, max)| (total + recent.count(), slow + recent.longer_than(max)))
     }
 }
 
@@ -231,9 +232,9 @@ impl Baseline {
     }
 
     fn p99(&self, kind: usize) -> Option<Duration> {
-        let mut all = self.earlier[kind].clone();
-        all.merge(&self.last[kind]);
-        all.per_mille(990).filter(|_| all.count() >= SAMPLES_MIN)
+        let mut merged = self.earlier[kind].clone();
+        merged.merge(&self.last[kind]);
+        merged.per_mille(990).filter(|_| merged.count() >= SAMPLES_MIN)
     }
 }
 

@@ -56,7 +56,7 @@ struct GateState {
     epoch: Epoch,
     /// The number of epoch renewals that this node has started and not finished.
     renewing: u32,
-    own: Checkpoint,
+    checkpoint: Checkpoint,
     /// The number of batches written at the last checkpoint.
     batches_at_checkpoint: u64,
     /// The trees that are known to hold no records that other owners have collected. This stays valid until the store
@@ -69,7 +69,7 @@ struct GateState {
 pub(crate) struct GateSnapshot {
     pub(crate) epoch: Epoch,
     /// The store's own checkpoint.
-    pub(crate) own: Checkpoint,
+    pub(crate) checkpoint: Checkpoint,
     /// Whether reads are served.
     pub(crate) serves: bool,
     /// The number of batches written at the last checkpoint.
@@ -94,7 +94,7 @@ impl ReadGate {
             phase: RecoveryPhase::Checking,
             epoch,
             renewing: 0,
-            own: Checkpoint::default(),
+            checkpoint: Checkpoint::default(),
             batches_at_checkpoint: 0,
             checked: BTreeSet::new(),
         };
@@ -129,15 +129,15 @@ impl ReadGate {
     }
 
     /// Returns the store's own checkpoint.
-    pub(crate) fn own(&self) -> Checkpoint {
-        self.state().own
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
+        self.state().checkpoint
     }
 
     pub(crate) fn snapshot(&self) -> GateSnapshot {
         let state = self.state();
         GateSnapshot {
             epoch: state.epoch,
-            own: state.own,
+            checkpoint: state.checkpoint,
             serves: state.phase == RecoveryPhase::Serving,
             batches_at_checkpoint: state.batches_at_checkpoint,
             is_renewing: state.renewing > 0,
@@ -147,7 +147,7 @@ impl ReadGate {
     /// Returns the lower bound on dot counters for this process start. An earlier start from the same copy of the store
     /// used only lower counters.
     pub(super) fn start_floor(&self) -> u64 {
-        self.state().own.starts.saturating_sub(1).min(limits::STARTS_MAX) << limits::COUNTS_PER_START_BITS
+        self.state().checkpoint.starts.saturating_sub(1).min(limits::STARTS_MAX) << limits::COUNTS_PER_START_BITS
     }
 
     /// Checks whether a tree's records may be sent to peers in this epoch. They may not while the tree could hold
@@ -165,7 +165,7 @@ impl ReadGate {
     /// Marks trees as free of records that other owners have collected. Ignored if `start_id` is outdated.
     pub(crate) fn mark_checked(&self, start_id: u64, trees: impl IntoIterator<Item = TreeId>) {
         let mut state = self.state();
-        if state.own.start_id == start_id {
+        if state.checkpoint.start_id == start_id {
             state.checked.extend(trees);
         }
     }
@@ -208,38 +208,38 @@ impl ReadGate {
     }
 
     /// Enters a phase with the given epoch and checkpoint.
-    pub(crate) fn enter(&self, phase: RecoveryPhase, epoch: Epoch, own: Checkpoint) {
+    pub(crate) fn enter(&self, phase: RecoveryPhase, epoch: Epoch, checkpoint: Checkpoint) {
         let mut state = self.state();
         let serving = if phase.serves_reads() { epoch.0 } else { 0 };
-        if phase != state.phase || own.start_id != state.own.start_id {
+        if phase != state.phase || checkpoint.start_id != state.checkpoint.start_id {
             state.checked.clear();
         }
 
         state.phase = phase;
         state.epoch = epoch;
-        state.own = own;
+        state.checkpoint = checkpoint;
         self.serving.store(serving, Ordering::Release);
         drop(state);
         self.changed.notify_waiters();
     }
 
     /// Advances the checkpoint, unless it belongs to another start.
-    pub(crate) fn advance(&self, own: Checkpoint, batches_at_checkpoint: u64) {
+    pub(crate) fn advance(&self, checkpoint: Checkpoint, batches_at_checkpoint: u64) {
         let mut state = self.state();
-        if state.own.start_id == own.start_id {
-            state.own = own;
+        if state.checkpoint.start_id == checkpoint.start_id {
+            state.checkpoint = checkpoint;
             state.batches_at_checkpoint = batches_at_checkpoint;
         }
     }
 
     /// Stops serving reads immediately.
     pub(crate) fn stop_serving(&self, reason: &'static str) {
-        let (epoch, own) = {
+        let (epoch, checkpoint) = {
             let mut state = self.state();
             state.checked.clear();
-            (state.epoch, state.own)
+            (state.epoch, state.checkpoint)
         };
-        self.enter(RecoveryPhase::CatchingUp(reason), epoch, own);
+        self.enter(RecoveryPhase::CatchingUp(reason), epoch, checkpoint);
     }
 
     /// Waits until the startup check has a result or the deadline passes.
@@ -264,8 +264,8 @@ impl ReadGate {
     /// Returns the error for a read that the gate rejects.
     pub(super) fn read_rejection(&self) -> ServeError {
         let reason = self.catching_up().unwrap_or(match self.is_checking() {
-            true => "it has not yet verified that its store is up to date",
-            false => "its storage epoch changed during the read; please retry",
+            true => "the store has not yet been verified to be up to date",
+            false => "the storage epoch changed during the read; please retry",
         });
         ServeError::Unavailable(format!("this node cannot serve reads now: {reason}"))
     }
@@ -279,19 +279,19 @@ mod tests {
     #[test]
     fn trees_are_offered_only_in_the_checked_epoch() {
         let tree = |partition| TreeId { partition: PartitionId(partition), copies: Copies::settled(3) };
-        let own = |start_id| Checkpoint { starts: 1, start_id, sequence: 0 };
+        let checkpoint = |start_id| Checkpoint { starts: 1, start_id, sequence: 0 };
         let gate = ReadGate::new(Epoch(1));
         assert!(!gate.may_offer(tree(1), Epoch(1)), "the startup check has not run");
-        gate.enter(RecoveryPhase::Serving, Epoch(1), own(1));
+        gate.enter(RecoveryPhase::Serving, Epoch(1), checkpoint(1));
         assert!(gate.may_offer(tree(1), Epoch(1)));
         assert!(!gate.may_offer(tree(1), Epoch(2)), "the store was rolled back");
 
-        gate.enter(RecoveryPhase::CatchingUp("rolled back"), Epoch(2), own(2));
+        gate.enter(RecoveryPhase::CatchingUp("rolled back"), Epoch(2), checkpoint(2));
         gate.mark_checked(1, [tree(1)]);
         assert!(!gate.may_offer(tree(1), Epoch(2)), "a check from before the rollback is invalid");
         gate.mark_checked(2, [tree(1)]);
         assert_eq!([1, 2].map(|partition| gate.may_offer(tree(partition), Epoch(2))), [true, false]);
-        gate.enter(RecoveryPhase::CatchingUp("rolled back"), Epoch(3), own(3));
+        gate.enter(RecoveryPhase::CatchingUp("rolled back"), Epoch(3), checkpoint(3));
         assert!(!gate.may_offer(tree(1), Epoch(3)), "the store was rolled back again");
     }
 }

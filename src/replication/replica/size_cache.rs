@@ -13,65 +13,65 @@ use crate::storage::{StoreError, StoreSize};
 
 /// The most recently measured size of the store.
 #[derive(Debug, Default)]
-pub(crate) struct SizeGauge {
-    state: Mutex<GaugeState>,
-    counted: Notify,
+pub(crate) struct SizeCache {
+    state: Mutex<CacheState>,
+    measured: Notify,
 }
 
 #[derive(Debug, Default)]
-struct GaugeState {
+struct CacheState {
     /// The end time and result of the last measurement.
     last: Option<(Instant, Option<StoreSize>)>,
-    counting: bool,
+    is_measuring: bool,
 }
 
-impl GaugeState {
+impl CacheState {
     fn fresh(&self) -> Option<Option<StoreSize>> {
-        let (at, size) = self.last?;
-        (at.elapsed() < limits::STORE_SIZE_CACHE_TTL).then_some(size)
+        let (measured_at, size) = self.last?;
+        (measured_at.elapsed() < limits::STORE_SIZE_CACHE_TTL).then_some(size)
     }
 }
 
-impl SizeGauge {
-    fn lock(&self) -> MutexGuard<'_, GaugeState> {
+impl SizeCache {
+    fn lock(&self) -> MutexGuard<'_, CacheState> {
         self.state.lock()
     }
 
     /// Returns a recent size, or `None` if the measurement fails or times out. After a timeout the measurement
     /// continues in the background, and no second one is started.
-    pub(crate) async fn read<F>(self: &Arc<Self>, env: &Env, count: impl FnOnce() -> F) -> Option<StoreSize>
+    pub(crate) async fn read<F>(self: &Arc<Self>, env: &Env, measure: impl FnOnce() -> F) -> Option<StoreSize>
     where
         F: Future<Output = Result<StoreSize, StoreError>> + Send + 'static,
     {
-        let mut counted = std::pin::pin!(self.counted.notified());
+        let mut measured = std::pin::pin!(self.measured.notified());
         // Register before checking the state, so that no notification is missed.
-        counted.as_mut().enable();
+        measured.as_mut().enable();
 
         let should_start = {
             let mut state = self.lock();
             if let Some(size) = state.fresh() {
                 return size;
             }
-            !std::mem::replace(&mut state.counting, true)
+            !std::mem::replace(&mut state.is_measuring, true)
         };
 
         if should_start {
-            let gauge = self.clone();
-            let count = count();
-            env.spawn("size", async move { gauge.on_count(count.await) });
+            let cache = self.clone();
+            let measurement = measure();
+            env.spawn("size", async move { cache.on_measured(measurement.await) });
         }
-        if timeout(limits::STORE_SIZE_TIMEOUT, counted).await.is_err() {
+        if timeout(limits::STORE_SIZE_TIMEOUT, measured).await.is_err() {
             tracing::debug!("timed out measuring the size of the store");
         }
         self.lock().fresh().flatten()
     }
 
-    fn on_count(&self, outcome: Result<StoreSize, StoreError>) {
+    fn on_measured(&self, outcome: Result<StoreSize, StoreError>) {
         if let Err(error) = &outcome {
             tracing::debug!(%error, "failed to measure the size of the store");
         }
-        *self.lock() = GaugeState { last: Some((Instant::now(), outcome.ok())), counting: false };
-        self.counted.notify_waiters();
+        *self.lock() = CacheState { last: Some((Instant::now(), outcome.ok())), is_measuring: false };
+        self.measured.notify_waiters();
     }
 }
 
@@ -93,10 +93,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_callers_share_a_cached_measurement() {
-        let gauge = Arc::new(SizeGauge::default());
+        let cache = Arc::new(SizeCache::default());
         let env = Env::real();
         let calls = Arc::new(AtomicU64::new(0));
-        let read = || gauge.read(&env, || slow(&calls, Duration::from_millis(10)));
+        let read = || cache.read(&env, || slow(&calls, Duration::from_millis(10)));
         let sizes = futures_util::future::join_all((0..100).map(|_| read())).await;
         assert!(sizes.iter().all(|size| size.is_some_and(|size| size.keys == 1)), "{sizes:?}");
         assert_eq!(read().await.map(|size| size.keys), Some(1));
@@ -106,14 +106,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_measurement_is_not_started_twice() {
-        let gauge = Arc::new(SizeGauge::default());
+        let cache = Arc::new(SizeCache::default());
         let env = Env::real();
         let calls = Arc::new(AtomicU64::new(0));
         let delay = limits::STORE_SIZE_TIMEOUT * 5 / 2;
         for _ in 0..2 {
-            assert_eq!(gauge.read(&env, || slow(&calls, delay)).await.map(|size| size.keys), None);
+            assert_eq!(cache.read(&env, || slow(&calls, delay)).await.map(|size| size.keys), None);
         }
-        assert_eq!(gauge.read(&env, || slow(&calls, delay)).await.map(|size| size.keys), Some(1));
+        assert_eq!(cache.read(&env, || slow(&calls, delay)).await.map(|size| size.keys), Some(1));
         assert_eq!(calls.load(Ordering::Relaxed), 1);
     }
 }

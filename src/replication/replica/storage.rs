@@ -72,7 +72,7 @@ impl Replica {
         let dedup_prefix = system::dedup_prefix(self.node);
         let dedup = self.dedup.clone();
 
-        let count = || async move {
+        let measure = || async move {
             let size = engine.size().await?;
             let mut walk = Walk::system(&engine, &system_prefix, limits::SCAN_PAGE_MAX);
             // Deduplication entries can be numerous, so use their known count instead of scanning them.
@@ -90,7 +90,7 @@ impl Replica {
                 ..size
             })
         };
-        self.size.read(env, count).await
+        self.size.read(env, measure).await
     }
 
     pub(crate) fn trees(&self) -> &Trees {
@@ -98,7 +98,7 @@ impl Replica {
     }
 
     /// Discards the hash trees if the storage epoch has changed. Returns whether it has.
-    pub(crate) fn follow_epoch(&self) -> bool {
+    pub(crate) fn reset_trees_on_new_epoch(&self) -> bool {
         if self.gate.is_renewing() {
             return false;
         }
@@ -108,7 +108,7 @@ impl Replica {
 
     /// Returns the root hash of a tree, or `None` if the tree has not been built in the current storage epoch.
     pub(crate) fn current_root(&self, tree: TreeId) -> Option<u128> {
-        self.follow_epoch();
+        self.reset_trees_on_new_epoch();
         self.trees.root(tree)
     }
 

@@ -63,7 +63,7 @@ impl HeaderOnlyRecords {
 
 /// Returns the storage keys that a batch has to read.
 pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
-    let mut storage_keys = Vec::with_capacity(ops.iter().map(Op::storage_keys).sum());
+    let mut storage_keys = Vec::with_capacity(ops.iter().map(Op::storage_key_count).sum());
     for op in ops {
         let storage_key = match op {
             Op::Mint(..) | Op::Apply(..) | Op::Accept(..) | Op::Hint(..) => {
@@ -114,13 +114,13 @@ pub(crate) fn decode(
     storage_keys: &[StorageKey],
     stored: Vec<impl Into<StoredValue>>,
 ) -> Vec<StoredRecord> {
-    let decode = |(storage_key, held): (&StorageKey, StoredValue)| {
-        let record = held.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);
-        let state = record.map(|record| match held.is_header {
+    let decode = |(storage_key, stored_value): (&StorageKey, StoredValue)| {
+        let record = stored_value.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);
+        let state = record.map(|record| match stored_value.is_header {
             true => record::decode_header(record),
-            false => decode_one(hash, &storage_key.key, record, held.is_checked),
+            false => decode_one(hash, &storage_key.key, record, stored_value.is_checked),
         });
-        StoredRecord { bytes: held.value, state, is_header: held.is_header }
+        StoredRecord { bytes: stored_value.value, state, is_header: stored_value.is_header }
     };
     storage_keys.iter().zip(stored.into_iter().map(Into::into)).map(decode).collect()
 }
@@ -138,7 +138,7 @@ pub(crate) fn decode_one(
 /// Counts the corrupt records. Overwriting one loses the dots that this node assigned in it, so the caller must renew
 /// the epoch first.
 pub(crate) fn count_corrupt(stored: &[StoredRecord]) -> usize {
-    let count_corrupt =
+    let is_corrupt =
         |stored: &&StoredRecord| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));
-    stored.iter().filter(count_corrupt).count()
+    stored.iter().filter(is_corrupt).count()
 }

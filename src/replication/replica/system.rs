@@ -106,9 +106,9 @@ pub(crate) fn decode_fingerprints(hash: &ClusterHash, stored: &[u8]) -> Option<V
     let mut body = verify_checksum(hash, stored)?;
     let mut fingerprints = Vec::with_capacity(1);
     while !body.is_empty() {
-        let (fingerprint, suffix) = postcard::take_from_bytes(body).ok()?;
+        let (fingerprint, rest) = postcard::take_from_bytes(body).ok()?;
         fingerprints.push(fingerprint);
-        body = suffix;
+        body = rest;
     }
     Some(fingerprints)
 }
@@ -207,22 +207,22 @@ mod tests {
 
     #[test]
     fn system_keys_are_distinct_and_do_not_collide_with_hints() {
-        let (own, other) = (NodeId(7), NodeId(9));
-        let seen = peer_checkpoint_key(own, other);
-        assert!(seen.key.starts_with(&peer_checkpoint_prefix(own)));
+        let (node, other) = (NodeId(7), NodeId(9));
+        let seen = peer_checkpoint_key(node, other);
+        assert!(seen.key.starts_with(&peer_checkpoint_prefix(node)));
         assert_eq!(peer_of_checkpoint_key(&seen.key), Some(other));
         let keys = [
             seen,
-            own_checkpoint_key(own),
-            frontier_key(own, PartitionId(17), "default"),
-            lineage_key(own),
-            floor_key(own),
-            ceiling_key(own),
-            self_test_key(own),
+            own_checkpoint_key(node),
+            frontier_key(node, PartitionId(17), "default"),
+            lineage_key(node),
+            floor_key(node),
+            ceiling_key(node),
+            self_test_key(node),
         ];
         let distinct: std::collections::BTreeSet<_> = keys.iter().collect();
         assert_eq!(distinct.len(), keys.len());
-        assert!(keys.iter().all(|key| key.key < dedup_prefix(own)));
+        assert!(keys.iter().all(|key| key.key < dedup_prefix(node)));
         assert!(keys.iter().all(|key| !key.key.starts_with(&hint_record::prefix(other))));
     }
 }

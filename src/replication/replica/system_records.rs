@@ -37,15 +37,15 @@ impl Replica {
 
     /// Reads the last seen checkpoints of all peers.
     pub(crate) async fn checkpoints(&self) -> Result<BTreeMap<NodeId, Checkpoint>, StoreError> {
-        let mut all = BTreeMap::new();
+        let mut checkpoints = BTreeMap::new();
         let read = |(key, stored): (Bytes, Bytes)| {
             Some((peer_of_checkpoint_key(&key)?, decode(self.locator.hash(), &stored)?))
         };
-        let mut walk = self.walk_hints(&peer_checkpoint_prefix(self.node), limits::SCAN_PAGE_MAX);
+        let mut walk = self.walk_system(&peer_checkpoint_prefix(self.node), limits::SCAN_PAGE_MAX);
         while let Some(page) = walk.next().await? {
-            all.extend(page.into_iter().filter_map(read));
+            checkpoints.extend(page.into_iter().filter_map(read));
         }
-        Ok(all)
+        Ok(checkpoints)
     }
 
     /// Writes peer checkpoints. Fails if the storage epoch is no longer `epoch`.
@@ -86,8 +86,8 @@ impl Replica {
         let storage_key = lineage_key(self.node);
         loop {
             let epoch = self.engine.epoch();
-            let known = self.read_system_record(&storage_key).await?;
-            let Some(offered) = offered.filter(|_| known.is_none()) else { return Ok(known) };
+            let stored = self.read_system_record(&storage_key).await?;
+            let Some(offered) = offered.filter(|_| stored.is_none()) else { return Ok(stored) };
 
             let put = Mutation::Put { slot: storage_key.clone(), value: encode(self.locator.hash(), &offered) };
             match self.engine.write(epoch, vec![put]).await {

@@ -46,7 +46,7 @@ pub(crate) struct TestReplica {
     /// Whether the deduplication table is updated.
     pub(crate) deduplicates: bool,
     /// Whether the last operation that could remove or strip something did so.
-    pub(crate) agreed: bool,
+    pub(crate) removed: bool,
     /// The result of the last single merge.
     pub(crate) merged: Merged,
     /// The results of the last merge operation.
@@ -89,7 +89,7 @@ impl TestReplica {
             garbage: Garbage::default(),
             dedup: DedupTable::new(Epoch(1)),
             deduplicates: true,
-            agreed: false,
+            removed: false,
             merged: Merged::default(),
             merge_results: Vec::new(),
             start_floor: 0,
@@ -110,7 +110,7 @@ impl TestReplica {
     /// Plans a batch like the write loop does, reading the keys in `full_records` completely.
     fn plan(&mut self, ops: &[Op], full_records: &[StorageKey]) -> BatchPlan {
         let storage_keys = storage_keys(ops);
-        let held = |storage_key| {
+        let stored_value = |storage_key| {
             let value = self.stored.get(storage_key).cloned();
             let header = self.headers.as_ref().and_then(|headers| headers.get(storage_key));
             match value
@@ -123,7 +123,7 @@ impl TestReplica {
                 None => value.into(),
             }
         };
-        let stored = decode(&self.hash, &storage_keys, storage_keys.iter().map(held).collect());
+        let stored = decode(&self.hash, &storage_keys, storage_keys.iter().map(stored_value).collect());
         let mut context = PlanContext {
             hash: &self.hash,
             node: self.node,
@@ -176,7 +176,7 @@ impl TestReplica {
             .zip(outcomes)
             .map(|(op, outcome)| {
                 Ok(match (op, outcome) {
-                    (Op::Mint(mints, _), OpOutcome::Minted(named)) => match named[0].clone()? {
+                    (Op::Mint(mints, _), OpOutcome::Minted(planned)) => match planned[0].clone()? {
                         PlannedMint::Done { dot, may_replace } => plan.minted(&mints[0].storage_key, dot, may_replace),
                         PlannedMint::Behind => None,
                     },
@@ -188,11 +188,11 @@ impl TestReplica {
                         None
                     }
                     (_, OpOutcome::Count(count)) => {
-                        self.agreed = count > 0;
+                        self.removed = count > 0;
                         None
                     }
-                    (_, OpOutcome::Removed(agreed)) => {
-                        self.agreed = agreed;
+                    (_, OpOutcome::Removed(removed)) => {
+                        self.removed = removed;
                         None
                     }
                     _ => None,
@@ -325,12 +325,12 @@ fn merge_is_idempotent_and_commutative() {
 fn corrupt_records_are_detected() {
     let mut replica = TestReplica::new(1);
     let storage_key = key("a");
-    let mut damaged = replica.mint(&storage_key, &[]).record.to_vec();
-    *damaged.last_mut().unwrap() ^= 1;
-    let damaged = Bytes::from(damaged);
-    assert!(matches!(replica.apply(&storage_key, &damaged, &[]), Err(ServeError::Invalid(_))));
+    let mut corrupted = replica.mint(&storage_key, &[]).record.to_vec();
+    *corrupted.last_mut().unwrap() ^= 1;
+    let corrupted = Bytes::from(corrupted);
+    assert!(matches!(replica.apply(&storage_key, &corrupted, &[]), Err(ServeError::Invalid(_))));
     let storage_keys = std::slice::from_ref(&storage_key);
-    for stored in [damaged, UNREADABLE] {
+    for stored in [corrupted, UNREADABLE] {
         assert_eq!(count_corrupt(&decode(&replica.hash, storage_keys, vec![Some(stored)])), 1);
     }
 }

@@ -70,7 +70,7 @@ impl Trees {
 
     /// Adopts a new cluster view. Must be called before the view is used. If a replica count changed or partitions were
     /// split, all trees are rebuilt.
-    pub(crate) fn follow(&self, view: &ClusterView) {
+    pub(crate) fn apply_view(&self, view: &ClusterView) {
         let mut state = self.lock();
         let next = copies(view);
         if state.copies != next {
@@ -103,21 +103,21 @@ impl Trees {
     pub(crate) fn begin(&self, epoch: Epoch, changed: Vec<PlannedChange>, wall_ms: u64) -> TreeUpdate<'_> {
         let mut state = self.state.lock();
         let mut changes = Vec::with_capacity(changed.len());
-        let mut mortal = Vec::new();
+        let mut expiring = Vec::new();
         for changed in changed {
             let Some(change) = state.change(&self.hash, &changed) else { continue };
             if change.old != change.new || !change.readable {
                 let tree = TreeId { partition: state.forest.partitions().of(change.position), copies: change.copies };
                 state.garbage.announce(tree, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
                 let lifetime = changed.lifetime.filter(|lifetime| lifetime.dead_at != NEVER);
-                mortal.extend(lifetime.map(|lifetime| (tree, changed.storage_key, lifetime)));
+                expiring.extend(lifetime.map(|lifetime| (tree, changed.storage_key, lifetime)));
             }
             changes.push(change);
         }
 
-        let flight = state.forest.begin(epoch, changes);
+        let batch = state.forest.begin(epoch, changes);
         drop(state);
-        TreeUpdate { trees: self, flight: Some(flight), mortal, wall_ms }
+        TreeUpdate { trees: self, batch: Some(batch), expiring, wall_ms }
     }
 
     /// Gives access to the bookkeeping for garbage collection.
@@ -129,11 +129,11 @@ impl Trees {
     /// effect unnoticed.
     pub(crate) fn open_window(&self, token: u64) -> bool {
         let mut state = self.state.lock();
-        let is_settled = state.unknown_outcome.is_none_or(|at| at.elapsed() >= UNKNOWN_OUTCOME_TIMEOUT);
-        if is_settled {
+        let can_open = state.unknown_outcome.is_none_or(|at| at.elapsed() >= UNKNOWN_OUTCOME_TIMEOUT);
+        if can_open {
             state.garbage.open_window(token);
         }
-        is_settled
+        can_open
     }
 
     /// Queues those of the records for stripping whose values are large and expire soon.
@@ -186,13 +186,13 @@ impl Trees {
         key: &Bytes,
         record: &Bytes,
     ) -> Option<(ScannedRecord, Option<RecordError>)> {
-        let number = copies_of(copies, key)?;
+        let key_copies = copies_of(copies, key)?;
         let (digest, error) = match record::check(&self.hash, key, record) {
             // A record in a newer release's format is intact.
             Ok(()) | Err(RecordError::UnknownFormat(_)) => (record::digest(record), None),
             Err(error) => (None, Some(error)),
         };
-        Some((ScannedRecord { key: key.clone(), copies: number, digest }, error))
+        Some((ScannedRecord { key: key.clone(), copies: key_copies, digest }, error))
     }
 
     fn lock(&self) -> MutexGuard<'_, TreesState> {
@@ -201,9 +201,9 @@ impl Trees {
 }
 
 impl TreesState {
-    /// Notes that it is unknown whether a batch was stored.
-    fn unknown_outcome(&mut self, flight: &PendingBatch) {
-        self.forest.outcome_unknown(flight);
+    /// Records that it is unknown whether a batch was stored.
+    fn unknown_outcome(&mut self, batch: &PendingBatch) {
+        self.forest.outcome_unknown(batch);
         self.garbage.close_window();
         self.unknown_outcome = Some(Instant::now());
     }
@@ -233,43 +233,43 @@ pub(crate) fn copies_of(copies: &[(Namespace, Copies)], key: &[u8]) -> Option<Co
 }
 
 fn copies_of_namespace(copies: &[(Namespace, Copies)], name: &str) -> Option<Copies> {
-    let at = copies.binary_search_by(|(namespace, _)| namespace.as_str().cmp(name)).ok()?;
-    Some(copies[at].1)
+    let index = copies.binary_search_by(|(namespace, _)| namespace.as_str().cmp(name)).ok()?;
+    Some(copies[index].1)
 }
 
 /// A guard for a batch that is being written. If it is dropped without a result, the batch's outcome counts as unknown.
 #[derive(Debug)]
 pub(crate) struct TreeUpdate<'a> {
     trees: &'a Trees,
-    flight: Option<PendingBatch>,
+    batch: Option<PendingBatch>,
     /// The records of the batch that are dead or will expire.
-    mortal: Vec<(TreeId, StorageKey, Lifetime)>,
+    expiring: Vec<(TreeId, StorageKey, Lifetime)>,
     wall_ms: u64,
 }
 
 impl TreeUpdate<'_> {
     /// Applies the batch's result to the trees.
     pub(crate) fn end(mut self, written: &Result<(), StoreError>) {
-        let Some(flight) = self.flight.take() else { return };
+        let Some(batch) = self.batch.take() else { return };
         let mut state = self.trees.state.lock();
         match written {
-            Ok(()) => state.forest.stored(&flight),
-            Err(error) if is_uncertain(error) => state.unknown_outcome(&flight),
-            Err(_) => return state.forest.rejected(&flight),
+            Ok(()) => state.forest.stored(&batch),
+            Err(error) if is_uncertain(error) => state.unknown_outcome(&batch),
+            Err(_) => return state.forest.rejected(&batch),
         }
 
-        self.mortal.iter().for_each(|(tree, _, lifetime)| state.garbage.stored(*tree, lifetime.dead_at));
+        self.expiring.iter().for_each(|(tree, _, lifetime)| state.garbage.stored(*tree, lifetime.dead_at));
         drop(state);
-        if !self.mortal.is_empty() {
-            self.trees.queue_expiries(self.mortal.iter().map(|(_, key, lifetime)| (key, *lifetime)), self.wall_ms);
+        if !self.expiring.is_empty() {
+            self.trees.queue_expiries(self.expiring.iter().map(|(_, key, lifetime)| (key, *lifetime)), self.wall_ms);
         }
     }
 }
 
 impl Drop for TreeUpdate<'_> {
     fn drop(&mut self) {
-        if let Some(flight) = self.flight.take() {
-            self.trees.lock().unknown_outcome(&flight);
+        if let Some(batch) = self.batch.take() {
+            self.trees.lock().unknown_outcome(&batch);
         }
     }
 }

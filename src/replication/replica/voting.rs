@@ -40,16 +40,16 @@ impl Replica {
         let epoch = self.epoch();
         let ticket = self.acceptor.ticket(key);
         let read = self.engine.get_for_update(std::slice::from_ref(key), |_| header_only).await;
-        let held = read.map_err(|error| storage_error(&error))?.0.pop().unwrap_or_default();
+        let stored = read.map_err(|error| storage_error(&error))?.0.pop().unwrap_or_default();
         self.check_still_readable(epoch)?;
 
-        let state = match &held.value {
+        let state = match &stored.value {
             None => Ok(Siblings::new()),
-            Some(header) if held.is_header => record::decode_header(header),
-            Some(record) => decode_one(self.locator.hash(), &key.key, record, held.is_checked),
+            Some(header) if stored.is_header => record::decode_header(header),
+            Some(record) => decode_one(self.locator.hash(), &key.key, record, stored.is_checked),
         };
         let state = state.map_err(|error| self.unreadable(&key.key, &error))?;
-        Ok(LocalRecord { ticket, bytes: held.value, state })
+        Ok(LocalRecord { ticket, bytes: stored.value, state })
     }
 
     /// Checks whether this replica confirms a record that was read and verified after the ticket was taken.
@@ -58,7 +58,7 @@ impl Replica {
         self.acceptor.confirm(key, ticket, ballot).is_ok()
     }
 
-    /// Makes sure that the stored ceiling covers a ballot. This rarely has to write.
+    /// Ensures that the persisted ballot ceiling is at least `ballot`. This rarely needs a write.
     pub(crate) async fn cover_ballot(&self, ballot: Ballot) -> Result<(), ServeError> {
         match self.acceptor.ceiling_for(ballot, self.epoch()) {
             Some(_) => Box::pin(self.submit(|reply| Op::CoverBallot(ballot, reply))).await,
@@ -104,9 +104,10 @@ impl Replica {
             let storage_key = self.locator.storage_key_of(accept.key)?;
             let state = record::decode(self.locator.hash(), &storage_key.key, &accept.record.0)
                 .map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
-            let aged = |sent: Unprepared| Unprepared { age_ms: sent.age_ms.saturating_add(millis(transit)), ..sent };
+            let add_transit =
+                |sent: Unprepared| Unprepared { age_ms: sent.age_ms.saturating_add(millis(transit)), ..sent };
             let apply = Apply { storage_key, record: accept.record.0, hints: Vec::new(), unsynced: false };
-            Ok(Proposal { apply, state, base: accept.base, unprepared: accept.unprepared.map(aged) })
+            Ok(Proposal { apply, state, base: accept.base, unprepared: accept.unprepared.map(add_transit) })
         };
         let proposals = accepts.into_iter().map(decode).collect::<Result<Vec<_>, ServeError>>()?;
         self.wait_until_readable(deadline).await?;

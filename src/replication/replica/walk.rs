@@ -115,7 +115,7 @@ pub(super) async fn page(
     (max_records, bytes): (usize, usize),
     live_at: Option<u64>,
 ) -> Result<ScanPage, StoreError> {
-    let bucket = locator.bucket_around(partition)?;
+    let bucket = locator.bucket_containing(partition)?;
     if locator.buckets().around(partition) == Some(partition) {
         return engine.scan_live_values(bucket, prefix, after, (max_records, bytes), live_at).await;
     }
@@ -124,13 +124,14 @@ pub(super) async fn page(
     let limit = max_records.max(limits::TREE_PAGE_MAX);
     let bytes = bytes.max(limits::TREE_PAGE_BYTES);
     let mut after = after.map(<[u8]>::to_vec);
-    let mut damaged = 0;
+    let mut corrupt_regions = 0;
     loop {
         let mut page = engine.scan_live_values(bucket, prefix, after.as_deref(), (limit, bytes), live_at).await?;
-        damaged += page.corrupt_regions;
-        page.corrupt_regions = damaged;
+        corrupt_regions += page.corrupt_regions;
+        page.corrupt_regions = corrupt_regions;
         let Some(last) = page.items.last().map(|(key, _): &(Bytes, Bytes)| key.to_vec()) else { return Ok(page) };
-        page.items.retain(|(key, _)| record::position(locator.hash(), key).is_some_and(|at| partition.holds(at)));
+        page.items
+            .retain(|(key, _)| record::position(locator.hash(), key).is_some_and(|position| partition.holds(position)));
 
         if page.items.len() > max_records {
             page.items.truncate(max_records);

@@ -79,7 +79,7 @@ impl Writer {
         }
 
         // Reads need the ceiling, too.
-        if let Err(error) = self.read_floor().await {
+        if let Err(error) = self.load_floor_and_ceiling().await {
             tracing::debug!(%error, "failed to read the ballot ceiling; the first batch will retry");
         }
 
@@ -147,7 +147,7 @@ impl Writer {
     /// epoch changed during the read.
     ///
     /// The floor stays in memory afterwards. A rolled-back store may have a lower floor, but it also has a new epoch.
-    async fn read_floor(&mut self) -> Result<bool, ServeError> {
+    async fn load_floor_and_ceiling(&mut self) -> Result<bool, ServeError> {
         let epoch = self.engine.epoch();
         let mut read = match self.engine.get_many(&[system::floor_key(self.node), system::ceiling_key(self.node)]).await
         {
@@ -213,7 +213,7 @@ impl Writer {
     /// Makes one attempt that reads the records in `full_records` completely and may read only the header of the
     /// others. A plan that needs more values is returned without being stored.
     async fn try_write(&mut self, ops: &[Op], full_records: &[StorageKey]) -> Result<Option<BatchPlan>, ServeError> {
-        if !self.floor_known && !self.read_floor().await? {
+        if !self.floor_known && !self.load_floor_and_ceiling().await? {
             return Ok(None);
         }
 
@@ -232,7 +232,7 @@ impl Writer {
 
         let corrupt = stored::count_corrupt(&stored);
         if corrupt > 0 {
-            self.meters.records_damaged.count(corrupt);
+            self.meters.records_corrupt.count(corrupt);
             tracing::warn!(corrupt, "overwriting corrupt records");
             let Some(renewed) = self.renew(epoch, "overwriting a corrupt record").await? else { return Ok(None) };
             epoch = renewed;
@@ -311,7 +311,7 @@ impl Writer {
         let read = self.engine.get_for_update(storage_keys, is_header_enough).await;
         self.meters.record_storage_call(StorageCall::Read, began.elapsed(), &read);
         match read {
-            Ok((held, is_cached)) => Ok(Some((stored::decode(&self.hash, storage_keys, held), is_cached))),
+            Ok((values, is_cached)) => Ok(Some((stored::decode(&self.hash, storage_keys, values), is_cached))),
             Err(StoreError::EpochChanged) => Ok(None),
             Err(error) => Err(storage_error(&error)),
         }
@@ -320,7 +320,7 @@ impl Writer {
     /// Updates the deduplication table and the sibling statistics after a batch was stored.
     fn commit_in_memory(&self, plan: &mut BatchPlan) {
         self.dedup.lock().commit(std::mem::take(&mut plan.dedup_update));
-        if let Some((storage_key, siblings)) = plan.crowded.take() {
+        if let Some((storage_key, siblings)) = plan.many_siblings.take() {
             self.meters.sibling_peak.record(record::namespace_of(&storage_key.key).unwrap_or_default(), siblings);
         }
     }
@@ -354,13 +354,13 @@ async fn store(
 /// Operations arrive in bursts, and writing the first one alone would make the rest wait for a whole disk sync.
 pub(super) async fn gather(first: QueuedWrite, inbox: &mut mpsc::Receiver<QueuedWrite>) -> Vec<QueuedWrite> {
     let mut weight = first.op.weight();
-    let mut storage_keys = first.op.storage_keys();
+    let mut storage_keys = first.op.storage_key_count();
     let mut count = first.op.count();
     let mut writes = Vec::with_capacity(1 + inbox.len().min(limits::STORE_BATCH_MAX));
     writes.push(first);
 
-    for turn in 0..=GATHER_YIELDS {
-        if turn > 0 {
+    for pass in 0..=GATHER_YIELDS {
+        if pass > 0 {
             tokio::task::yield_now().await;
         }
         loop {
@@ -370,7 +370,7 @@ pub(super) async fn gather(first: QueuedWrite, inbox: &mut mpsc::Receiver<Queued
 
             let Ok(write) = inbox.try_recv() else { break };
             weight += write.op.weight();
-            storage_keys += write.op.storage_keys();
+            storage_keys += write.op.storage_key_count();
             count += write.op.count();
             writes.push(write);
         }

@@ -93,18 +93,18 @@ pub(crate) struct Meters {
     pub(crate) fallback_writes: Counter,
     /// Delayed duplicates of replaced writes.
     pub(crate) late_duplicates: Counter,
-    pub(crate) hints_kept: Counter,
+    pub(crate) hints_created: Counter,
     pub(crate) hints_delivered: Counter,
     pub(crate) hints_collapsed: Counter,
-    pub(crate) hints_refused: Counter,
+    pub(crate) hints_failed: Counter,
     /// Batches written to the store.
     pub(crate) store_batches: Counter,
     /// Operations in those batches.
     pub(crate) store_operations: Counter,
     /// Records that failed their checksum.
-    pub(crate) records_damaged: Counter,
+    pub(crate) records_corrupt: Counter,
     /// Records that anti-entropy failed to copy between two owners.
-    pub(crate) sync_refused: Counter,
+    pub(crate) sync_rejected: Counter,
     /// Batches retried because the storage epoch had changed.
     pub(crate) epoch_retries: Counter,
     /// Partitions scanned to build their hash trees.
@@ -113,14 +113,14 @@ pub(crate) struct Meters {
     pub(crate) trees_checked: Counter,
     /// Partitions rescanned whose trees were wrong.
     pub(crate) trees_corrected: Counter,
-    /// Dead records that this node has dropped.
-    pub(crate) reaped: Counter,
+    /// Deleted and expired records that garbage collection removed from this node.
+    pub(crate) gc_removed: Counter,
     /// Expired records whose values this node has stripped.
     pub(crate) values_stripped: Counter,
     /// Hash trees that a round of garbage collection skipped.
-    pub(crate) reap_disagreed: Counter,
-    /// Rounds that broke off because a member was away, restarted, or busy for too long.
-    pub(crate) reap_broken_off: Counter,
+    pub(crate) gc_trees_skipped: Counter,
+    /// Rounds of garbage collection that were aborted because a member was down, restarted or was busy for too long.
+    pub(crate) gc_rounds_aborted: Counter,
     /// Reads dropped from the queue because their caller had given up.
     pub(crate) reads_dropped: Counter,
     /// The number of times this node started to catch up.
@@ -140,7 +140,7 @@ pub(crate) struct Meters {
     /// Slow requests, whether or not they were logged.
     pub(crate) slow_requests: Counter,
     /// Requests in flight.
-    pub(crate) requests_open: Gauge,
+    pub(crate) requests_in_flight: Gauge,
     outcomes: [[Counter; RequestOutcome::ALL.len()]; RequestKind::ALL.len()],
     requests: [Histogram; RequestKind::ALL.len()],
     stages: [Histogram; Stage::ALL.len()],
@@ -219,23 +219,23 @@ impl Meters {
             ("hedges", "Reads sent to an extra replica because another was slow.", &self.hedges),
             ("stand_ins", "Writes sent to a fallback node instead of an owner.", &self.fallback_writes),
             ("late_writes", "Delayed duplicates of replaced writes that deduplication removed.", &self.late_duplicates),
-            ("hints_kept", "Hints created by this node as coordinator.", &self.hints_kept),
+            ("hints_kept", "Hints created by this node as coordinator.", &self.hints_created),
             ("hints_delivered", "Hints delivered to their owner.", &self.hints_delivered),
             (
                 "hints_collapsed",
                 "Hints above storage.hints_max, which were collapsed into one hint per partition.",
                 &self.hints_collapsed,
             ),
-            ("hints_refused", "Hints that could not be stored.", &self.hints_refused),
+            ("hints_refused", "Hints that could not be stored.", &self.hints_failed),
             ("store_batches", "Write batches submitted to the storage engine.", &self.store_batches),
             ("store_operations", "Operations in write batches.", &self.store_operations),
-            ("records_damaged", "Records that failed their checksum.", &self.records_damaged),
-            ("sync_refused", "Records that anti-entropy failed to copy.", &self.sync_refused),
+            ("records_damaged", "Records that failed their checksum.", &self.records_corrupt),
+            ("sync_refused", "Records that anti-entropy failed to copy.", &self.sync_rejected),
             ("epoch_retries", "Write batches retried because the storage epoch had changed.", &self.epoch_retries),
             ("trees_built", "Partitions scanned to build their hash trees.", &self.trees_built),
             ("trees_checked", "Partitions rescanned whose hash trees were correct.", &self.trees_checked),
             ("trees_corrected", "Partitions rescanned whose hash trees were wrong.", &self.trees_corrected),
-            ("reaped", "Deleted and expired records that this node dropped.", &self.reaped),
+            ("reaped", "Deleted and expired records that garbage collection removed from this node.", &self.gc_removed),
             (
                 "values_stripped",
                 "Expired records whose values this node freed before removing them.",
@@ -244,12 +244,12 @@ impl Meters {
             (
                 "reap_disagreed",
                 "Partitions that a garbage collection round skipped because their replicas were not in sync.",
-                &self.reap_disagreed,
+                &self.gc_trees_skipped,
             ),
             (
                 "reap_broken_off",
-                "Rounds of dropping ended because a member was away, restarted or busy.",
-                &self.reap_broken_off,
+                "Garbage collection rounds aborted because a member was down, restarted or was busy.",
+                &self.gc_rounds_aborted,
             ),
             ("reads_dropped", "Queued reads dropped because their caller had given up.", &self.reads_dropped),
             ("catch_ups", "Times that this node stopped serving reads in order to catch up.", &self.catch_ups),

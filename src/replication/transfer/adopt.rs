@@ -13,21 +13,22 @@ impl Rebalancer {
         if !layout.is_sound() {
             return Err(ServeError::Invalid("the layout is invalid".to_owned()));
         }
-        let guard = self.ownership.writing.clone().lock_owned().await;
+        let guard = self.ownership.write_lock.clone().lock_owned().await;
         if layout.version <= self.view().version() {
             return Ok(());
         }
 
-        let own = self.own_name();
-        let before = self.view();
+        let own_name = self.own_name();
+        let previous_view = self.view();
         let (was_member, copied, copied_in) = {
             let mut state = self.ownership.state();
-            state.was_member |= layout.members().contains_key(&own) || before.layout().members().contains_key(&own);
+            state.was_member |=
+                layout.members().contains_key(&own_name) || previous_view.layout().members().contains_key(&own_name);
             // This node may have lost its disk, and with it a vote on the next version, so it must abstain for a while.
             // That cannot apply if it was already running when version 1 arrived, or if it is only now joining.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
-            let may_have_voted = layout.current.has(&own);
-            if before.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
+            let may_have_voted = layout.current.has(&own_name);
+            if previous_view.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
                 state.abstains_until = Some(Instant::now() + ABSTAIN_PERIOD);
             }
             (state.was_member, state.copied, state.copied_in)
@@ -39,9 +40,9 @@ impl Rebalancer {
 
         let version = layout.version;
         let stage = layout.stage();
-        let ended = tasks::ended_by(self, before.layout(), &layout);
+        let ended = tasks::ended_by(self, previous_view.layout(), &layout);
         let start_version = |layout: &Layout| layout.next.as_ref().map(|next| next.since);
-        if start_version(&layout) != start_version(before.layout()) {
+        if start_version(&layout) != start_version(previous_view.layout()) {
             self.ownership.state().change_began_ms = self.env.wall_ms();
         }
 

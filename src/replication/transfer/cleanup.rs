@@ -1,7 +1,7 @@
 //! Deletes the data that this node no longer owns.
 //!
-//! After a layout has settled, this node synchronizes each tree that it does not own with every owner. If all of them
-//! succeed and the local tree did not change meanwhile, it deletes the tree's records.
+//! After an ownership change has completed, this node synchronizes each tree that it does not own with every owner. If
+//! all exchanges succeed and the local tree did not change meanwhile, it deletes the tree's records.
 //!
 //! Records with pending hints are kept until the hints are delivered, including records held as a fallback node.
 
@@ -26,14 +26,14 @@ use crate::wire::sync::TreeId;
 /// The delay after a round that made progress. The remaining trees were usually blocked only briefly, by another
 /// exchange. The delay doubles up to the idle interval.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The grace period between a layout settling and the first deletion. Coordinators that learn of the layout late still
-/// find the data on the previous owners.
+/// The grace period between the end of an ownership change and the first deletion. Coordinators that learn of the
+/// layout late still find the data on the previous owners.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Runs the cleanup loop.
 pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     let rebalancer = &rebalancer;
-    let mut redirected = 0;
+    let mut redirected_version = 0;
     let mut pause = poll_interval(rebalancer);
     let mut last_view = rebalancer.view();
 
@@ -59,8 +59,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             continue;
         }
 
-        if redirected < view.version() && orphans::redirect(rebalancer, &view).await {
-            redirected = view.version();
+        if redirected_version < view.version() && orphans::redirect(rebalancer, &view).await {
+            redirected_version = view.version();
         }
         if !tasks::is_cleanup_paused(rebalancer, view.version()) && round(rebalancer, &view).await {
             pause = RETRY_DELAY;
@@ -82,13 +82,13 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
         let is_cancelled = rebalancer.view().version() != version || tasks::is_cleanup_paused(rebalancer, version);
         let deleted = !is_cancelled && clean_up(rebalancer, view, tree).await;
         if deleted {
-            cleanup.done(tree);
+            cleanup.mark_done(tree);
         }
         deleted
     };
 
     let deleted = run_concurrently(trees.into_iter().map(clean_tree), limits::CONCURRENT_COPIES_MAX);
-    let any = deleted.fold(false, async |any, deleted| any | deleted).await;
+    let any_deleted = deleted.fold(false, async |any_deleted, deleted| any_deleted | deleted).await;
     cleanup.mark_idle();
 
     let is_unfinished = rebalancer.ownership.state().cleaned_up != version;
@@ -102,7 +102,7 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
             tasks::cleanup_ended(rebalancer).await;
         }
     }
-    any
+    any_deleted
 }
 
 /// Returns the nonempty trees that this node holds but does not own.
@@ -127,7 +127,7 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
         return false;
     }
 
-    let before = rebalancer.replica.current_root(tree);
+    let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {
         if let Err(error) = sync::hand_over(&rebalancer.repairer, *owner, tree).await {
             tracing::debug!(node = %owner, partition = %tree.partition, %error, "failed to hand a partition over to an owner; keeping its records");
@@ -135,12 +135,12 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
         }
     }
 
-    if rebalancer.replica.current_root(tree) != before {
+    if rebalancer.replica.current_root(tree) != root_before {
         tracing::debug!(partition = %tree.partition, "the partition changed during the handover; keeping its records");
         return false;
     }
 
-    match drop_records(rebalancer, view, tree).await {
+    match delete_records(rebalancer, view, tree).await {
         Ok(0) => {}
         Ok(dropped) => tracing::debug!(partition = %tree.partition, dropped, "deleted records that were handed over"),
         Err(error) => {
@@ -151,7 +151,7 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
 }
 
 /// Deletes the records that belong to the tree, and returns their number.
-async fn drop_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> Result<usize, String> {
+async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> Result<usize, String> {
     let members: Vec<NodeId> = view.others().collect();
     let copies = rebalancer.replica.trees().copies();
     let mut dropped = 0;
@@ -166,21 +166,21 @@ async fn drop_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: Tr
             return Err("the layout has changed".to_owned());
         }
 
-        let counted = |key: &[u8]| crate::replication::replica::trees::copies_of(&copies, key) == Some(tree.copies);
-        let drops = records.into_iter().filter(|(key, _)| counted(key)).filter_map(|(key, stored)| {
+        let is_in_tree = |key: &[u8]| crate::replication::replica::trees::copies_of(&copies, key) == Some(tree.copies);
+        let cleanups = records.into_iter().filter(|(key, _)| is_in_tree(key)).filter_map(|(key, stored)| {
             let digest = record::digest(&stored)?;
             let size = key.len() + stored.len();
             let storage_key = rebalancer.locator.storage_key_in(tree.partition, key)?;
             Some((size, Cleanup { storage_key, digest, hint_targets: members.clone() }))
         });
-        let (sizes, drops): (Vec<usize>, Vec<Cleanup>) = drops.unzip();
+        let (sizes, cleanups): (Vec<usize>, Vec<Cleanup>) = cleanups.unzip();
 
-        let outcomes = join_all(drops.into_iter().map(|cleanup| rebalancer.replica.clean_up(cleanup))).await;
+        let outcomes = join_all(cleanups.into_iter().map(|cleanup| rebalancer.replica.clean_up(cleanup))).await;
         let deleted = outcomes.iter().zip(sizes).filter(|(outcome, _)| matches!(outcome, Ok(true)));
         let (records, bytes) = deleted.fold((0, 0), |(records, bytes), (_, size)| (records + 1, bytes + size));
 
         dropped += records;
-        rebalancer.ownership.cleanup.moved(records as u64, bytes as u64);
+        rebalancer.ownership.cleanup.add_transferred(records as u64, bytes as u64);
         rebalancer.meters.cleaned_up.count(records);
         if let Some(Err(error)) = outcomes.into_iter().find(Result::is_err) {
             return Err(error.to_string());

@@ -68,8 +68,9 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
     let version = view.version();
     let since = view.layout().next.as_ref().map_or(version, |next| next.since);
     rebalancer.ownership.copying.begin(since, (version, epoch), rebalancer.env.wall_ms());
-    let left = gained.iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree)).count();
-    rebalancer.ownership.copying.set_remaining(left);
+    let remaining_count =
+        gained.iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree)).count();
+    rebalancer.ownership.copying.set_remaining(remaining_count);
 
     let mut ready = confirmed_owners(rebalancer, view, &gained).await;
     let promises = open_promises(rebalancer, &mut ready).await;
@@ -83,16 +84,16 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
     let fetch_tree = async |target: GainedTree| {
         let done = fetch(rebalancer, view, &target, &ready).await;
         if done {
-            rebalancer.ownership.copying.done(target.tree);
+            rebalancer.ownership.copying.mark_done(target.tree);
         }
         done
     };
 
     let remaining = gained.into_iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree));
     let mut outcomes = Box::pin(run_concurrently(remaining.map(fetch_tree), limits::CONCURRENT_COPIES_MAX));
-    let mut all = true;
+    let mut all_fetched = true;
     while let Some(done) = outcomes.next().await {
-        all &= done;
+        all_fetched &= done;
         if rebalancer.view().version() != view.version() {
             return false;
         }
@@ -100,7 +101,7 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
     drop(outcomes);
 
     // A new epoch means that the store may have lost fetched data, so the copy must be repeated.
-    if !all || rebalancer.replica.epoch() != epoch {
+    if !all_fetched || rebalancer.replica.epoch() != epoch {
         return false;
     }
 
@@ -141,25 +142,25 @@ pub(super) fn gained_count(base: &Base) -> usize {
     }
 }
 
-/// Returns the trees that `own` will own and may be missing data for.
+/// Returns the trees that `node_id` will own and may be missing data for.
 ///
 /// A write may be missing on up to N - W current owners. While N is unchanged, the next quorums tolerate this as the
 /// current ones do, so a node that already owns a partition fetches it only if the replica count changes.
-pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<GainedTree> {
+pub(super) fn gained(node_id: NodeId, view: &ClusterView) -> Vec<GainedTree> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
     for copies in view.all_copies() {
-        let (Some(now), Some(next)) = (view.ring(copies), view.other_ring(copies)) else { continue };
+        let (Some(current), Some(next)) = (view.ring(copies), view.other_ring(copies)) else { continue };
         let w = least_write_quorum(view, copies);
-        for partition in next.owned(own) {
-            let before = now.preference_list(partition);
-            let owns = before.contains(&own);
+        for partition in next.owned(node_id) {
+            let current_owners = current.preference_list(partition);
+            let owns = current_owners.contains(&node_id);
             if owns && !copies.is_changing() {
                 continue;
             }
 
-            let needed = (before.len() + 1).saturating_sub(w).max(1) - usize::from(owns);
-            let others = before.iter().copied().filter(|node| *node != own && !dead.contains(node));
+            let needed = (current_owners.len() + 1).saturating_sub(w).max(1) - usize::from(owns);
+            let others = current_owners.iter().copied().filter(|node| *node != node_id && !dead.contains(node));
             let owners: Vec<NodeId> = others.collect();
             let sources_needed = needed.min(owners.len());
             if sources_needed > 0 || !owns {

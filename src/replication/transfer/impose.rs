@@ -28,18 +28,18 @@ pub(super) async fn impose(
     change: &Change,
     make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
 ) -> Result<Layout, ProposeError> {
-    let known = rebalancer.view().layout().clone();
-    let responding = responding(rebalancer, &known).await;
-    check(&rebalancer.own_name(), change, &known, &responding)?;
+    let current = rebalancer.view().layout().clone();
+    let responding = responding(rebalancer, &current).await;
+    check(&rebalancer.own_name(), change, &current, &responding)?;
     // A newer layout arrived while the members were probed, so the checks above are stale.
-    if rebalancer.view().version() > known.version {
+    if rebalancer.view().version() > current.version {
         return Err(
             ChangeError::NotWithoutMajority("the layout has just changed; check it and try again".to_owned()).into()
         );
     }
 
-    let wanted = match make(&known) {
-        Err(ChangeError::Busy) => change.give_up(&known).map_err(|_| ChangeError::Busy)?,
+    let wanted = match make(&current) {
+        Err(ChangeError::Busy) => change.give_up(&current).map_err(|_| ChangeError::Busy)?,
         outcome => outcome?,
     };
     let imposed = wanted.imposed_by(rebalancer.id);
@@ -48,42 +48,48 @@ pub(super) async fn impose(
         change = change.describe(),
         version = imposed.version,
         responding = responding.len(),
-        voters = known.voters().count(),
+        voters = current.voters().count(),
         "an administrator forced a layout change without a majority"
     );
 
     let undecided = |error: ServeError| ProposeError::Undecided(error.to_string());
     rebalancer.adopt(imposed.clone()).await.map_err(undecided)?;
-    announce(rebalancer, &known, &imposed).await;
+    announce(rebalancer, &current, &imposed).await;
     Ok(imposed)
 }
 
 /// Probes all members and returns those that respond, including this node.
-async fn responding(base: &Base, known: &Layout) -> BTreeSet<NodeName> {
-    let own = base.own_name();
-    let probes = known.members().into_keys().map(async |name| {
-        let responds = *name == own || request_by_name(base, name, LayoutRequest::Show, VOTE_TIMEOUT).await.is_ok();
+async fn responding(base: &Base, current: &Layout) -> BTreeSet<NodeName> {
+    let own_name = base.own_name();
+    let probes = current.members().into_keys().map(async |name| {
+        let responds =
+            *name == own_name || request_by_name(base, name, LayoutRequest::Show, VOTE_TIMEOUT).await.is_ok();
         responds.then(|| name.clone())
     });
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Checks whether `own` may impose the change, given the members that respond.
-fn check(own: &NodeName, change: &Change, known: &Layout, responding: &BTreeSet<NodeName>) -> Result<(), ChangeError> {
-    let Some(gone) = change.gives_up() else {
+/// Checks whether the node `own_name` may impose the change, given the members that respond.
+fn check(
+    own_name: &NodeName,
+    change: &Change,
+    current: &Layout,
+    responding: &BTreeSet<NodeName>,
+) -> Result<(), ChangeError> {
+    let Some(lost_member) = change.gives_up() else {
         let reason = "it applies only to `remove` and `replace` of members that are permanently lost; afterwards, a majority of \
          the remaining members can make other changes";
         return Err(ChangeError::NotWithoutMajority(reason.to_owned()));
     };
 
-    let voters: Vec<&NodeName> = known.voters().collect();
-    if !voters.contains(&own) {
+    let voters: Vec<&NodeName> = current.voters().collect();
+    if !voters.contains(&own_name) {
         return Err(ChangeError::NotWithoutMajority(format!(
-            "{own} owns no data; use --node to choose a node that does"
+            "{own_name} owns no data; use --node to choose a node that does"
         )));
     }
-    if responding.contains(gone) {
-        return Err(ChangeError::NotWithoutMajority(format!("{gone} is responding")));
+    if responding.contains(lost_member) {
+        return Err(ChangeError::NotWithoutMajority(format!("{lost_member} is responding")));
     }
 
     let up = voters.iter().filter(|name| responding.contains(**name)).count();
@@ -115,9 +121,9 @@ mod tests {
         Layout::founding(Placement { roles, copies: Default::default(), partitions })
     }
 
-    fn checked(own: &str, change: &Change, responding: &[&str]) -> Result<(), String> {
+    fn checked(own_name: &str, change: &Change, responding: &[&str]) -> Result<(), String> {
         let responding = responding.iter().map(|each| name(each)).collect();
-        check(&name(own), change, &founded_by(&["a", "b", "c"]), &responding).map_err(|error| error.to_string())
+        check(&name(own_name), change, &founded_by(&["a", "b", "c"]), &responding).map_err(|error| error.to_string())
     }
 
     #[test]

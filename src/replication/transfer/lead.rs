@@ -26,7 +26,7 @@ use crate::wire::layout::{LayoutReply, LayoutRequest};
 /// The polling interval during a change.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(250);
 /// The polling interval while no change is in progress.
-const SETTLED_INTERVAL: Duration = Duration::from_secs(30);
+const STABLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which an idle process polls for a newer layout. Each poll wakes two nodes several times.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(240);
 /// The timeout for a report.
@@ -46,9 +46,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     let mut linked = Vec::new();
 
     loop {
-        let is_settled = leader.step(rebalancer).await;
-        let pause = if is_settled { SETTLED_INTERVAL } else { CHANGE_INTERVAL };
-        let is_recent = |at: Instant| match is_settled {
+        let is_idle = leader.step(rebalancer).await;
+        let pause = if is_idle { STABLE_INTERVAL } else { CHANGE_INTERVAL };
+        let is_recent = |at: Instant| match is_idle {
             true => rebalancer.env.is_idle_since(at) && at.elapsed() < IDLE_REFRESH_INTERVAL,
             false => at.elapsed() <= REPORT_TIMEOUT,
         };
@@ -107,7 +107,7 @@ struct Leader {
     /// The layout version that the reports refer to.
     version: u64,
     reports: BTreeMap<NodeName, Report>,
-    settled: bool,
+    is_complete: bool,
 }
 
 impl Leader {
@@ -119,7 +119,7 @@ impl Leader {
             *self = Self { version: layout.version, ..Self::default() };
         }
 
-        if self.settled || layout.version == 0 {
+        if self.is_complete || layout.version == 0 {
             return true;
         }
         if leader_of(&rebalancer.peers, &view) != Some(rebalancer.id) {
@@ -127,30 +127,30 @@ impl Leader {
         }
 
         self.collect_reports(rebalancer, layout).await;
-        let failed: Vec<NodeName> = view
+        let down_members: Vec<NodeName> = view
             .members()
             .iter()
             .filter(|(node, _)| rebalancer.peer(**node).is_down())
             .map(|(_, member)| member.name.clone())
             .collect();
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
-        let gaining = failed.iter().filter(gains).cloned().collect();
-        let watch = LeaderView { reports: self.reports.clone(), failed, gaining };
+        let gaining = down_members.iter().filter(gains).cloned().collect();
+        let leader_view = LeaderView { reports: self.reports.clone(), failed: down_members, gaining };
 
-        match layout::advance(layout, &watch, |down| forms_quorum(&view, down)) {
+        match layout::advance(layout, &leader_view, |down| forms_quorum(&view, down)) {
             Progress::Settled => {
-                self.settled = true;
+                self.is_complete = true;
                 rebalancer.ownership.set_obstacles(Vec::new());
             }
             Progress::Confirm(members) => self.request_confirmations(rebalancer, layout.version, members).await,
             Progress::Wait(obstacles) => rebalancer.ownership.set_obstacles(obstacles),
             Progress::Advance(next) => advance(rebalancer, layout, *next).await,
         }
-        self.settled
+        self.is_complete
     }
 
     async fn collect_reports(&mut self, rebalancer: &Arc<Rebalancer>, layout: &Layout) {
-        let own = rebalancer.own_name();
+        let own_name = rebalancer.own_name();
         let request = LayoutRequest::Tell(Box::new(layout.clone()));
         let members: Vec<NodeName> =
             layout.members().into_keys().filter(|name| !layout.is_dead(name)).cloned().collect();
@@ -160,16 +160,16 @@ impl Leader {
                 _ => None,
             };
 
-        let others = members.iter().filter(|name| **name != own);
+        let others = members.iter().filter(|name| **name != own_name);
         let responses = join_all(others.map(async |name| (name.clone(), request_report(name).await))).await;
         self.reports = responses.into_iter().filter_map(|(name, report)| Some((name, report?))).collect();
-        self.reports.insert(own, rebalancer.report());
+        self.reports.insert(own_name, rebalancer.report());
     }
 
     async fn request_confirmations(&mut self, rebalancer: &Arc<Rebalancer>, version: u64, members: Vec<NodeName>) {
-        let own = rebalancer.own_name();
+        let own_name = rebalancer.own_name();
         join_all(members.iter().map(async |name| {
-            let outcome = if *name == own {
+            let outcome = if *name == own_name {
                 rebalancer.confirm(version).await.map(drop).map_err(|error| error.to_string())
             } else {
                 let response =
@@ -187,7 +187,7 @@ impl Leader {
 
 async fn advance(rebalancer: &Arc<Rebalancer>, from: &Layout, next: Layout) {
     // `next` is valid only as the successor of `from`. If another layout was decided, the next step starts over.
-    let make = |known: &Layout| if known == from { Ok(next.clone()) } else { Err(ChangeError::Busy) };
+    let make = |current: &Layout| if current == from { Ok(next.clone()) } else { Err(ChangeError::Busy) };
     match propose::decide(rebalancer, make, Instant::now() + DECIDE_TIMEOUT).await {
         Err(propose::ProposeError::Undecided(reason)) => {
             tracing::info!(reason, "ownership change is stalled; will retry");

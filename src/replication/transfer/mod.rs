@@ -93,22 +93,22 @@ impl Rebalancer {
     /// Returns this node's ownership state, such as joining, leaving or removed.
     pub(crate) fn cluster_state(&self) -> ClusterState {
         let view = self.view();
-        let own = self.own_name();
+        let own_name = self.own_name();
         let state = self.ownership.state();
         let before = match (state.was_member, state.cleaned_up == view.version()) {
             (false, _) => ClusterState::Joining,
             (true, false) => ClusterState::Leaving,
             (true, true) => ClusterState::Removed,
         };
-        ownership_phase(view.layout(), &own, before)
+        ownership_phase(view.layout(), &own_name, before)
     }
 
     /// Starts rejecting coordinators that use a layout before `version`, and waits until this node's operations under
     /// earlier layouts have finished.
     pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {
-        let known = self.view().version();
-        if known < version {
-            return Err(ServeError::Unavailable(format!("has only layout version {known}, not {version}")));
+        let current = self.view().version();
+        if current < version {
+            return Err(ServeError::Unavailable(format!("has only layout version {current}, not {version}")));
         }
 
         {
@@ -126,7 +126,7 @@ impl Rebalancer {
     /// Durably records that the store, in `epoch`, holds all data that this node gains in layout version `copied`.
     async fn record_copied(&self, copied: u64, epoch: Epoch) -> Result<(), ServeError> {
         let copied_in = Some(epoch);
-        let guard = self.ownership.writing.clone().lock_owned().await;
+        let guard = self.ownership.write_lock.clone().lock_owned().await;
         let was_member = self.ownership.state().was_member;
         let layout = self.view().layout().clone();
         let saved = SavedLayout { layout, was_member, copied, copied_in };
@@ -143,7 +143,7 @@ impl Rebalancer {
         &self,
         change: impl FnOnce(&mut Vote, &Layout) -> Result<T, VoteRejection>,
     ) -> Result<Result<T, VoteRejection>, ServeError> {
-        let guard = self.ownership.writing.clone().lock_owned().await;
+        let guard = self.ownership.write_lock.clone().lock_owned().await;
         let view = self.view();
         let mut vote = {
             let state = self.ownership.state();
@@ -168,14 +168,14 @@ impl Rebalancer {
     }
 
     async fn prepare(&self, version: u64, ballot: Ballot) -> Result<Result<Prepared, VoteRejection>, ServeError> {
-        self.vote(|vote, known| vote.prepare(known, version, ballot)).await
+        self.vote(|vote, current| vote.prepare(current, version, ballot)).await
     }
 
     async fn accept(&self, ballot: Ballot, layout: Layout) -> Result<Result<(), VoteRejection>, ServeError> {
         if !layout.is_sound() {
             return Err(ServeError::Invalid("the layout is invalid".to_owned()));
         }
-        self.vote(|vote, known| vote.accept(known, ballot, layout)).await
+        self.vote(|vote, current| vote.accept(current, ballot, layout)).await
     }
 }
 
@@ -185,7 +185,7 @@ pub(crate) struct Ownership {
     state: Mutex<OwnershipState>,
     files: Files,
     /// Serializes writes of the vote and layout files, so that they reach the disk in order.
-    writing: Arc<tokio::sync::Mutex<()>>,
+    write_lock: Arc<tokio::sync::Mutex<()>>,
     /// The progress of fetching gained data.
     pub(crate) copying: ProgressTracker,
     /// The progress of deleting data that this node no longer owns.
@@ -240,7 +240,7 @@ impl Ownership {
         let ownership = Self {
             state: Mutex::new(state),
             files,
-            writing: Arc::default(),
+            write_lock: Arc::default(),
             copying: ProgressTracker::default(),
             cleanup: ProgressTracker::default(),
             tasks: Tasks::open(data_dir)?,
@@ -279,7 +279,7 @@ impl OwnershipChanges for Ownership {
     }
 
     fn copied(&self, records: u64, bytes: u64) {
-        self.copying.moved(records, bytes);
+        self.copying.add_transferred(records, bytes);
     }
 
     fn has_cleaned_up(&self, version: u64) -> bool {

@@ -29,15 +29,15 @@ pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
         return false;
     }
 
-    let present = base.view();
-    base.replica.hint_budget().retain(|target| present.members().contains_key(target));
+    let current_view = base.view();
+    base.replica.hint_budget().retain(|target| current_view.members().contains_key(target));
     true
 }
 
 /// Returns the nodes for which this node stores hints.
 async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
     let mut targets = Vec::new();
-    let mut walk = replica.walk_hints(&[], 1);
+    let mut walk = replica.walk_system(&[], 1);
     while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
         let Some(target) = page.first().and_then(|(key, _)| hint_record::target(key)) else { break };
         targets.push(target);
@@ -50,7 +50,7 @@ async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
 
 async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> {
     let mut redirected = 0;
-    let mut walk = base.replica.walk_hints(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
+    let mut walk = base.replica.walk_system(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
     while let Some(hints) = walk.next().await.map_err(|error| storage_error(&error))? {
         for (key, value) in hints {
             let Some(storage_key) = hint_record::record_key(&key) else { continue };

@@ -16,7 +16,7 @@ pub(crate) struct ProgressTracker(Mutex<Option<TrackerState>>);
 #[derive(Debug)]
 struct TrackerState {
     progress: Progress,
-    /// The store epoch for which `done` is valid.
+    /// The store epoch for which `mark_done` is valid.
     epoch: Epoch,
     done: BTreeSet<TreeId>,
     /// The start of the current period of activity, or `None` while the work is idle.
@@ -69,9 +69,9 @@ impl ProgressTracker {
     }
 
     /// Sets the number of remaining trees.
-    pub(super) fn set_remaining(&self, left: usize) {
+    pub(super) fn set_remaining(&self, remaining: usize) {
         if let Some(state) = self.state().as_mut() {
-            state.progress.total = state.done.len() + left;
+            state.progress.total = state.done.len() + remaining;
         }
     }
 
@@ -85,7 +85,7 @@ impl ProgressTracker {
     }
 
     /// Marks a tree as finished.
-    pub(super) fn done(&self, tree: TreeId) {
+    pub(super) fn mark_done(&self, tree: TreeId) {
         if let Some(state) = self.state().as_mut() {
             state.done.insert(tree);
         }
@@ -97,7 +97,7 @@ impl ProgressTracker {
     }
 
     /// Counts records that were fetched or deleted.
-    pub(crate) fn moved(&self, records: u64, bytes: u64) {
+    pub(crate) fn add_transferred(&self, records: u64, bytes: u64) {
         if let Some(state) = self.state().as_mut() {
             state.progress.records += records;
             state.progress.bytes += bytes;
@@ -128,8 +128,8 @@ mod tests {
         assert_eq!(tracker.progress(), None);
         tracker.begin(3, (4, Epoch(1)), 1000);
         tracker.set_remaining(2);
-        tracker.done(tree(1));
-        tracker.moved(5, 50);
+        tracker.mark_done(tree(1));
+        tracker.add_transferred(5, 50);
         tokio::time::advance(Duration::from_secs(2)).await;
         tracker.mark_idle();
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -148,7 +148,7 @@ mod tests {
         tracker.begin(8, (9, Epoch(1)), 9500);
         let progress = tracker.progress().unwrap();
         assert_eq!((progress.since, progress.records, progress.began_ms), (8, 0, 9500));
-        tracker.done(tree(1));
+        tracker.mark_done(tree(1));
         tracker.begin(8, (9, Epoch(2)), 9600);
         assert!(!tracker.is_done(9, tree(1)), "a new epoch may have lost the tree");
     }

@@ -48,7 +48,7 @@ pub(super) async fn join(
     requested: &Change,
     deadline: Instant,
 ) -> Result<Layout, ProposeError> {
-    change(rebalancer, requested, |known| requested.apply(known), deadline).await
+    change(rebalancer, requested, |current| requested.apply(current), deadline).await
 }
 
 /// Proposes a change, and retries while the previous change is in its final stage. If this change declares a member
@@ -59,19 +59,19 @@ pub(super) async fn change(
     make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
     deadline: Instant,
 ) -> Result<Layout, ProposeError> {
-    let mut given_up = None;
+    let mut marked_dead = None;
     loop {
-        match (decide(rebalancer, &make, deadline).await, given_up.take()) {
+        match (decide(rebalancer, &make, deadline).await, marked_dead.take()) {
             (Err(ProposeError::Impossible(ChangeError::Busy)), before) if Instant::now() + BACKOFF_MIN < deadline => {
-                given_up = before
+                marked_dead = before
             }
             // The member was already leaving, so marking it dead was sufficient.
             (Err(ProposeError::Impossible(ChangeError::NotAMember(_))), Some(layout)) => return Ok(layout),
             (outcome, _) => return outcome,
         }
 
-        match decide(rebalancer, |known| requested.give_up(known), deadline).await {
-            Ok(layout) => given_up = Some(layout),
+        match decide(rebalancer, |current| requested.give_up(current), deadline).await {
+            Ok(layout) => marked_dead = Some(layout),
             Err(ProposeError::Impossible(_)) => sleep(BACKOFF_MIN).await,
             Err(error) => return Err(error),
         }
@@ -111,29 +111,29 @@ pub(super) async fn decide(
     let mut rng = rebalancer.env.rng("ownership");
 
     loop {
-        let known = rebalancer.view().layout().clone();
-        let desired = match make(&known) {
+        let current = rebalancer.view().layout().clone();
+        let desired = match make(&current) {
             Ok(desired) => desired,
             // Another proposer may have completed this node's earlier proposal.
             Err(ChangeError::Nothing(_) | ChangeError::Member(_) | ChangeError::NotAMember(_)) if proposed => {
-                return Ok(known);
+                return Ok(current);
             }
             Err(error) => return Err(error.into()),
         };
 
-        let mut attempt = Attempt { rebalancer, known: &known, highest, missing: BTreeSet::new() };
+        let mut attempt = Attempt { rebalancer, current: &current, highest, missing: BTreeSet::new() };
         let outcome = timeout_at(deadline, attempt.run(desired.clone())).await;
         highest = attempt.highest;
         proposed = true;
 
         match outcome {
             Ok(Some(decided)) => {
-                announce(rebalancer, &known, &decided).await;
+                announce(rebalancer, &current, &decided).await;
                 if decided == desired {
                     return Ok(decided);
                 }
             }
-            Ok(None) if rebalancer.view().version() > known.version => {}
+            Ok(None) if rebalancer.view().version() > current.version => {}
             Ok(None) if Instant::now() + BACKOFF_MIN < deadline => {
                 sleep_until((Instant::now() + backoff.next(&mut rng)).min(deadline - BACKOFF_MIN)).await;
             }
@@ -142,7 +142,7 @@ pub(super) async fn decide(
                 let reason = format!(
                     "no majority of the {} voting members agreed in time; no response from: {} (if they are \
                      permanently lost, run `dynamomini cluster remove NODE --without-majority`)",
-                    known.voters().count(),
+                    current.voters().count(),
                     if missing.is_empty() { "none".to_owned() } else { missing.join(", ") }
                 );
                 return Err(ProposeError::Undecided(reason));
@@ -154,7 +154,7 @@ pub(super) async fn decide(
 /// The proposer's state for one ballot.
 struct Attempt<'a> {
     rebalancer: &'a Arc<Rebalancer>,
-    known: &'a Layout,
+    current: &'a Layout,
     highest: Ballot,
     /// The voters that did not respond.
     missing: BTreeSet<NodeName>,
@@ -164,7 +164,7 @@ impl Attempt<'_> {
     /// Runs both phases and returns the decided layout. Returns `None` if a phase gets no majority, for example because
     /// the version is already decided.
     async fn run(&mut self, desired: Layout) -> Option<Layout> {
-        let version = self.known.version + 1;
+        let version = self.current.version + 1;
         let ballot = self.highest.above(self.rebalancer.id);
         self.highest = ballot;
         self.missing.clear();
@@ -191,7 +191,7 @@ impl Attempt<'_> {
     }
 
     fn majority(&self) -> usize {
-        self.known.voters().count() / 2 + 1
+        self.current.voters().count() / 2 + 1
     }
 
     /// Sends a request to all voters and collects replies until a majority satisfies `is_granted` or no request is
@@ -202,7 +202,7 @@ impl Attempt<'_> {
         is_granted: impl Fn(&LayoutReply) -> bool,
     ) -> Vec<LayoutReply> {
         let rebalancer = self.rebalancer;
-        let known = self.known;
+        let current = self.current;
         let request_vote = async |name: &NodeName| {
             let response = if *name == rebalancer.own_name() {
                 rebalancer
@@ -214,7 +214,7 @@ impl Attempt<'_> {
             };
             (name.clone(), response)
         };
-        let mut responses: FuturesUnordered<_> = known.voters().map(|name| Box::pin(request_vote(name))).collect();
+        let mut responses: FuturesUnordered<_> = current.voters().map(|name| Box::pin(request_vote(name))).collect();
 
         let mut replies = Vec::new();
         let mut granted = 0;
@@ -244,7 +244,7 @@ impl Attempt<'_> {
                     tracing::warn!(member = %name, %error, "failed to adopt a member's layout");
                 }
             }
-            VoteRejection::Behind(_) => send_layout(self.rebalancer, name, self.known).await,
+            VoteRejection::Behind(_) => send_layout(self.rebalancer, name, self.current).await,
         }
     }
 }

@@ -31,7 +31,7 @@ impl Rebalancer {
             LayoutRequest::Accept { ballot, layout } => {
                 self.accept(ballot, *layout).await?.map_or_else(rejected, |()| LayoutReply::Accepted)
             }
-            LayoutRequest::Change(order) => match execute_change(self, &order, deadline).await {
+            LayoutRequest::Change(change_request) => match execute_change(self, &change_request, deadline).await {
                 Ok(layout) => LayoutReply::Changed(Box::new(layout)),
                 Err(ProposeError::Impossible(error)) => LayoutReply::Impossible(error),
                 Err(ProposeError::Undecided(reason)) => return Err(ServeError::Unavailable(reason)),
@@ -43,19 +43,19 @@ impl Rebalancer {
 /// Executes a requested change. An unsafe change is rejected unless the request overrides the safety checks.
 async fn execute_change(
     rebalancer: &Arc<Rebalancer>,
-    order: &ChangeRequest,
+    change_request: &ChangeRequest,
     deadline: Instant,
 ) -> Result<Layout, ProposeError> {
-    let make = |known: &Layout| {
-        rebalancer.view().check_change(&order.change)?;
-        if order.despite == Despite::Nothing {
-            propose::check_safety(rebalancer, &order.change)?;
+    let make = |current: &Layout| {
+        rebalancer.view().check_change(&change_request.change)?;
+        if change_request.despite == Despite::Nothing {
+            propose::check_safety(rebalancer, &change_request.change)?;
         }
-        order.change.apply(known)
+        change_request.change.apply(current)
     };
 
-    if order.despite == Despite::NoMajority {
-        return impose::impose(rebalancer, &order.change, make).await;
+    if change_request.despite == Despite::NoMajority {
+        return impose::impose(rebalancer, &change_request.change, make).await;
     }
-    propose::change(rebalancer, &order.change, make, deadline).await
+    propose::change(rebalancer, &change_request.change, make, deadline).await
 }

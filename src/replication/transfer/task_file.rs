@@ -32,7 +32,7 @@ pub(crate) struct Tasks {
     saved: Mutex<SavedTasks>,
     file: StateFile,
     /// Serializes writes of the file.
-    writing: Arc<tokio::sync::Mutex<()>>,
+    write_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Tasks {
@@ -40,7 +40,7 @@ impl Tasks {
         let file = StateFile::new(data_dir, "tasks", b"DMTASKS1");
         // Losing the file is harmless: paused tasks simply resume.
         let saved = Mutex::new(file.load_value()?.unwrap_or_default());
-        Ok(Self { saved, file, writing: Arc::default() })
+        Ok(Self { saved, file, write_lock: Arc::default() })
     }
 
     fn saved(&self) -> MutexGuard<'_, SavedTasks> {
@@ -57,7 +57,7 @@ impl Tasks {
     }
 
     async fn write(&self, base: &Base) -> Result<(), ServeError> {
-        let guard = self.writing.clone().lock_owned().await;
+        let guard = self.write_lock.clone().lock_owned().await;
         let saved = self.saved().clone();
         save(&self.file, &saved, guard, &base.env).await.map(drop)
     }
@@ -66,7 +66,7 @@ impl Tasks {
     pub(super) async fn set_paused(&self, base: &Base, id: &str, paused: bool) -> Result<(), ServeError> {
         let set =
             |saved: &mut SavedTasks| if paused { saved.paused.insert(id.to_owned()) } else { saved.paused.remove(id) };
-        let guard = self.writing.clone().lock_owned().await;
+        let guard = self.write_lock.clone().lock_owned().await;
         let mut next = self.saved().clone();
         if paused && next.paused.len() >= limits::TASKS_PAUSED_MAX {
             let text = format!("{} tasks are already paused: resume one first", limits::TASKS_PAUSED_MAX);
@@ -96,8 +96,8 @@ impl Tasks {
                 saved.ended.retain(|ended| ended.id != task.id);
                 saved.ended.push_back(task);
             }
-            let over = saved.ended.len().saturating_sub(limits::FINISHED_TASKS_MAX);
-            saved.ended.drain(..over);
+            let excess = saved.ended.len().saturating_sub(limits::FINISHED_TASKS_MAX);
+            saved.ended.drain(..excess);
         }
 
         if let Err(error) = self.write(base).await {

@@ -140,7 +140,7 @@ fn cleanup_task(rebalancer: &Rebalancer) -> Option<Task> {
 /// Returns the tasks that end when `layout` replaces `before`.
 pub(super) fn ended_by(rebalancer: &Rebalancer, before: &Layout, layout: &Layout) -> Vec<Task> {
     let Some(next) = &before.next else { return Vec::new() };
-    if layout.next.as_ref().is_some_and(|now| now.since == next.since) {
+    if layout.next.as_ref().is_some_and(|current| current.since == next.since) {
         return Vec::new();
     }
 
@@ -185,12 +185,12 @@ pub(super) async fn cleanup_ended(rebalancer: &Rebalancer) {
 /// Pauses or resumes one of this node's tasks. Returns whether the task exists.
 pub(crate) async fn set_paused(rebalancer: &Rebalancer, id: &str, paused: bool) -> Result<bool, ServeError> {
     let name = rebalancer.own_name();
-    let own = list(rebalancer).into_iter().find(|task| {
+    let local_task = list(rebalancer).into_iter().find(|task| {
         let is_part = task.kind == TaskKind::Copy && change_id(task.change) == id;
         (task.id == id || is_part) && matches!(task.kind, TaskKind::Copy | TaskKind::Shed) && task.node == name
     });
 
-    match own {
+    match local_task {
         Some(task) if task.state.has_ended() => Ok(true),
         Some(task) => {
             rebalancer.ownership.tasks.set_paused(rebalancer, &task.id, paused).await?;

@@ -395,7 +395,7 @@ impl Batch<'_> {
         match replica.acceptor().promise_locally(key, local.ticket, base, ballot) {
             Ok(()) => {}
             Err(Unconfirmed::Contended) => return Ok(Progress::Busy),
-            Err(Unconfirmed::Unsettled) => return Ok(Progress::NeedsFullRound),
+            Err(Unconfirmed::NeedsRecovery) => return Ok(Progress::NeedsFullRound),
         }
 
         self.coordinator.meters.consensus_fast_rounds.increment();

@@ -47,12 +47,12 @@ async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
     repairer.gc.lock().last_error = result.as_ref().err().cloned();
     match result {
         Ok(completed) => {
-            repairer.meters.reap_disagreed.count(completed.due - completed.purged);
+            repairer.meters.gc_trees_skipped.count(completed.due - completed.purged);
             tracing::debug!(due = completed.due, purged = completed.purged, "garbage collection round completed");
             completed.purged > 0
         }
         Err(reason) => {
-            repairer.meters.reap_broken_off.increment();
+            repairer.meters.gc_rounds_aborted.increment();
             tracing::debug!(reason, "failed to complete a garbage collection round; will retry");
             false
         }

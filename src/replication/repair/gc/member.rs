@@ -13,7 +13,7 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
-use crate::replication::repair::gc::{HeaderScan, ExpiringRecord, grace_period, owned_trees};
+use crate::replication::repair::gc::{ExpiringRecord, HeaderScan, grace_period, owned_trees};
 use crate::replication::repair::{Repairer, recovery, sync};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::pace::Priority;
@@ -301,8 +301,9 @@ impl Member<'_> {
     /// Removes records that are still unchanged, and returns their number.
     async fn remove(&self, tree: TreeId, records: &[ExpiringRecord]) -> Result<u64, ServeError> {
         let namespace = |record: &ExpiringRecord| record::namespace_of(&record.key.key).unwrap_or_default().to_owned();
-        let is_same_namespace =
-            |one: &ExpiringRecord, other: &ExpiringRecord| record::namespace_of(&one.key.key) == record::namespace_of(&other.key.key);
+        let is_same_namespace = |one: &ExpiringRecord, other: &ExpiringRecord| {
+            record::namespace_of(&one.key.key) == record::namespace_of(&other.key.key)
+        };
 
         let mut purges = Vec::new();
         for chunk in records.chunk_by(is_same_namespace).flat_map(|records| records.chunks(PURGED_KEYS_MAX)) {
@@ -311,7 +312,7 @@ impl Member<'_> {
         }
 
         let removed = join_all(purges).await.into_iter().sum::<Result<usize, ServeError>>()?;
-        self.repairer.meters.reaped.count(removed);
+        self.repairer.meters.gc_removed.count(removed);
         Ok(removed as u64)
     }
 }

@@ -91,7 +91,7 @@ impl<'a> HeaderScan<'a> {
         self.after = page.items.last().map(|(key, _)| key.clone());
         self.is_done = !page.more || self.after.is_none();
 
-        let bucket = base.locator.bucket_around(tree.partition)?;
+        let bucket = base.locator.bucket_containing(tree.partition)?;
         let copies = base.replica.trees().copies();
         let to_expiring = |(key, header): (Bytes, Bytes)| {
             let lifetime = record::lifetime(&header).filter(|lifetime| lifetime.dead_at < limit_ms)?;

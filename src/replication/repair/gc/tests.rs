@@ -163,7 +163,11 @@ impl World {
             max_events: rng.random_range(0..=if scenario == Scenario::StaleFallback { 8 } else { 2 }),
             // Replicas do not remember replaced versions forever, so the protocol must not rely on that memory.
             nodes: (0..=FALLBACK)
-                .map(|node_index| TestReplica { bucket_hints: rng.random(), deduplicates: false, ..TestReplica::new(id(node_index).0) })
+                .map(|node_index| TestReplica {
+                    bucket_hints: rng.random(),
+                    deduplicates: false,
+                    ..TestReplica::new(id(node_index).0)
+                })
                 .collect(),
             token: 0,
             messages: Vec::new(),
@@ -382,18 +386,20 @@ impl World {
             let other_node = &self.nodes[other];
             let frontier = other_node.stored.get(&system::frontier_key(id(other), TREE.partition, namespace));
             let frontier = system::decode_frontier(&other_node.hash, frontier);
-            let mut forgets = Vec::new();
+            let mut writes_floor = Vec::new();
             for storage_key in [storage_key(), other_key()] {
-                let (Some(local_state), other_state) =
-                    (self.nodes[node_index].try_state(&storage_key), other_node.try_state(&storage_key).unwrap_or_default())
-                else {
+                let (Some(local_state), other_state) = (
+                    self.nodes[node_index].try_state(&storage_key),
+                    other_node.try_state(&storage_key).unwrap_or_default(),
+                ) else {
                     continue;
                 };
-                let purged = |version: &&Version| version.stamp <= frontier && !other_state.context().covers(version.dot);
+                let purged =
+                    |version: &&Version| version.stamp <= frontier && !other_state.context().covers(version.dot);
                 let dots = local_state.versions().iter().filter(purged).map(|version| version.dot).collect();
-                forgets.push(Op::Forget(Forget { storage_key, dots }, oneshot::channel().0));
+                writes_floor.push(Op::Forget(Forget { storage_key, dots }, oneshot::channel().0));
             }
-            self.nodes[node_index].run(&forgets);
+            self.nodes[node_index].run(&writes_floor);
         }
     }
 
@@ -497,7 +503,9 @@ impl World {
         let mut expected: Vec<Bytes> = expected.filter_map(|(_, value)| value.clone()).collect();
         expected.sort_unstable();
         let second_value: Vec<Bytes> = self.second_value.iter().cloned().collect();
-        let shows = |node_index: usize| [storage_key(), other_key()].map(|storage_key| self.nodes[node_index].values(&storage_key));
+        let shows = |node_index: usize| {
+            [storage_key(), other_key()].map(|storage_key| self.nodes[node_index].values(&storage_key))
+        };
         OWNERS.into_iter().all(|node_index| shows(node_index) == [expected.clone(), second_value.clone()])
     }
 }

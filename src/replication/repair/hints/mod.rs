@@ -87,7 +87,7 @@ async fn wait_for_hints(base: &Base, view: &ClusterView) {
 /// Scans the hints for one target, delivers them while it is reachable, and counts those that remain. Returns `false`
 /// if a delivery or the scan failed.
 async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
-    let mut walk = repairer.replica.walk_hints(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
+    let mut walk = repairer.replica.walk_system(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
     let mut remaining = HintCounts::default();
     let mut succeeded = true;
     repairer.replica.hint_budget().begin_count(target);
@@ -108,8 +108,9 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
             delivering = Some(repairer.replica.hint_budget().begin_delivery(target));
         }
 
-        let is_bucket_hint =
-            |key: &Bytes| hint_record::record_key(key).is_some_and(|record_key| hint_record::is_whole_bucket(&record_key));
+        let is_bucket_hint = |key: &Bytes| {
+            hint_record::record_key(key).is_some_and(|record_key| hint_record::is_whole_bucket(&record_key))
+        };
         let (bucket_hints, hints): (Vec<_>, Vec<_>) = page.into_iter().partition(|(key, _)| is_bucket_hint(key));
         for (key, value) in bucket_hints {
             succeeded &= deliver_bucket_hint(repairer, target, &key, &value, &mut remaining).await;
@@ -166,7 +167,8 @@ async fn deliver_hints(
 ) -> bool {
     let count = items.len();
     let creation_time = |value: &Bytes| HintRecord::decode(value).map_or(0, |hint| hint.created_ms);
-    let hints: Vec<(usize, u64)> = items.iter().map(|(key, value)| (key.len() + value.len(), creation_time(value))).collect();
+    let hints: Vec<(usize, u64)> =
+        items.iter().map(|(key, value)| (key.len() + value.len(), creation_time(value))).collect();
 
     let began = Instant::now();
     let counts = if can_deliver(repairer, target) {

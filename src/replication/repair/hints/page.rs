@@ -121,7 +121,7 @@ async fn load_deliveries(
             // next branch and is removed.
             tracing::warn!(%target, bucket = %storage_key.bucket, "rewriting a corrupt hint");
             let hint_key = hint_record::storage_key(target, &storage_key);
-            base.replica.hint(storage_key, vec![hint_key]).await?;
+            base.replica.write_hints(storage_key, vec![hint_key]).await?;
         } else {
             hints.push(Delivery { storage_key, hint_digest, record, drop_with });
         }
@@ -137,8 +137,9 @@ async fn deliver_message(
 ) -> Vec<Result<(), ServeError>> {
     let target_digests = if is_large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
     let digest = |hint: &Delivery| hint.record.as_deref().and_then(record::digest);
-    let to_send =
-        |hint: &&Delivery| hint.record.is_some() && target_digests.get(&hint.storage_key).copied().flatten() != digest(hint);
+    let to_send = |hint: &&Delivery| {
+        hint.record.is_some() && target_digests.get(&hint.storage_key).copied().flatten() != digest(hint)
+    };
     let sent: Vec<&Delivery> = hints.iter().filter(to_send).collect();
 
     let mut errors: BTreeMap<StorageKey, ServeError> = BTreeMap::new();

@@ -51,7 +51,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     loop {
         wait_idle(repairer.replica.gate().wait_until(|gate| gate.catching_up().is_some())).await;
         let began = Instant::now();
-        let start_id = repairer.replica.gate().own().start_id;
+        let start_id = repairer.replica.gate().checkpoint().start_id;
         if let Err(reason) = catch_up(repairer, began, start_id).await {
             tracing::debug!(reason, "failed to catch up; will start again");
         }
@@ -88,8 +88,11 @@ async fn fence(base: &Base, began: Instant, start_id: u64) -> Result<(), String>
         let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
         match settle::fence_lost_votes(base, &owners.into_iter().filter(is_awaited).collect()).await {
             Ok(()) => return Ok(()),
-            Err(reason) => tracing::debug!(reason, "failed to make the other owners reject the consensus ballots that this node may have voted on before \
-             it lost data; will retry"),
+            Err(reason) => tracing::debug!(
+                reason,
+                "failed to make the other owners reject the consensus ballots that this node may have voted on before \
+             it lost data; will retry"
+            ),
         }
         pause(RETRY_INTERVAL / 5).await;
     }
@@ -97,7 +100,11 @@ async fn fence(base: &Base, began: Instant, start_id: u64) -> Result<(), String>
 
 /// Fails if the store has lost writes again since catching up began.
 fn check_same_start(replica: &Replica, start_id: u64) -> Result<(), String> {
-    if replica.gate().own().start_id == start_id { Ok(()) } else { Err("the store has lost writes again".to_owned()) }
+    if replica.gate().checkpoint().start_id == start_id {
+        Ok(())
+    } else {
+        Err("the store has lost writes again".to_owned())
+    }
 }
 
 /// Discards the versions that other owners have removed, in every tree.

@@ -123,7 +123,8 @@ async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
                 .await;
         responses.extend(received.into_iter().filter_map(|(peer, response)| Some((peer, response?))));
 
-        let has_majority = !responses.is_empty() && 2 * responses.len() >= others.len() && began.elapsed() >= MAJORITY_TIMEOUT;
+        let has_majority =
+            !responses.is_empty() && 2 * responses.len() >= others.len() && began.elapsed() >= MAJORITY_TIMEOUT;
         if responses.len() >= others.len() || has_majority || began.elapsed() >= STARTUP_TIMEOUT {
             let is_complete = responses.len() >= others.len();
             repairer.recovery.heard().extend(responses.keys());
@@ -145,7 +146,9 @@ fn catch_up_reason(
         // If no member has seen this node, this is its first start. A lost store may have accepted writes before it
         // sent its first checkpoint, so those writes count as evidence too.
         None => (lacks_writes || !known.is_empty()).then_some("the store was lost"),
-        Some(stored) if lacks_writes || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => Some(ROLLED_BACK),
+        Some(stored) if lacks_writes || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => {
+            Some(ROLLED_BACK)
+        }
         Some(_) if !epoch_kept => Some("the store may have lost writes"),
         Some(stored) => (!stored.served).then_some("the node had not caught up when it stopped"),
     }
@@ -168,8 +171,12 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     let mut epoch = base.replica.epoch();
     let stored = base.replica.own_checkpoint().await?;
     let lacks_writes = last_seen_writes::lacks_any(base, &seen.writes).await?;
-    let reason =
-        catch_up_reason(stored.as_ref(), stored.is_some_and(|stored| stored.epoch == epoch), &seen.checkpoints, lacks_writes);
+    let reason = catch_up_reason(
+        stored.as_ref(),
+        stored.is_some_and(|stored| stored.epoch == epoch),
+        &seen.checkpoints,
+        lacks_writes,
+    );
     // The lost records may include the store's own checkpoint, in which case the store looks new.
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
@@ -177,7 +184,8 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     // If this store is an older copy, the lost part may have assigned dots in this epoch. A new dot in the same epoch
     // would cover those versions and remove them from every replica. So the epoch changes unless a rollback is ruled
     // out, which needs every member to respond and, after a crash, to remember a write.
-    let may_be_rolled_back = reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.was_left_open());
+    let may_be_rolled_back =
+        reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.was_left_open());
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.served) {
         // Check for free space first, because a renewal that fails on a full disk would also stop reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;
@@ -209,7 +217,7 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
             base.meters.catch_ups.increment();
             // This keeps the failing disk visible to `doctor` after the records have been repaired.
-            base.meters.records_damaged.count(usize::from(has_lost_records));
+            base.meters.records_corrupt.count(usize::from(has_lost_records));
             base.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
         }
     }
@@ -231,7 +239,7 @@ async fn store_startup_checkpoint(base: &Base, own: OwnCheckpoint, is_trusted: b
 async fn detect_loss(repairer: &Repairer) {
     let gate = repairer.replica.gate().snapshot();
     if !gate.is_renewing && repairer.replica.epoch() != gate.epoch {
-        start_catching_up(repairer, "the store lost writes while the node was running", gate.own.starts).await;
+        start_catching_up(repairer, "the store lost writes while the node was running", gate.checkpoint.starts).await;
     }
 }
 
@@ -256,7 +264,7 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
 /// Records that this node has caught up, and serves reads again. Returns `false` if the store has lost writes again.
 pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool, StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let GateSnapshot { epoch, own, .. } = repairer.replica.gate().snapshot();
+    let GateSnapshot { epoch, checkpoint: own, .. } = repairer.replica.gate().snapshot();
     if own.start_id != start_id || repairer.replica.epoch() != epoch {
         return Ok(false);
     }
@@ -273,7 +281,7 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
         return;
     }
 
-    let own = repairer.replica.gate().own();
+    let own = repairer.replica.gate().checkpoint();
     let view = repairer.view();
     let pending = view.others().filter(|peer| sent.get(peer) != Some(&own) && repairer.peer(*peer).is_connected());
     let responses = join_all(
@@ -319,7 +327,8 @@ async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Che
 /// Writes a durable checkpoint if anything was written since the last one, and returns the current checkpoint.
 pub(crate) async fn write_checkpoint(repairer: &Repairer) -> Result<Checkpoint, StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let GateSnapshot { mut own, epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
+    let GateSnapshot { checkpoint: mut own, epoch, serves: served, batches_at_checkpoint, .. } =
+        repairer.replica.gate().snapshot();
     let batches = repairer.meters.store_batches.get();
     if batches == batches_at_checkpoint && own.sequence > 0 {
         return Ok(own);
@@ -362,8 +371,8 @@ pub(crate) async fn serve_checkpoint(
         let _guard = repairer.recovery.checkpoint_lock.lock().await;
         let epoch = repairer.replica.epoch();
         let known = repairer.replica.checkpoint_of(peer).await?;
-        if let Some(reported) =
-            reported.filter(|reported| known.is_none_or(|known| reported.is_ahead_of(&known) && !known.is_ahead_of(reported)))
+        if let Some(reported) = reported
+            .filter(|reported| known.is_none_or(|known| reported.is_ahead_of(&known) && !known.is_ahead_of(reported)))
         {
             repairer.replica.write_checkpoints(epoch, &[(peer, reported)]).await?;
         }
@@ -382,12 +391,16 @@ pub(crate) async fn store_checkpoints(
     let members: BTreeSet<NodeId> = repairer.view().members().keys().copied().collect();
     let known = repairer.replica.checkpoints().await?;
 
-    let is_newer = |node: &NodeId, reported: &Checkpoint| known.get(node).is_none_or(|known| reported.is_ahead_of(known));
+    let is_newer =
+        |node: &NodeId, reported: &Checkpoint| known.get(node).is_none_or(|known| reported.is_ahead_of(known));
     let sent = checkpoints.iter().filter(|(node, _)| *node != repairer.id && members.contains(node));
-    let mut changed: Vec<(NodeId, Checkpoint)> = sent.filter(|(node, reported)| is_newer(node, reported)).copied().collect();
+    let mut changed: Vec<(NodeId, Checkpoint)> =
+        sent.filter(|(node, reported)| is_newer(node, reported)).copied().collect();
 
-    let former_members = known.iter().filter(|(node, checkpoint)| !members.contains(node) && checkpoint.sequence != MISSED_PURGE);
-    changed.extend(former_members.map(|(node, checkpoint)| (*node, Checkpoint { sequence: MISSED_PURGE, ..*checkpoint })));
+    let former_members =
+        known.iter().filter(|(node, checkpoint)| !members.contains(node) && checkpoint.sequence != MISSED_PURGE);
+    changed
+        .extend(former_members.map(|(node, checkpoint)| (*node, Checkpoint { sequence: MISSED_PURGE, ..*checkpoint })));
     repairer.replica.write_checkpoints(epoch, &changed).await
 }
 

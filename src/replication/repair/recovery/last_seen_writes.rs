@@ -14,9 +14,11 @@ use crate::wire::recovery::SeenWrite;
 
 /// Returns the last writes that this node saw in a peer's store.
 pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
-    let PeerWrites { acknowledged, coordinated } = base.replica.last_seen_writes().seen(node);
-    let mut writes: Vec<SeenWrite> =
-        acknowledged.into_iter().map(|(storage_key, dot)| SeenWrite { slot: key_ref(&storage_key), dots: vec![dot] }).collect();
+    let PeerWrites { acknowledged, coordinated } = base.replica.last_seen_writes().get(node);
+    let mut writes: Vec<SeenWrite> = acknowledged
+        .into_iter()
+        .map(|(storage_key, dot)| SeenWrite { slot: key_ref(&storage_key), dots: vec![dot] })
+        .collect();
 
     if let Some(storage_key) = coordinated {
         // The peer certainly stored its own dots. It may not have received those of other nodes.

@@ -22,7 +22,7 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
 use crate::replication::repair::recovery::pairs::{EXCHANGE_CONCURRENCY, equal, pairs};
 use crate::replication::repair::sync::fill;
-use crate::replication::replica::acceptor::{CEILING_MARGIN, Unsettled};
+use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery};
 use crate::wire::consensus::Fenced;
 
 /// How long a promise may stay open before its proposer is assumed to be gone.
@@ -39,16 +39,19 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             abandoned = std::mem::replace(&mut sample, (Instant::now(), acceptor.highest())).1;
         }
 
-        let Some(unsettled) = acceptor.unsettled(abandoned) else { continue };
-        match recover(&repairer, &unsettled).await {
-            Ok(()) => acceptor.settled(&unsettled),
-            Err(reason) => tracing::debug!(reason, "failed to recover forgotten consensus promises; will retry, and linearizable operations need extra \
-             round trips until then"),
+        let Some(pending_recovery) = acceptor.pending_recovery(abandoned) else { continue };
+        match recover(&repairer, &pending_recovery).await {
+            Ok(()) => acceptor.complete_recovery(&pending_recovery),
+            Err(reason) => tracing::debug!(
+                reason,
+                "failed to recover forgotten consensus promises; will retry, and linearizable operations may need \
+             extra round trips until then"
+            ),
         }
     }
 }
 
-async fn recover(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), String> {
+async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -> Result<(), String> {
     let (version, epoch) = (repairer.view().version(), repairer.replica.epoch());
     let mut pending = pairs(repairer);
     let owners: BTreeSet<NodeId> = pending.iter().map(|(_, owner)| *owner).collect();
@@ -65,8 +68,8 @@ async fn recover(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), 
     };
 
     check()?;
-    repairer.replica.fence(unsettled.ballot).await.map_err(|error| error.to_string())?;
-    fence(repairer, &owners, unsettled.ballot).await?;
+    repairer.replica.fence(pending_recovery.ballot).await.map_err(|error| error.to_string())?;
+    fence(repairer, &owners, pending_recovery.ballot).await?;
 
     loop {
         let equal: BTreeSet<_> = equal(repairer, &pending).await.into_iter().collect();

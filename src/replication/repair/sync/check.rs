@@ -29,7 +29,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let mut last_tried = None;
 
     loop {
-        repairer.replica.follow_epoch();
+        repairer.replica.reset_trees_on_new_epoch();
         let maintained = repairer.sync.maintained();
         // After a split, `maintained` can briefly lag behind the forest. Skip partitions that the forest does not have.
         let unknown = repairer.replica.trees().with(|forest| {
@@ -84,7 +84,7 @@ async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause_
         unreadable += corrupt;
 
         // If the store's epoch changed during the read, the page does not belong to the epoch of the trees.
-        if repairer.replica.follow_epoch() {
+        if repairer.replica.reset_trees_on_new_epoch() {
             return Ok(());
         }
         let progress = repairer.replica.trees().with(|forest| forest.apply_page(&cursor, items, more));
@@ -120,7 +120,7 @@ async fn read_page(base: &Base, cursor: &PageCursor) -> Result<(Vec<ScannedRecor
 
     let mut unreadable = page.corrupt_regions;
     if page.corrupt_regions > 0 {
-        base.meters.records_damaged.increment();
+        base.meters.records_corrupt.increment();
         tracing::warn!(
             partition = %cursor.partition,
             regions = page.corrupt_regions,
@@ -132,7 +132,7 @@ async fn read_page(base: &Base, cursor: &PageCursor) -> Result<(Vec<ScannedRecor
         let Some((item, error)) = base.replica.trees().item(&copies, key, record) else { continue };
         if let Some(error) = error {
             unreadable += 1;
-            base.meters.records_damaged.increment();
+            base.meters.records_corrupt.increment();
             tracing::warn!(partition = %cursor.partition, %error, "found a corrupt record; it will be repaired from other replicas");
         }
         items.push(item);

@@ -208,7 +208,7 @@ impl Exchange<'_> {
 
             // Read the local sums after the peer's, so that a write replicated during the request is likely to be in
             // both.
-            self.repairer.replica.follow_epoch();
+            self.repairer.replica.reset_trees_on_new_epoch();
             let local = self.repairer.replica.trees().sums(tree, descent.level(), descent.nodes());
             let local = local.ok_or_else(|| SyncError::Local("the local hash tree is being rebuilt".to_owned()))?;
 
@@ -224,14 +224,14 @@ impl Exchange<'_> {
     /// Lists the local records in the range, up to the limit for one message. Also returns the last key scanned if the
     /// list ends before the range does.
     async fn list_local_records(&self, range: &LeafRange) -> Result<(Vec<LocalRecord>, Option<Bytes>), SyncError> {
-        let mut list_local_records = Vec::new();
+        let mut records = Vec::new();
         let until = walk(self.repairer, range, |found| {
             let size = found.key.len() + found.record.len();
-            list_local_records.push(LocalRecord { key: found.key, tree_key: found.tree_key, digest: found.digest, size });
-            list_local_records.len() < limits::SYNC_DIGESTS_MAX
+            records.push(LocalRecord { key: found.key, tree_key: found.tree_key, digest: found.digest, size });
+            records.len() < limits::SYNC_DIGESTS_MAX
         });
         let until = until.await?;
-        Ok((list_local_records, until))
+        Ok((records, until))
     }
 
     async fn request_page(&self, range: &LeafRange, local: &[LocalRecord]) -> Result<RecordsPage, SyncError> {
@@ -288,8 +288,8 @@ impl Exchange<'_> {
 
         let local = local.into_iter().filter(|local| wanted.contains(&local.tree_key));
         let local = local.filter(|local| covered.as_ref().is_none_or(|covered| local.key <= *covered));
-        let local =
-            local.filter_map(|local| Some((self.repairer.locator.storage_key_in(tree.partition, local.key)?, local.size)));
+        let local = local
+            .filter_map(|local| Some((self.repairer.locator.storage_key_in(tree.partition, local.key)?, local.size)));
 
         let mut sent = 0;
         // Batch by the sizes seen during the scan, so that only about one message of records is read at a time.

@@ -166,7 +166,7 @@ async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
 fn log_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
     let TreeId { partition, copies } = tree;
     if let SyncError::Records(count, _) = error {
-        repairer.meters.sync_refused.count(*count);
+        repairer.meters.sync_rejected.count(*count);
         if repairer.sync.record_rejection(peer, tree, true) {
             tracing::warn!(%peer, %partition, %copies, %error, "replicas differ because records were rejected; will retry without further warnings");
             return;

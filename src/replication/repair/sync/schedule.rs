@@ -99,7 +99,8 @@ pub(crate) struct Progress {
 impl Schedule {
     /// Replaces the set of comparisons. Existing ones keep their state, and new ones are due immediately.
     pub(crate) fn set_pairs(&mut self, wanted: &BTreeSet<(NodeId, TreeId)>, now: Instant) {
-        let new = Comparison { verified: None, received_at: None, root: None, due: now, failures: 0, may_run_early: false };
+        let new =
+            Comparison { verified: None, received_at: None, root: None, due: now, failures: 0, may_run_early: false };
         let before = std::mem::take(self);
 
         for &(peer, tree) in wanted {
@@ -124,7 +125,8 @@ impl Schedule {
     /// interval plus `jitter`.
     pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, jitter: Duration) {
         let due = now + limits::SYNC_INTERVAL + jitter;
-        let verified = Comparison { verified: Some(now), received_at: Some(now), root, due, failures: 0, may_run_early: true };
+        let verified =
+            Comparison { verified: Some(now), received_at: Some(now), root, due, failures: 0, may_run_early: true };
         self.change(peer, tree, |comparison| *comparison = verified);
     }
 
@@ -192,9 +194,14 @@ impl Schedule {
 
     /// Counts the stuck comparisons per peer. With the backoff, they have been failing for about ten minutes or more.
     pub(crate) fn stuck(&self) -> BTreeMap<NodeId, u64> {
-        let count =
-            |peer_schedule: &PeerSchedule| peer_schedule.comparisons.values().filter(|comparison| comparison.failures >= STUCK_FAILURES).count() as u64;
-        self.peers.iter().map(|(peer, peer_schedule)| (*peer, count(peer_schedule))).filter(|(_, count)| *count > 0).collect()
+        let count = |peer_schedule: &PeerSchedule| {
+            peer_schedule.comparisons.values().filter(|comparison| comparison.failures >= STUCK_FAILURES).count() as u64
+        };
+        self.peers
+            .iter()
+            .map(|(peer, peer_schedule)| (*peer, count(peer_schedule)))
+            .filter(|(_, count)| *count > 0)
+            .collect()
     }
 
     /// Returns the progress of the comparisons with one peer.

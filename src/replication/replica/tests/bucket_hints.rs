@@ -89,14 +89,14 @@ fn delivery_without_hint_keeps_the_record() {
 /// A hint is created in the same batch that removes the previous one.
 #[test]
 fn new_hint_cancels_deletion() {
-    for (bucket_hints, first) in [(true, true), (true, false), (false, true), (false, false)] {
+    for (bucket_hints, is_first) in [(true, true), (true, false), (false, true), (false, false)] {
         let mut replica = TestReplica::new(FALLBACK);
         let storage_key = key("a");
         let record = replica.mint(&storage_key, &OWNERS[..1]).record;
         replica.bucket_hints = bucket_hints;
         let hint = Op::Hint(storage_key.clone(), replica.hint_keys(&storage_key, &OWNERS[1..]), oneshot::channel().0);
         let removal = delivered_op(&storage_key, OWNERS[0], record::digest(&record).unwrap(), &record);
-        replica.run(&if first { [hint, removal] } else { [removal, hint] });
+        replica.run(&if is_first { [hint, removal] } else { [removal, hint] });
         assert_eq!(replica.stored.get(&storage_key), Some(&record), "the second owner's hint has no record");
     }
 }
@@ -104,14 +104,14 @@ fn new_hint_cancels_deletion() {
 /// A client retries a write in the same batch that removes the hint of the first attempt.
 #[test]
 fn retried_write_cancels_deletion() {
-    for first in [true, false] {
+    for is_first in [true, false] {
         let mut replica = TestReplica::new(FALLBACK);
         let storage_key = key("a");
         let record = replica.mint(&storage_key, &OWNERS[..1]).record;
         replica.sequence -= 1;
         let again = replica.mint_op(&storage_key, Some(Context::new()), &OWNERS);
-        let done = delivered_op(&storage_key, OWNERS[0], record::digest(&record).unwrap(), &record);
-        replica.run(&if first { [again, done] } else { [done, again] });
+        let removal = delivered_op(&storage_key, OWNERS[0], record::digest(&record).unwrap(), &record);
+        replica.run(&if is_first { [again, removal] } else { [removal, again] });
         assert_eq!(replica.stored.get(&storage_key), Some(&record), "an acknowledged write was lost");
     }
 }
@@ -151,7 +151,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     let flag = any::<bool>;
     let action = prop_oneof![
         4 => (key.clone(), flag(), flag(), flag())
-            .prop_map(|(key, named, for_both, bucket_hints)| Action::Write { key, is_coordinator: named, for_both, bucket_hints }),
+            .prop_map(|(key, is_coordinator, for_both, bucket_hints)| Action::Write { key, is_coordinator, for_both, bucket_hints }),
         8 => Just(Action::Walk),
         2 => (key, 0..OWNERS.len()).prop_map(|(key, to)| Action::Deliver { key, to }),
         1 => Just(Action::Restart),

@@ -10,9 +10,9 @@ const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
 
 impl TestReplica {
     fn clean_up(&mut self, storage_key: &StorageKey, digest: u64) -> bool {
-        let cleaned_up = clean_up(storage_key, digest);
-        self.run(&[cleaned_up]).pop().unwrap().unwrap();
-        self.agreed
+        let op = clean_up(storage_key, digest);
+        self.run(&[op]).pop().unwrap().unwrap();
+        self.removed
     }
 
     fn digest(&self, storage_key: &StorageKey) -> u64 {
@@ -72,8 +72,8 @@ fn write_in_the_same_batch_survives_cleanup() {
         replica.mint(&storage_key, &[]);
         let digest = replica.digest(&storage_key);
         let put = replica.mint_op(&storage_key, Some(Context::new()), &[]);
-        let cleaned_up = clean_up(&storage_key, digest);
-        replica.run(&if first { [put, cleaned_up] } else { [cleaned_up, put] });
+        let op = clean_up(&storage_key, digest);
+        replica.run(&if first { [put, op] } else { [op, put] });
         assert!(replica.stored.contains_key(&storage_key), "a write was lost");
     }
 }

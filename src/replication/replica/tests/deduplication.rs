@@ -152,7 +152,7 @@ impl World {
         let mut after = Vec::new();
         if kind == WriteKind::AfterRead {
             seen = state.context().clone();
-            state.requests_seen().into_iter().for_each(|name| request_ids::push(&mut after, name));
+            state.requests_seen().into_iter().for_each(|request_id| request_ids::push(&mut after, request_id));
         }
         let request = RequestId { client: 1, sequence: self.written };
         let sent_ms = (self.has_send_times && self.bug != Bug::NoSendTimes).then_some(self.nodes[0].wall_ms);
@@ -199,8 +199,8 @@ impl World {
         let [first, second] = self.others(at);
         if attempt.is_retry && self.bug != Bug::NoRetryMarkers {
             // Only the replicas that acknowledge the write are certain to get the marker.
-            let name = dedup_store::fingerprint(&self.nodes[at].hash, &storage_key(), attempt.request);
-            [at, first].into_iter().for_each(|node| self.nodes[node].dedup.queue_retry_marker(name).unwrap());
+            let fingerprint = dedup_store::fingerprint(&self.nodes[at].hash, &storage_key(), attempt.request);
+            [at, first].into_iter().for_each(|node| self.nodes[node].dedup.queue_retry_marker(fingerprint).unwrap());
         }
 
         let cutoff = match attempt.sent_ms.filter(|_| is_late) {
@@ -222,10 +222,10 @@ impl World {
         let mut record = minted.record.clone();
         if let Some(missed) = missed.filter(|_| attempt.kind == WriteKind::Overwrite && minted.may_replace) {
             // Merge the missed record to learn its request IDs, in case their duplicates arrive here.
-            if let Some(theirs) =
+            if let Some(peer_record) =
                 self.nodes[first].stored.get(&storage_key()).cloned().filter(|_| self.bug != Bug::NoMergeOfMissed)
             {
-                self.apply(at, &theirs);
+                self.apply(at, &peer_record);
             }
             let hash = self.nodes[at].hash;
             let state = record::decode(&hash, &storage_key().key, &record).unwrap().superseding(&missed);
@@ -295,9 +295,9 @@ impl World {
         self.nodes[at].apply(&storage_key(), record, &[]).unwrap();
         let Merged { unseen, deduplicated } = std::mem::take(&mut self.nodes[at].merged);
         if deduplicated {
-            let own = self.nodes[at].stored[&storage_key()].clone();
+            let local_record = self.nodes[at].stored[&storage_key()].clone();
             let others = self.others(at);
-            self.in_transit.extend(others.map(|other| (other, own.clone())));
+            self.in_transit.extend(others.map(|other| (other, local_record.clone())));
         }
         if self.bug == Bug::ShortMemory && self.rng.random_bool(0.2) {
             self.nodes[at].dedup = DedupTable::new(Epoch(1));

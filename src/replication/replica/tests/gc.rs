@@ -33,12 +33,12 @@ impl TestReplica {
     pub(crate) fn purge(&mut self, storage_key: &StorageKey) -> bool {
         let Some(digest) = self.stored.get(storage_key).and_then(|record| record::digest(record)) else { return false };
         self.run(&[self.purge_op(storage_key, digest)]);
-        self.agreed
+        self.removed
     }
 
     fn strip(&mut self, storage_key: &StorageKey, now_ms: u64) -> bool {
         self.run(&[Op::Strip(vec![storage_key.clone()], now_ms, oneshot::channel().0)]);
-        self.agreed
+        self.removed
     }
 
     /// Discards everything that a process keeps only in memory.
@@ -46,9 +46,9 @@ impl TestReplica {
         self.floor = DotFloor::default();
         self.garbage = Garbage::default();
         self.dedup = DedupTable::new(self.epoch);
-        let names = system::dedup_prefix(self.node);
-        for (storage_key, name) in self.stored.iter().filter(|(storage_key, _)| storage_key.key.starts_with(&names)) {
-            self.dedup.persisted.load(&self.hash, &storage_key.key, name);
+        let prefix = system::dedup_prefix(self.node);
+        for (storage_key, value) in self.stored.iter().filter(|(storage_key, _)| storage_key.key.starts_with(&prefix)) {
+            self.dedup.persisted.load(&self.hash, &storage_key.key, value);
         }
         if let Some(floor) = self.stored.get(&system::floor_key(self.node)) {
             self.floor.raise(system::decode_floor(&self.hash, floor).unwrap());
@@ -72,7 +72,7 @@ fn purge_removes_only_the_given_dead_record() {
     assert!(!replica.purge(&storage_key), "the record is live");
     let digest = record::digest(&replica.delete(&storage_key, None)).unwrap();
     replica.run(&[replica.purge_op(&storage_key, digest + 1)]);
-    assert!(!replica.agreed && replica.stored.contains_key(&storage_key), "the digest belongs to another record");
+    assert!(!replica.removed && replica.stored.contains_key(&storage_key), "the digest belongs to another record");
     assert!(replica.purge(&storage_key) && !replica.stored.contains_key(&storage_key));
 }
 
@@ -85,7 +85,7 @@ fn put_in_the_same_batch_survives_a_purge() {
         let (put, purge) =
             (replica.mint_op(&storage_key, Some(Context::new()), &[]), replica.purge_op(&storage_key, digest));
         replica.run(&if is_put_first { [put, purge] } else { [purge, put] });
-        assert_eq!((replica.agreed, replica.values(&storage_key).len()), (!is_put_first, 1));
+        assert_eq!((replica.removed, replica.values(&storage_key).len()), (!is_put_first, 1));
     }
 }
 
@@ -163,21 +163,21 @@ fn replicas_converge_after_stripping_at_different_times() {
 fn dots_are_not_reused_after_a_purge_and_a_restart() {
     let (mut one, mut two) = (TestReplica::new(1), TestReplica::new(2));
     let storage_key = key("a");
-    let mut named: Vec<Dot> = (0..4).map(|_| one.mint(&storage_key, &[]).dot).collect();
-    let stale = Context::from_entries(vec![(named[0].actor, 2)]).unwrap();
+    let mut dots: Vec<Dot> = (0..4).map(|_| one.mint(&storage_key, &[]).dot).collect();
+    let stale = Context::from_entries(vec![(dots[0].actor, 2)]).unwrap();
     one.delete(&storage_key, None);
     assert!(one.purge(&storage_key));
     one.restart();
-    // A client that read before the delete writes at the other owner, which brings a smaller count back.
+    // A client that read before the delete writes at the other owner, which brings back a smaller counter.
     let op = two.mint_op(&storage_key, Some(stale), &[]);
     let record = two.run(&[op]).pop().unwrap().unwrap().unwrap().record;
     one.apply(&storage_key, &record, &[]).unwrap();
-    named.extend((0..3).map(|_| one.mint(&storage_key, &[]).dot));
-    named.push(one.mint(&key("b"), &[]).dot);
-    assert!(named[4..].iter().all(|dot| dot.counter > 5), "{named:?}");
+    dots.extend((0..3).map(|_| one.mint(&storage_key, &[]).dot));
+    dots.push(one.mint(&key("b"), &[]).dot);
+    assert!(dots[4..].iter().all(|dot| dot.counter > 5), "{dots:?}");
 }
 
-/// A client may name any count in a context; the floor of all keys must not follow it.
+/// A client may put any counter into a context, and the floor of all keys must not follow it.
 #[test]
 fn record_with_an_absurd_count_is_kept() {
     let mut replica = TestReplica::new(1);
@@ -190,8 +190,8 @@ fn record_with_an_absurd_count_is_kept() {
 }
 
 #[derive(Debug, Clone)]
-enum Act {
-    /// Put, or delete, at an owner, with the context of an earlier record, of its own, or with none.
+enum Action {
+    /// A put or delete at an owner, with the context of an earlier record, of the owner's record, or with none.
     Write {
         at: usize,
         delete: bool,
@@ -216,21 +216,21 @@ enum Act {
     },
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn actions() -> impl Strategy<Value = Vec<Action>> {
     let at = 0..2usize;
     let index = || any::<prop::sample::Index>();
     let act = prop_oneof![
         3 => (at.clone(), any::<bool>(), prop::option::of(index()))
-            .prop_map(|(at, delete, seen)| Act::Write { at, delete, seen }),
-        1 => (at.clone(), any::<bool>()).prop_map(|(at, delete)| Act::Blind { at, delete }),
-        3 => at.clone().prop_map(|to| Act::Send { to }),
-        1 => (at, index()).prop_map(|(to, which)| Act::Late { to, which }),
-        3 => any::<bool>().prop_map(|both| Act::Purge { both }),
+            .prop_map(|(at, delete, seen)| Action::Write { at, delete, seen }),
+        1 => (at.clone(), any::<bool>()).prop_map(|(at, delete)| Action::Blind { at, delete }),
+        3 => at.clone().prop_map(|to| Action::Send { to }),
+        1 => (at, index()).prop_map(|(to, which)| Action::Late { to, which }),
+        3 => any::<bool>().prop_map(|both| Action::Purge { both }),
     ];
     prop::collection::vec(act, 1..40)
 }
 
-/// Two owners of one key, and every record that ever was on its way.
+/// Two owners of one key, and every record that was ever sent.
 struct World {
     owners: [TestReplica; 2],
     sent: Vec<Bytes>,
@@ -248,30 +248,30 @@ impl World {
         record::decode(&self.owners[0].hash, &key("a").key, record).unwrap().context().clone()
     }
 
-    fn act(&mut self, act: &Act) {
+    fn act(&mut self, act: &Action) {
         let storage_key = key("a");
         match act {
-            Act::Write { at, delete, seen } => {
+            Action::Write { at, delete, seen } => {
                 let earlier = seen.and_then(|seen| (!self.sent.is_empty()).then(|| seen.get(&self.sent)));
                 let seen =
                     earlier.or_else(|| self.owners[*at].stored.get(&storage_key)).map(|record| self.context(record));
                 self.write(*at, *delete, seen.unwrap_or_default());
             }
-            Act::Blind { at, delete } => self.write(*at, *delete, Context::new()),
-            Act::Send { to } => self.send(*to),
-            Act::Late { to, which } if self.sent.len() > self.expired => {
+            Action::Blind { at, delete } => self.write(*at, *delete, Context::new()),
+            Action::Send { to } => self.send(*to),
+            Action::Late { to, which } if self.sent.len() > self.expired => {
                 let late = which.get(&self.sent[self.expired..]).clone();
                 self.owners[*to].apply(&storage_key, &late, &[]).unwrap();
             }
-            Act::Late { .. } => {}
-            Act::Purge { both } if self.purges => {
+            Action::Late { .. } => {}
+            Action::Purge { both } if self.purges => {
                 let [one, two] = &mut self.owners;
                 if one.stored.get(&storage_key) == two.stored.get(&storage_key) && one.purge(&storage_key) {
                     self.expired = self.sent.len();
                     assert!(!both || two.purge(&storage_key), "they were equal");
                 }
             }
-            Act::Purge { .. } => {}
+            Action::Purge { .. } => {}
         }
     }
 
@@ -291,7 +291,7 @@ impl World {
         }
     }
 
-    fn settle(&mut self) -> Vec<Bytes> {
+    fn converge(&mut self) -> Vec<Bytes> {
         for to in [0, 1, 0] {
             self.send(to);
         }
@@ -300,12 +300,12 @@ impl World {
 }
 
 proptest! {
-    /// A world that drops dead records shows the same values as one that keeps them, after any history, although old
-    /// records keep arriving and writers come with old contexts.
+    /// A cluster that purges dead records shows the same values as one that keeps them, after any history, even if old
+    /// records keep arriving and writers use stale contexts.
     #[test]
-    fn purging_is_invisible_to_clients(acts in acts()) {
+    fn purging_is_invisible_to_clients(actions in actions()) {
         let (mut keeps, mut drops) = (World::new(false), World::new(true));
-        for act in &acts {
+        for act in &actions {
             keeps.act(act);
             drops.act(act);
             keeps.expired = drops.expired;
@@ -315,7 +315,7 @@ proptest! {
                 prop_assert_eq!(kept, dropped, "at owner {} after {:?}", owner, act);
             }
         }
-        prop_assert_eq!(keeps.settle(), drops.settle());
+        prop_assert_eq!(keeps.converge(), drops.converge());
         let [one, two] = &drops.owners;
         prop_assert_eq!(one.stored.get(&key("a")), two.stored.get(&key("a")));
     }

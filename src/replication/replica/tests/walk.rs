@@ -50,7 +50,7 @@ async fn walk_reads_each_record_once_and_resumes() {
     half.skip_to("d".into());
     assert_eq!(pages(half).await, [["e"]]);
 
-    let hints = |node| replica.walk_hints(&hint_record::prefix(NodeId(node)), 2);
+    let hints = |node| replica.walk_system(&hint_record::prefix(NodeId(node)), 2);
     let counts = async |node| pages(hints(node)).await.iter().map(Vec::len).collect::<Vec<usize>>();
     assert_eq!((counts(7).await, counts(8).await), (vec![2, 2, 1], vec![0]));
     env.stop();

@@ -168,10 +168,10 @@ mod tests {
         let trees = Trees::new(view, Epoch(7));
         trees.with(|forest| {
             forest.begin_scan(PARTITION);
-            let window = forest.next_page().unwrap();
+            let cursor = forest.next_page().unwrap();
             let item =
                 ScannedRecord { key: Bytes::from_static(b"default\0k"), copies: Copies::settled(3), digest: Some(9) };
-            assert_eq!(forest.apply_page(&window, vec![item], false), ScanProgress::Built);
+            assert_eq!(forest.apply_page(&cursor, vec![item], false), ScanProgress::Built);
         });
         trees
     }
