@@ -137,7 +137,7 @@ impl HedgePolicy {
 
     /// Tries to take one token per item from the hedge budget.
     pub(crate) fn try_spend_hedge(&self, shape: RequestShape, now_us: u64) -> bool {
-        self.hedges.take(u64::try_from(shape.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
+        self.hedges.try_spend(u64::try_from(shape.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
     }
 
     /// Refunds a successful retry, so that retries continue for as long as they help.
@@ -147,7 +147,7 @@ impl HedgePolicy {
 
     /// Tries to take a token from the retry budget.
     pub(crate) fn try_spend_retry(&self, now_us: u64) -> bool {
-        self.retries.take(1, now_us / 1_000)
+        self.retries.try_spend(1, now_us / 1_000)
     }
 }
 

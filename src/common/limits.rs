@@ -219,7 +219,7 @@ pub const REDIS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub const STORE_UNSYNCED_MAX: Duration = Duration::from_secs(60);
 /// Minimum sync interval of the embedded engine.
 pub const STORE_SYNC_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Number of keys of a partition that the embedded engine deletes before it yields to other writes.
+/// Number of keys of a bucket that the embedded engine deletes before it yields to other writes.
 pub const STORE_DELETE_STEP: usize = 1_000;
 /// Minimum size of a log file of the embedded engine.
 pub const STORE_FILE_MIN: u64 = 1024 * 1024;
@@ -227,17 +227,17 @@ pub const STORE_FILE_MIN: u64 = 1024 * 1024;
 pub const STORE_FILE_MAX: u64 = 512 * 1024 * 1024;
 /// Target number of log files, as long as the file sizes stay between the minimum and the maximum.
 pub const STORE_FILES_SHARE: u64 = 16;
-/// Compaction starts when the garbage exceeds half of the live data plus this many files.
+/// Log cleaning (compaction) starts when the garbage exceeds half of the live data plus this many files.
 pub const STORE_FILES_SLACK: u64 = 4;
-/// Bytes of the oldest log file that a batch compacts for each byte that it writes.
+/// Bytes of the oldest log file that a batch cleans for each byte that it writes.
 pub const STORE_CLEAN_SHARE: u64 = 3;
-/// Bytes that each batch compacts in addition to its [share](STORE_CLEAN_SHARE).
+/// Bytes that each batch cleans in addition to those from [`STORE_CLEAN_SHARE`].
 pub const STORE_CLEAN_MIN: u64 = 16 * 1024;
-/// Size of one step of background compaction.
+/// Size of one step of background log cleaning.
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
-/// Maximum number of background compaction steps per maintenance interval.
+/// Maximum number of background log cleaning steps per maintenance interval.
 pub const STORE_CLEAN_PIECES: usize = 64;
-/// Number of attempts to read a value during compaction before the value counts as lost.
+/// Number of attempts to read a value during log cleaning before the value counts as lost.
 pub const STORE_READ_TRIES: u32 = 64;
 /// Immediate retries of a read that failed with EIO, before the embedded engine treats the data as corrupt.
 pub const STORE_MEDIA_ERROR_RETRIES: u32 = 2;
@@ -301,7 +301,7 @@ pub const KEY_ACTIVATION_DELAY: Duration = Duration::from_secs(10);
 pub const REPLAY_WINDOW: usize = 1024;
 /// Number of senders for which a node keeps a replay window. The least recently heard sender is evicted.
 pub const GOSSIP_SENDERS_MAX: usize = 2 * MEMBERS_MAX;
-/// If a sender has been silent for this long, a seemingly older boot ID is accepted, because the sender's clock may
+/// If a sender has been silent for this long, a seemingly older process ID is accepted, because the sender's clock may
 /// have been set back.
 pub const BOOT_SILENCE: Duration = Duration::from_secs(10);
 
@@ -312,15 +312,16 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(300);
 /// Number of writes and read repairs that a node completes in the background after it has replied. Beyond this,
 /// requests wait for their slow replicas.
 pub const BACKGROUND_MAX: usize = 4 * 1024;
-/// Open consensus promises that one node keeps. Beyond this it forgets them all, as it does in a restart.
+/// Maximum number of open Paxos promises on one node. Beyond this, the node discards them all, as it does in a restart.
 pub const PROMISES_MAX: usize = 64 * 1024;
-/// Operations that one consensus round applies to a key.
+/// Maximum number of operations that one consensus round applies to a key.
 pub const ROUND_OPERATIONS_MAX: usize = 256;
-/// Request IDs that one proposal lists as its own. The next proposal must have room to list them again.
+/// Maximum number of requests that one proposal applies. The next proposal must be able to list their IDs as well as
+/// its own.
 pub const PROPOSAL_REQUESTS_MAX: usize = SUPERSEDED_MAX / 2;
-/// Proposals in one message.
+/// Maximum number of proposals in one message.
 pub const PROPOSALS_PER_MESSAGE_MAX: usize = 64;
-/// The timeout of a request that fences ballots at another node.
+/// Timeout of a request that makes another node reject all ballots up to a given one.
 pub const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The age that is assumed for a retry whose client does not report it.
 pub const RETRY_AGE_ASSUMED: Duration = Duration::from_secs(10);
@@ -332,11 +333,11 @@ pub const GC_GRACE: Duration = DEADLINE_MAX;
 pub const GC_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of hash trees in one round of garbage collection.
 pub const GC_TREES_MAX: usize = 4 * PARTITIONS_MAX as usize;
-/// Pause between two passes that count tombstones and look for values that expire soon.
+/// Interval between two passes that count tombstones and look for values that expire soon.
 pub const SURVEY_INTERVAL: Duration = Duration::from_secs(120);
-/// How long before its expiry a value is queued for stripping.
+/// Time before its expiry at which a value is queued, so that it can be stripped from its record once it expires.
 pub const EXPIRY_HORIZON: Duration = Duration::from_secs(300);
-/// Maximum memory of that queue, in bytes.
+/// Maximum memory of the queue of expiring values.
 pub const EXPIRY_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Minimum size of the values in an expired record for which stripping saves more than the rewrite costs.
 pub const STRIPPED_VALUE_MIN: usize = 64;
@@ -350,13 +351,14 @@ pub const COUNTS_PER_START_BITS: u32 = 32;
 pub const STARTS_MAX: u64 = (1 << 26) - 1;
 /// Maximum number of keys in one query for the versions that another owner has removed.
 pub const DROPPED_KEYS_MAX: usize = 256;
-/// Time for which a node remembers that a request was replaced, unless [`REPLACED_MIN`] is exceeded.
+/// Time for which a node remembers that a request was superseded, unless it remembers more than [`REPLACED_MIN`]
+/// requests.
 pub const REPLACED_RETENTION: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
 /// Number of retry markers that may wait to be stored. Further retried requests are rejected.
 pub const PENDING_RETRY_MARKERS_MAX: usize = 65_536;
 /// Number of stored retry markers above which the node warns that it cannot drop them.
 pub const RETRY_MARKERS_WARNING: usize = 1_000_000;
-/// Number of replaced requests that a node is guaranteed to remember. The table then takes about 36 MiB.
+/// Number of superseded requests that a node is guaranteed to remember. The table then takes about 36 MiB.
 pub const REPLACED_MIN: usize = 1_600_000;
 /// Maximum number of individual hints per target. Further hints collapse into one mark per bucket.
 pub const HINTS_PER_TARGET_MAX: u64 = 1_000_000;
@@ -492,7 +494,7 @@ pub const PEM_FILE_MAX: u64 = 1024 * 1024;
 /// Maximum size of an outgoing gossip datagram, after encryption. It avoids fragmentation on common networks: WireGuard
 /// has the smallest MTU with 1420 bytes, and the IPv6 and UDP headers take 48 of them.
 pub const GOSSIP_DATAGRAM_SENT_MAX: usize = 1_372;
-/// Maximum size of an incoming gossip datagram. Earlier releases send larger datagrams than this one.
+/// Maximum size of an incoming gossip datagram. Earlier releases send larger datagrams than this release does.
 pub const GOSSIP_DATAGRAM_MAX: usize = 1_400;
 /// Maximum overhead of encrypting a gossip datagram.
 pub const GOSSIP_SEAL_MAX: usize = 64;
@@ -514,7 +516,8 @@ pub const GOSSIP_KEY_MAX: usize = 96;
 pub const GOSSIP_SIGNATURE_MAX: usize = 128;
 /// Maximum incarnation number. It is far above any wall clock in microseconds.
 pub const INCARNATION_MAX: u64 = 1 << 56;
-/// Number of members that are remembered, including those that are down or have left. The longest gone are evicted.
+/// Number of members that are remembered, including those that are dead or have left. The members that have been absent
+/// longest are evicted.
 pub const MEMBERS_REMEMBERED_MAX: usize = 2 * MEMBERS_MAX;
 /// Maximum number of accusers that are listed for a suspect member.
 pub const ACCUSERS_MAX: usize = 4;

@@ -128,14 +128,14 @@ impl Value {
     /// Returns an upper bound on the encoded size, in bytes.
     fn size(&self) -> usize {
         /// The maximum size of a varint length, in bytes.
-        const LENGTH: usize = 5;
+        const VARINT_MAX: usize = 5;
         let members: usize = match self {
-            Self::String(bytes) => bytes.len() + LENGTH,
-            Self::Hash(fields) => fields.iter().map(|(field, value)| field.len() + value.len() + 2 * LENGTH).sum(),
-            Self::Set(members) | Self::List(members) => members.iter().map(|member| member.len() + LENGTH).sum(),
-            Self::SortedSet(members) => members.iter().map(|(_, member)| member.len() + LENGTH + 8).sum(),
+            Self::String(bytes) => bytes.len() + VARINT_MAX,
+            Self::Hash(fields) => fields.iter().map(|(field, value)| field.len() + value.len() + 2 * VARINT_MAX).sum(),
+            Self::Set(members) | Self::List(members) => members.iter().map(|member| member.len() + VARINT_MAX).sum(),
+            Self::SortedSet(members) => members.iter().map(|(_, member)| member.len() + VARINT_MAX + 8).sum(),
         };
-        MAGIC.len() + 2 + LENGTH + members
+        MAGIC.len() + 2 + VARINT_MAX + members
     }
 }
 
@@ -322,22 +322,28 @@ impl EncodedValue {
     /// Decodes the whole value.
     pub fn read(&self) -> Value {
         // Preallocating is safe because `count` was validated on construction.
-        fn all<T>(count: usize, members: impl Iterator<Item = T>) -> Vec<T> {
-            let mut all = Vec::with_capacity(count);
-            all.extend(members);
-            all
+        fn collect_with_capacity<T>(count: usize, members: impl Iterator<Item = T>) -> Vec<T> {
+            let mut collect_with_capacity = Vec::with_capacity(count);
+            collect_with_capacity.extend(members);
+            collect_with_capacity
         }
         let members = self.members();
         match self.kind {
             ValueKind::String => Value::String(self.bytes.clone()),
-            ValueKind::Hash => {
-                Value::Hash(all(self.count, members.map(|field| (self.part(field.name), self.part(field.value)))))
+            ValueKind::Hash => Value::Hash(collect_with_capacity(
+                self.count,
+                members.map(|field| (self.part(field.name), self.part(field.value))),
+            )),
+            ValueKind::Set => {
+                Value::Set(collect_with_capacity(self.count, members.map(|member| self.part(member.name))))
             }
-            ValueKind::Set => Value::Set(all(self.count, members.map(|member| self.part(member.name)))),
-            ValueKind::List => Value::List(all(self.count, members.map(|element| self.part(element.name)))),
-            ValueKind::SortedSet => {
-                Value::SortedSet(all(self.count, members.map(|member| (member.score, self.part(member.name)))))
+            ValueKind::List => {
+                Value::List(collect_with_capacity(self.count, members.map(|element| self.part(element.name))))
             }
+            ValueKind::SortedSet => Value::SortedSet(collect_with_capacity(
+                self.count,
+                members.map(|member| (member.score, self.part(member.name))),
+            )),
         }
     }
 }

@@ -5,9 +5,9 @@
 //! corrupt or misplaced record. The encoding is canonical: equal states have equal bytes. The checksum therefore also
 //! serves as the digest that replicas compare.
 //!
-//! A record whose versions are all dead can be *stripped* of its values. Its layout is then
-//! `[format: u8][checksum: u64 LE][digest: u64 LE][header]`, with the digest and the header of the original, so that
-//! replicas compare it as equal to the original. It decodes to the same versions without their values.
+//! A record whose versions are all deleted or expired can be *stripped* of its values. Its layout is then `[format:
+//! u8][checksum: u64 LE][digest: u64 LE][header]`, with the digest and the header of the original, so that replicas
+//! compare it as equal to the original. It decodes to the same versions without their values.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
@@ -20,9 +20,9 @@ use crate::model::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, St
 const FORMAT: u8 = 1;
 const FORMAT_STRIPPED: u8 = 2;
 /// The length of the format and the checksum.
-const PREFIX: usize = 1 + 8;
+const PREFIX_LEN: usize = 1 + 8;
 /// The offset of the header in a stripped record.
-const STRIPPED_PREFIX: usize = PREFIX + 8;
+const STRIPPED_PREFIX_LEN: usize = PREFIX_LEN + 8;
 
 /// The reason why stored bytes are not a valid record. Such bytes are never served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,7 +98,7 @@ struct VersionHeader<Requests> {
 /// Encodes the state of the key that is stored under `namespaced_key`.
 pub fn encode(hash: &ClusterHash, namespaced_key: &[u8], siblings: &Siblings) -> Bytes {
     let mut bytes = Vec::with_capacity(estimated_size(siblings));
-    bytes.resize(PREFIX, 0);
+    bytes.resize(PREFIX_LEN, 0);
     let mut bytes = put_header(siblings, bytes).expect("encoding integers into memory cannot fail");
     for value in siblings.versions().iter().filter_map(|version| version.value.as_ref()) {
         bytes.extend_from_slice(value);
@@ -109,8 +109,8 @@ pub fn encode(hash: &ClusterHash, namespaced_key: &[u8], siblings: &Siblings) ->
 /// Fills in the prefix of a record whose body is complete.
 fn seal(hash: &ClusterHash, namespaced_key: &[u8], format: u8, mut bytes: Vec<u8>) -> Bytes {
     bytes[0] = format;
-    let checksum = checksum(hash, namespaced_key, format, &bytes[PREFIX..]);
-    bytes[1..PREFIX].copy_from_slice(&checksum.to_le_bytes());
+    let checksum = checksum(hash, namespaced_key, format, &bytes[PREFIX_LEN..]);
+    bytes[1..PREFIX_LEN].copy_from_slice(&checksum.to_le_bytes());
     bytes.into()
 }
 
@@ -118,7 +118,7 @@ fn seal(hash: &ClusterHash, namespaced_key: &[u8], format: u8, mut bytes: Vec<u8
 fn estimated_size(siblings: &Siblings) -> usize {
     let superseded: usize = siblings.versions().iter().map(|version| version.supersedes.len()).sum();
     let header = 24 * siblings.context().len() + 48 * siblings.versions().len() + 14 * superseded;
-    PREFIX + header + siblings.value_bytes()
+    PREFIX_LEN + header + siblings.value_bytes()
 }
 
 /// Appends the encoding of a [`Header`] without building one.
@@ -186,8 +186,8 @@ fn decode_with(record: &Bytes, has_values: bool) -> Result<Siblings, RecordError
 /// Returns the part of a record that starts with its header, or `None` for an unknown format.
 fn header_and_values(record: &[u8]) -> Option<&[u8]> {
     match *record.first()? {
-        FORMAT => record.get(PREFIX..),
-        FORMAT_STRIPPED => record.get(STRIPPED_PREFIX..),
+        FORMAT => record.get(PREFIX_LEN..),
+        FORMAT_STRIPPED => record.get(STRIPPED_PREFIX_LEN..),
         _ => None,
     }
 }
@@ -201,15 +201,15 @@ pub(crate) fn is_stripped(record: &[u8]) -> bool {
 /// record has no values.
 pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) -> Option<Bytes> {
     let (_, header_end) = read_lifetime(record).filter(|(lifetime, _)| lifetime.value_bytes > 0)?;
-    let mut bytes = Vec::with_capacity(STRIPPED_PREFIX + header_end - PREFIX);
-    bytes.resize(PREFIX, 0);
+    let mut bytes = Vec::with_capacity(STRIPPED_PREFIX_LEN + header_end - PREFIX_LEN);
+    bytes.resize(PREFIX_LEN, 0);
     // The original's checksum is its digest, and its header follows directly.
     bytes.extend_from_slice(&record[1..header_end]);
     Some(seal(hash, namespaced_key, FORMAT_STRIPPED, bytes))
 }
 
-/// The times and sizes in a record's header that decide when the record dies. Times are milliseconds since the Unix
-/// epoch, and `u64::MAX` means never.
+/// The times and sizes in a record's header that determine when the record can be stripped or garbage collected. Times
+/// are milliseconds since the Unix epoch, and `u64::MAX` means never.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Lifetime {
     /// The time from which the record has no value that a reader could see.
@@ -239,7 +239,7 @@ pub(crate) fn lifetime(record: &[u8]) -> Option<Lifetime> {
 }
 
 /// Checks whether the bytes are a valid header that lacks its values.
-pub(crate) fn needs_full_records(record: &[u8]) -> bool {
+pub(crate) fn is_header_only(record: &[u8]) -> bool {
     read_lifetime(record).is_some_and(|(lifetime, header_end)| lifetime.value_bytes > 0 && header_end == record.len())
 }
 
@@ -286,7 +286,7 @@ fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
 pub fn check(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Result<(), RecordError> {
     let format = *record.first().ok_or(RecordError::Corrupt)?;
     let stored = read_u64(record, 1).ok_or(RecordError::Corrupt)?;
-    if stored != checksum(hash, namespaced_key, format, &record[PREFIX..]) {
+    if stored != checksum(hash, namespaced_key, format, &record[PREFIX_LEN..]) {
         return Err(RecordError::Corrupt);
     }
     if matches!(format, FORMAT | FORMAT_STRIPPED) { Ok(()) } else { Err(RecordError::UnknownFormat(format)) }
@@ -300,7 +300,7 @@ fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) 
 
 /// Returns a record's digest, which is equal for equal states, or `None` if the record is truncated.
 pub fn digest(record: &[u8]) -> Option<u64> {
-    read_u64(record, if is_stripped(record) { PREFIX } else { 1 })
+    read_u64(record, if is_stripped(record) { PREFIX_LEN } else { 1 })
 }
 
 fn read_u64(record: &[u8], offset: usize) -> Option<u64> {
@@ -429,8 +429,8 @@ mod tests {
     fn newer_format_is_reported() {
         let mut record = encode(&hash(), b"a", &siblings(&[Some(vec![1])])).to_vec();
         record[0] = 9;
-        let valid = checksum(&hash(), b"a", 9, &record[PREFIX..]);
-        record[1..PREFIX].copy_from_slice(&valid.to_le_bytes());
+        let valid = checksum(&hash(), b"a", 9, &record[PREFIX_LEN..]);
+        record[1..PREFIX_LEN].copy_from_slice(&valid.to_le_bytes());
         assert_eq!(decode(&hash(), b"a", &record.into()), Err(RecordError::UnknownFormat(9)));
     }
 

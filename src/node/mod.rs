@@ -352,7 +352,7 @@ impl Node {
     /// Waits until an older process is found to be running under this node's name, in which case this process should
     /// exit. Normally never completes.
     pub async fn yielded(&self) {
-        self.core.gossip.yielded.cancelled().await;
+        self.core.gossip.lost_name_conflict.cancelled().await;
     }
 
     /// Shuts down gracefully: notifies the other members, stops accepting requests, completes those in flight, finishes
@@ -367,7 +367,7 @@ impl Node {
             .await;
 
         let gossip = &self.core.gossip;
-        if !gossip.yielded.is_cancelled() {
+        if !gossip.lost_name_conflict.is_cancelled() {
             // Once members know that this node is leaving, they stop sending it requests. That is worth half of the
             // budget.
             gossip.leave(budget.remaining() / 2).await;

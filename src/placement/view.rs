@@ -78,11 +78,11 @@ impl ClusterView {
     /// # Errors
     /// As [`ClusterView::new`].
     pub fn becoming(&self, info: ClusterInfo) -> Result<Self, ViewError> {
-        let known: Vec<&Ring> = self.rings.values().chain(self.other.values()).collect();
-        Self::build(info, &known)
+        let reusable: Vec<&Ring> = self.rings.values().chain(self.other.values()).collect();
+        Self::build(info, &reusable)
     }
 
-    fn build(info: ClusterInfo, known: &[&Ring]) -> Result<Self, ViewError> {
+    fn build(info: ClusterInfo, reusable: &[&Ring]) -> Result<Self, ViewError> {
         if info.members.len() > limits::MEMBERS_MAX {
             return Err(ViewError::TooManyMembers(info.members.len()));
         }
@@ -103,9 +103,9 @@ impl ClusterView {
         }
 
         let partitions = info.layout.partitions();
-        let fewest = info.layout.current.partitions.min(info.layout.last_placement().partitions);
-        if fewest < info.partitions {
-            return Err(ViewError::Partitions { now: fewest.count(), founded: info.partitions.count() });
+        let min_partitions = info.layout.current.partitions.min(info.layout.last_placement().partitions);
+        if min_partitions < info.partitions {
+            return Err(ViewError::Partitions { now: min_partitions.count(), founded: info.partitions.count() });
         }
 
         let hash = ClusterHash::new(&info.cluster);
@@ -119,15 +119,15 @@ impl ClusterView {
         }
 
         let all_copies: BTreeSet<Copies> = copies.values().copied().collect();
-        let rings = |placement: &Placement, number: fn(&Layout, Copies) -> u8| -> Result<_, RingError> {
-            let counts: BTreeSet<u8> = all_copies.iter().map(|copies| number(&info.layout, *copies)).collect();
+        let rings = |placement: &Placement, factor_of: fn(&Layout, Copies) -> u8| -> Result<_, RingError> {
+            let counts: BTreeSet<u8> = all_copies.iter().map(|copies| factor_of(&info.layout, *copies)).collect();
             let partition_counts = PartitionCounts { founded: info.partitions, placed: placement.partitions };
             let members: Vec<RingMember> = placement.roles.iter().map(ring_member).collect();
             let ring = |n: u8| {
                 let same = |ring: &&&Ring| {
                     ring.partitions() == partitions && ring.was_built_from(&hash, partition_counts, n, &members)
                 };
-                let ring = match known.iter().find(same) {
+                let ring = match reusable.iter().find(same) {
                     Some(ring) => Ring::clone(ring),
                     None => Ring::new(hash, partition_counts, n, members.iter().cloned())?.cut_into(partitions),
                 };
@@ -251,9 +251,9 @@ impl ClusterView {
         &self,
         rings: &'a BTreeMap<u8, Ring>,
         copies: Copies,
-        number: fn(&Layout, Copies) -> u8,
+        factor_of: fn(&Layout, Copies) -> u8,
     ) -> Option<&'a Ring> {
-        if self.all_copies.contains(&copies) { rings.get(&number(self.layout(), copies)) } else { None }
+        if self.all_copies.contains(&copies) { rings.get(&factor_of(self.layout(), copies)) } else { None }
     }
 
     /// Returns the ring of the current placement. It differs from [`ClusterView::ring`] once an ownership change has
@@ -378,15 +378,10 @@ mod tests {
 
     #[test]
     fn writes_use_both_rings_during_a_change() {
-        let settled = changing(None);
-        let now = settled.ring(Copies::settled(3)).unwrap().clone();
-        assert_eq!(
-            (settled.other_ring(Copies::settled(3)), settled.ring_before(Copies::settled(3))),
-            (None, Some(&now))
-        );
-        assert!(
-            now.partitions().iter().all(|partition| settled.other_owners(Copies::settled(3), partition).is_empty())
-        );
+        let stable = changing(None);
+        let now = stable.ring(Copies::settled(3)).unwrap().clone();
+        assert_eq!((stable.other_ring(Copies::settled(3)), stable.ring_before(Copies::settled(3))), (None, Some(&now)));
+        assert!(now.partitions().iter().all(|partition| stable.other_owners(Copies::settled(3), partition).is_empty()));
         for stage in [Stage::Spreading, Stage::Copying] {
             let view = changing(Some(stage));
             assert_eq!(
@@ -468,7 +463,7 @@ mod tests {
 
     /// Builds a view of `nodes` nodes whose namespace is changing its replication factor from `now` to `next`.
     fn copying(nodes: usize, now: u8, next: u8, stage: Option<Stage>) -> ClusterView {
-        let names: Vec<String> = (0..nodes).map(|number| format!("n{number}")).collect();
+        let names: Vec<String> = (0..nodes).map(|factor_of| format!("n{factor_of}")).collect();
         let mut info = info(&names.iter().map(String::as_str).collect::<Vec<_>>(), "n0");
         info.layout.current.copies.insert(Namespace::default(), now);
         let mut placement = info.layout.current.clone();
@@ -528,9 +523,9 @@ mod tests {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {
             let now = pair / 5 + 1;
             let next = pair % 5 + 1;
-            let settled = |n| copying(nodes, n, n, None);
+            let stable = |n| copying(nodes, n, n, None);
             let at = |stage| copying(nodes, now, next, Some(stage));
-            let stages = [settled(now), at(Stage::Spreading), at(Stage::Copying), at(Stage::Reading), settled(next)];
+            let stages = [stable(now), at(Stage::Spreading), at(Stage::Copying), at(Stage::Reading), stable(next)];
             let pairs = stages.windows(2).flat_map(|pair| [(&pair[0], &pair[1]), (&pair[1], &pair[0])]);
             for (writer, reader) in pairs {
                 for partition in writer.info().partitions.iter() {

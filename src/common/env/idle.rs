@@ -55,7 +55,7 @@ impl PollState {
         }
     }
 
-    /// Returns whether the process is idle, with no activity since `moment`.
+    /// Returns whether the process is idle, with no activity since `instant`.
     pub(super) fn is_idle_since(&self, instant: Instant) -> bool {
         self.is_idle.load(Ordering::SeqCst) && self.last_activity().is_some_and(|at| at < instant)
     }
@@ -72,40 +72,41 @@ impl PollState {
 /// Grants turns to pollers. It should be driven by the one task that wakes up frequently anyway.
 #[derive(Debug)]
 pub struct PollScheduler {
-    idle: Arc<PollState>,
+    state: Arc<PollState>,
     interval: Duration,
-    turn: Duration,
-    last: Instant,
+    /// The minimum time between two turns.
+    spacing: Duration,
+    last_turn: Instant,
 }
 
 impl PollScheduler {
-    pub(super) fn new(idle: Arc<PollState>, interval: Duration, turn: Duration) -> Self {
+    pub(super) fn new(state: Arc<PollState>, interval: Duration, spacing: Duration) -> Self {
         let now = Instant::now();
-        *idle.last_activity() = Some(now);
-        Self { idle, interval, turn, last: now }
+        *state.last_activity() = Some(now);
+        Self { state, interval, spacing, last_turn: now }
     }
 
     /// Returns the current polling interval of each poller, which is longer while the process is idle.
     pub fn interval(&self) -> Duration {
-        self.interval * self.idle.slowdown()
+        self.interval * self.state.slowdown()
     }
 
     /// Reports that the process is awake, and grants one turn if one is due.
     pub fn on_wakeup(&mut self, now: Instant) {
-        // Set the idle flag before checking for activity. A concurrent `record_activity` is then either seen below or clears the
-        // idle flag itself.
-        let is_idle = self.idle.last_activity().is_some_and(|at| now >= at + IDLE_AFTER);
-        self.idle.is_idle.store(is_idle, Ordering::SeqCst);
-        if self.idle.has_activity.swap(false, Ordering::SeqCst) {
-            self.idle.is_idle.store(false, Ordering::SeqCst);
-            *self.idle.last_activity() = Some(now);
+        // Set the idle flag before checking for activity. A concurrent `record_activity` is then either seen below or
+        // clears the idle flag itself.
+        let is_idle = self.state.last_activity().is_some_and(|at| now >= at + IDLE_AFTER);
+        self.state.is_idle.store(is_idle, Ordering::SeqCst);
+        if self.state.has_activity.swap(false, Ordering::SeqCst) {
+            self.state.is_idle.store(false, Ordering::SeqCst);
+            *self.state.last_activity() = Some(now);
         }
 
-        let due = self.last + self.turn * self.idle.slowdown();
+        let due = self.last_turn + self.spacing * self.state.slowdown();
         if now >= due {
             // Catch up on missed turns, one per wakeup, with a backlog of at most one `interval`.
-            self.last = due.max(now.checked_sub(self.interval).unwrap_or(now));
-            self.idle.give_turn();
+            self.last_turn = due.max(now.checked_sub(self.interval).unwrap_or(now));
+            self.state.give_turn();
         }
     }
 }
@@ -117,23 +118,23 @@ mod tests {
     use super::*;
     use crate::common::env::Env;
 
-    const PAUSE: Duration = Duration::from_secs(1);
+    const INTERVAL: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
     async fn polling_slows_when_idle_and_resumes_on_activity() {
         let env = Env::real();
-        let mut turns = env.poll_scheduler(PAUSE, PAUSE / 5);
+        let mut scheduler = env.poll_scheduler(INTERVAL, INTERVAL / 5);
         tokio::time::sleep(IDLE_AFTER).await;
-        turns.on_wakeup(Instant::now());
-        assert_eq!(turns.interval(), PAUSE * IDLE_SLOWDOWN);
-        env.idle_tick(PAUSE).await;
+        scheduler.on_wakeup(Instant::now());
+        assert_eq!(scheduler.interval(), INTERVAL * IDLE_SLOWDOWN);
+        env.idle_tick(INTERVAL).await;
 
-        let mut polls = [(); 2].map(|()| Box::pin(env.idle_tick(PAUSE)));
+        let mut polls = [(); 2].map(|()| Box::pin(env.idle_tick(INTERVAL)));
         for _ in 0..2 {
             for poller in &mut polls {
                 assert!(poll!(poller).is_pending());
             }
-            tokio::time::sleep(4 * PAUSE).await;
+            tokio::time::sleep(4 * INTERVAL).await;
         }
 
         let idle_since = Instant::now();
@@ -142,11 +143,11 @@ mod tests {
         for poller in &mut polls {
             assert!(poll!(poller).is_ready());
         }
-        turns.on_wakeup(Instant::now());
-        assert_eq!(turns.interval(), PAUSE);
+        scheduler.on_wakeup(Instant::now());
+        assert_eq!(scheduler.interval(), INTERVAL);
 
         tokio::time::sleep(IDLE_AFTER).await;
-        turns.on_wakeup(Instant::now());
+        scheduler.on_wakeup(Instant::now());
         assert!(env.is_idle_since(Instant::now()) && !env.is_idle_since(idle_since));
     }
 }

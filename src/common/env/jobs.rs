@@ -52,8 +52,8 @@ struct State {
 
 impl State {
     fn busy_time(&self) -> Duration {
-        let now = self.since.filter(|_| self.parts > 0).map_or(Duration::ZERO, |since| since.elapsed());
-        self.busy_time + now
+        let current = self.since.filter(|_| self.parts > 0).map_or(Duration::ZERO, |since| since.elapsed());
+        self.busy_time + current
     }
 }
 
@@ -81,7 +81,7 @@ struct BusyGuard {
 
 impl BusyGuard {
     /// Adjusts the count of the current task's job. Returns `None` if the task is not a job.
-    fn count(delta: i32) -> Option<Self> {
+    fn new(delta: i32) -> Option<Self> {
         let job = CURRENT.try_with(Arc::clone).ok()?;
         job.add(delta);
         Some(Self { job, delta })
@@ -104,7 +104,7 @@ impl Job {
 }
 
 async fn counted<T>(delta: i32, work: impl Future<Output = T>) -> T {
-    let _guard = BusyGuard::count(delta);
+    let _guard = BusyGuard::new(delta);
     work.await
 }
 
@@ -113,17 +113,17 @@ pub async fn wait_idle<T>(wait: impl Future<Output = T>) -> T {
     counted(-1, wait).await
 }
 
-/// Sleeps for `length`, counting the time as idle.
-pub async fn pause(length: Duration) {
-    wait_idle(sleep(length)).await;
+/// Sleeps for `duration`, counting the time as idle.
+pub async fn pause(duration: Duration) {
+    wait_idle(sleep(duration)).await;
 }
 
-/// Runs up to `most` parts of a job concurrently. The job counts as idle when all running parts are idle.
+/// Runs up to `limit` parts of a job concurrently. The job counts as idle when all running parts are idle.
 pub fn run_concurrently<F: Future>(parts: impl IntoIterator<Item = F>, limit: usize) -> impl Stream<Item = F::Output> {
     // The caller only waits for the parts, so it counts as idle until the stream is dropped.
-    let waits = BusyGuard::count(-1);
+    let idle_guard = BusyGuard::new(-1);
     stream::iter(StartParts(parts.into_iter())).buffer_unordered(limit).inspect(move |_| {
-        let _ = &waits;
+        let _ = &idle_guard;
     })
 }
 
@@ -150,7 +150,7 @@ impl<F: Future, I: Iterator<Item = F>> Iterator for StartParts<I> {
 
     fn next(&mut self) -> Option<Part<F>> {
         let work = Box::pin(self.0.next()?);
-        Some(Part { work, _busy: BusyGuard::count(1) })
+        Some(Part { work, _busy: BusyGuard::new(1) })
     }
 }
 

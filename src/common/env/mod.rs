@@ -36,8 +36,8 @@ use crate::common::env::jobs::Jobs;
 const TIMER_SLOT: Duration = Duration::from_millis(64);
 
 /// Converts a duration to whole milliseconds, saturating on overflow.
-pub(crate) fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A boxed task.
@@ -72,6 +72,7 @@ pub trait World: Send + Sync + 'static {
     }
 }
 
+/// The production environment, which uses the default methods of [`World`].
 #[derive(Debug, Default, Clone, Copy)]
 pub struct RealWorld;
 
@@ -167,19 +168,19 @@ impl Env {
         result.await.ok()
     }
 
-    /// Waits for the caller's turn to poll a condition that raises no event, about once per `pause`.
+    /// Waits for the caller's turn to poll a condition that raises no event, about once per `interval`.
     ///
     /// Turns are granted one at a time in FIFO order, when the process is awake anyway. Polling therefore causes no
-    /// extra wakeups in an idle process and needs no second thread. If no turn is granted for much longer than `pause`,
-    /// the wait times out.
+    /// extra wakeups in an idle process and needs no second thread. If no turn is granted for much longer than
+    /// `interval`, the wait times out.
     pub async fn idle_tick(&self, interval: Duration) {
         wait_idle(self.idle.wait(self.next_tick(interval), interval)).await;
     }
 
-    /// Creates the scheduler that grants turns to `idle_tick` callers. Each caller polls about once per `pause`, and
-    /// turns are granted at a rate of at most one per `turn`.
-    pub fn poll_scheduler(&self, interval: Duration, turn: Duration) -> PollScheduler {
-        PollScheduler::new(self.idle.clone(), interval, turn)
+    /// Creates the scheduler that grants turns to `idle_tick` callers. Each caller polls about once per `interval`, and
+    /// turns are granted at a rate of at most one per `spacing`.
+    pub fn poll_scheduler(&self, interval: Duration, spacing: Duration) -> PollScheduler {
+        PollScheduler::new(self.idle.clone(), interval, spacing)
     }
 
     /// Records activity, which may have changed the polled conditions. An idle process resumes polling at the normal
@@ -188,12 +189,12 @@ impl Env {
         self.idle.record_activity();
     }
 
-    /// Returns whether the process is idle (has had no activity for a while), with no activity since `moment`.
+    /// Returns whether the process is idle (has had no activity for a while), with no activity since `instant`.
     pub fn is_idle_since(&self, instant: Instant) -> bool {
         self.idle.is_idle_since(instant)
     }
 
-    /// Waits for the next multiple of `pause` since the time origin, which is at most `pause` away. This aligns
+    /// Waits for the next multiple of `interval` since the time origin, which is at most `interval` away. This aligns
     /// periodic tasks, so that an idle process wakes once for all of them.
     pub async fn tick(&self, interval: Duration) {
         wait_idle(sleep_until(self.next_tick(interval))).await;
@@ -213,12 +214,12 @@ impl Env {
         if is_distant { self.tick_after(due, TIMER_SLOT) } else { due }
     }
 
-    /// Returns the first multiple of `pause` since the time origin that is later than `moment`.
+    /// Returns the first multiple of `interval` since the time origin that is later than `instant`.
     fn tick_after(&self, instant: Instant, interval: Duration) -> Instant {
         let origin = self.origin();
-        let pause_ms = interval.as_millis().max(1);
-        let ticks = instant.saturating_duration_since(origin).as_millis() / pause_ms + 1;
-        origin + Duration::from_millis(u64::try_from(ticks * pause_ms).unwrap_or(u64::MAX))
+        let interval_ms = interval.as_millis().max(1);
+        let ticks = instant.saturating_duration_since(origin).as_millis() / interval_ms + 1;
+        origin + Duration::from_millis(u64::try_from(ticks * interval_ms).unwrap_or(u64::MAX))
     }
 
     /// Returns the time origin, which the first call sets. Call this just before creating the runtime, so that the
@@ -262,7 +263,7 @@ impl Env {
         self.tasks.close();
     }
 
-    /// Stops the scope and waits for its tasks. Aborts the tasks that are still running after `patience`, and returns
+    /// Stops the scope and waits for its tasks. Aborts the tasks that are still running after `grace`, and returns
     /// their number.
     pub async fn shutdown(&self, grace: Duration) -> usize {
         self.stop();

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One token, in the thousandths in which earnings are counted.
+/// One token. Tokens are counted in thousandths.
 const TOKEN: u64 = 1_000;
 
 /// The refill rates and capacity of a budget.
@@ -23,20 +23,20 @@ pub(crate) struct BudgetConfig {
 /// A lock-free token bucket. Concurrent use may lose earnings, but never creates extra tokens.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    rule: BudgetConfig,
+    config: BudgetConfig,
     thousandths: AtomicU64,
     /// Time in milliseconds up to which the time-based refill has been credited.
-    paid_until_ms: AtomicU64,
+    refilled_until_ms: AtomicU64,
 }
 
 impl Budget {
-    pub(crate) fn new(rule: BudgetConfig) -> Self {
-        Self { rule, thousandths: AtomicU64::new(rule.burst * TOKEN), paid_until_ms: AtomicU64::new(0) }
+    pub(crate) fn new(config: BudgetConfig) -> Self {
+        Self { config, thousandths: AtomicU64::new(config.burst * TOKEN), refilled_until_ms: AtomicU64::new(0) }
     }
 
     /// Credits the start of one operation.
     pub(crate) fn earn(&self) {
-        self.add(self.rule.per_operation);
+        self.add(self.config.per_operation);
     }
 
     /// Refunds a token because the extra request that it paid for was useful.
@@ -46,15 +46,15 @@ impl Budget {
 
     /// Takes `tokens` tokens, or returns `false` if there are too few. `now_ms` is in milliseconds since any fixed
     /// origin.
-    pub(crate) fn take(&self, tokens: u64, now_ms: u64) -> bool {
-        let paid_until = self.paid_until_ms.fetch_max(now_ms, Ordering::Relaxed);
-        self.add(now_ms.saturating_sub(paid_until).saturating_mul(self.rule.per_second) / 1_000);
+    pub(crate) fn try_spend(&self, tokens: u64, now_ms: u64) -> bool {
+        let refilled_until = self.refilled_until_ms.fetch_max(now_ms, Ordering::Relaxed);
+        self.add(now_ms.saturating_sub(refilled_until).saturating_mul(self.config.per_second) / 1_000);
         let cost = tokens * TOKEN;
         self.thousandths.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(cost)).is_ok()
     }
 
     fn add(&self, thousandths: u64) {
-        let max = self.rule.burst * TOKEN;
+        let max = self.config.burst * TOKEN;
         // The bucket is usually full, so the common case costs a single load.
         if thousandths == 0 || self.thousandths.load(Ordering::Relaxed) >= max {
             return;
@@ -71,44 +71,44 @@ mod tests {
 
     use super::*;
 
-    const RULE: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 1_000, burst: 10 };
+    const CONFIG: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 1_000, burst: 10 };
 
     #[test]
     fn every_tenth_operation_earns_a_token() {
-        let budget = Budget::new(RULE);
-        assert_eq!((0..20).filter(|_| budget.take(1, 0)).count(), 10);
+        let budget = Budget::new(CONFIG);
+        assert_eq!((0..20).filter(|_| budget.try_spend(1, 0)).count(), 10);
         for _ in 0..9 {
             budget.earn();
         }
-        assert!(!budget.take(1, 0));
+        assert!(!budget.try_spend(1, 0));
         budget.earn();
-        assert!(budget.take(1, 0) && !budget.take(1, 0));
+        assert!(budget.try_spend(1, 0) && !budget.try_spend(1, 0));
     }
 
     #[test]
     fn elapsed_time_earns_tokens() {
-        let budget = Budget::new(RULE);
-        assert!(budget.take(10, 0) && !budget.take(1, 999));
-        assert!(budget.take(1, 1_100) && !budget.take(1, 1_100));
+        let budget = Budget::new(CONFIG);
+        assert!(budget.try_spend(10, 0) && !budget.try_spend(1, 999));
+        assert!(budget.try_spend(1, 1_100) && !budget.try_spend(1, 1_100));
     }
 
     proptest! {
         #[test]
         fn spending_never_exceeds_earnings(steps in prop::collection::vec((any::<bool>(), 1_u64..4, 0_u64..50), 0..300)) {
-            let budget = Budget::new(RULE);
+            let budget = Budget::new(CONFIG);
             let mut now = 0;
-            let mut earned = RULE.burst * TOKEN;
+            let mut earned = CONFIG.burst * TOKEN;
             let mut spent = 0;
             for (earns, tokens, wait) in steps {
                 now += wait;
                 if earns {
                     budget.earn();
-                    earned += RULE.per_operation;
-                } else if budget.take(tokens, now) {
+                    earned += CONFIG.per_operation;
+                } else if budget.try_spend(tokens, now) {
                     spent += tokens * TOKEN;
                 }
             }
-            prop_assert!(spent <= earned + now * RULE.per_second / 1_000);
+            prop_assert!(spent <= earned + now * CONFIG.per_second / 1_000);
         }
     }
 }

@@ -43,12 +43,12 @@ impl Gauge {
         GaugeGuard(self, 1)
     }
 
-    /// Adds `much` until the returned guard is dropped. Returns `None` if the total would exceed `most`.
+    /// Adds `amount` until the returned guard is dropped. Returns `None` if the total would exceed `max`.
     pub fn hold_within(&self, max: usize, amount: usize) -> Option<GaugeGuard<'_>> {
         let before = self.0.fetch_add(amount, Ordering::Relaxed);
-        let count = GaugeGuard(self, amount);
-        // If the limit is exceeded, dropping `held` undoes the addition.
-        (before.saturating_add(amount) <= max).then_some(count)
+        let guard = GaugeGuard(self, amount);
+        // If the limit is exceeded, dropping the guard undoes the addition.
+        (before.saturating_add(amount) <= max).then_some(guard)
     }
 
     /// Subtracts an amount that was previously [kept](GaugeGuard::keep).

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::meter::buckets::{BOUNDED, bound_us};
+use crate::common::meter::buckets::{BOUNDED_BUCKETS, bound_us};
 
 /// A snapshot of the bucket counts of a [`crate::common::meter::Histogram`]. Trailing empty buckets are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,27 +49,27 @@ impl Distribution {
         if self.buckets.len() < other.buckets.len() {
             self.buckets.resize(other.buckets.len(), 0);
         }
-        for (own, more) in self.buckets.iter_mut().zip(&other.buckets) {
-            *own = own.saturating_add(*more);
+        for (count, added) in self.buckets.iter_mut().zip(&other.buckets) {
+            *count = count.saturating_add(*added);
         }
         self.sum_ns = self.sum_ns.saturating_add(other.sum_ns);
     }
 
-    /// Returns the quantile `share / 1000`, interpolated within its bucket, or `None` if there are no samples. A
+    /// Returns the quantile `thousandths / 1000`, interpolated within its bucket, or `None` if there are no samples. A
     /// quantile in the overflow bucket is reported as the highest bucket bound.
-    pub fn per_mille(&self, share: u64) -> Option<Duration> {
+    pub fn per_mille(&self, thousandths: u64) -> Option<Duration> {
         let count = self.count();
-        let rank = u128::from(count) * u128::from(share.min(1_000));
+        let rank = u128::from(count) * u128::from(thousandths.min(1_000));
         let rank = u64::try_from(rank.div_ceil(1_000)).unwrap_or(count).max(1);
         let mut before = 0_u64;
-        for (index, held) in self.buckets.iter().enumerate() {
-            if before.saturating_add(*held) >= rank {
+        for (index, bucket_count) in self.buckets.iter().enumerate() {
+            if before.saturating_add(*bucket_count) >= rank {
                 let lower = index.checked_sub(1).and_then(bound_us).unwrap_or(0);
                 let upper = bound_us(index).unwrap_or(lower);
-                let part = u128::from(upper - lower) * u128::from(rank - before) / u128::from((*held).max(1));
+                let part = u128::from(upper - lower) * u128::from(rank - before) / u128::from((*bucket_count).max(1));
                 return Some(Duration::from_micros(lower + u64::try_from(part).unwrap_or(0)));
             }
-            before = before.saturating_add(*held);
+            before = before.saturating_add(*bucket_count);
         }
         None
     }
@@ -90,7 +90,7 @@ impl Distribution {
     /// Returns each bucket bound in ascending order, with the number of samples that do not exceed it.
     pub fn cumulative(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut total = 0_u64;
-        (0..BOUNDED).filter_map(move |index| {
+        (0..BOUNDED_BUCKETS).filter_map(move |index| {
             total = total.saturating_add(self.buckets.get(index).copied().unwrap_or(0));
             Some((Duration::from_micros(bound_us(index)?), total))
         })
@@ -111,10 +111,10 @@ mod tests {
     #[test]
     fn quantiles_are_interpolated() {
         let samples: Vec<u64> = (1..=1_000).collect();
-        let read = distribution_of(&samples);
-        for (share, exact) in [(500, 500), (990, 990), (1_000, 1_000)] {
-            let estimate = u64::try_from(read.per_mille(share).unwrap().as_micros()).unwrap();
-            assert!(estimate.abs_diff(exact) < exact / 16, "{share}: {estimate} for {exact}");
+        let distribution = distribution_of(&samples);
+        for (thousandths, exact) in [(500, 500), (990, 990), (1_000, 1_000)] {
+            let estimate = u64::try_from(distribution.per_mille(thousandths).unwrap().as_micros()).unwrap();
+            assert!(estimate.abs_diff(exact) < exact / 16, "{thousandths}: {estimate} for {exact}");
         }
         assert_eq!(distribution_of(&[]).per_mille(500), None);
         assert_eq!(distribution_of(&[60_000_000]).per_mille(500), Some(Duration::from_micros(8_388_608)));
@@ -123,9 +123,9 @@ mod tests {
     #[test]
     fn tail_counts_are_interpolated() {
         let samples: Vec<u64> = (1..=1_000).collect();
-        let read = distribution_of(&samples);
+        let distribution = distribution_of(&samples);
         for us in [0, 100, 500, 990, 2_000] {
-            let estimate = read.longer_than(Duration::from_micros(us));
+            let estimate = distribution.longer_than(Duration::from_micros(us));
             let exact = 1_000_u64.saturating_sub(us);
             assert!(estimate.abs_diff(exact) < 30, "{us}: {estimate} for {exact}");
         }
@@ -148,6 +148,6 @@ mod tests {
         let extreme = Distribution { buckets: vec![u64::MAX; 100], sum_ns: u64::MAX };
         assert_eq!(extreme.count(), u64::MAX);
         assert!(extreme.per_mille(999).is_some());
-        assert_eq!(extreme.cumulative().count(), BOUNDED);
+        assert_eq!(extreme.cumulative().count(), BOUNDED_BUCKETS);
     }
 }

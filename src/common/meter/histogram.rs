@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::common::meter::Distribution;
-use crate::common::meter::buckets::{BOUNDED, bucket};
+use crate::common::meter::buckets::{BOUNDED_BUCKETS, bucket};
 
 /// Counts of durations by bucket, and their sum.
 #[derive(Debug)]
 pub struct Histogram {
-    buckets: [AtomicU64; BOUNDED + 1],
+    buckets: [AtomicU64; BOUNDED_BUCKETS + 1],
     sum_ns: AtomicU64,
 }
 
@@ -51,6 +51,6 @@ mod tests {
         let micros = Duration::from_micros;
         let cumulative: Vec<(Duration, u64)> = read.cumulative().collect();
         assert_eq!(cumulative[..3], [(micros(32), 1), (micros(48), 3), (micros(64), 3)]);
-        assert_eq!((cumulative.len(), cumulative.last()), (BOUNDED, Some(&(micros(8_388_608), 3))));
+        assert_eq!((cumulative.len(), cumulative.last()), (BOUNDED_BUCKETS, Some(&(micros(8_388_608), 3))));
     }
 }

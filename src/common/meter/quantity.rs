@@ -7,8 +7,8 @@ pub fn bytes(count: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let unit = usize::try_from(count.max(1).ilog2() / 10).unwrap_or(0);
     match unit.checked_sub(1).and_then(|unit| Some((unit, units.get(unit)?))) {
-        Some((place, name)) => {
-            let tenths = (u128::from(count) * 10) >> (10 * (place + 1));
+        Some((index, name)) => {
+            let tenths = (u128::from(count) * 10) >> (10 * (index + 1));
             format!("{}.{} {name}", tenths / 10, tenths % 10)
         }
         None => format!("{count} B"),
@@ -25,10 +25,10 @@ pub fn span(span: Duration) -> String {
     let seconds = span.as_secs();
     let units = [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)];
     let first = units.iter().position(|(_, size)| seconds >= *size).unwrap_or(units.len() - 1);
-    let mut left = seconds;
+    let mut remaining = seconds;
     let parts = units[first..].iter().take(2).map(|(name, size)| {
-        let count = left / size;
-        left %= size;
+        let count = remaining / size;
+        remaining %= size;
         format!("{count}{name}")
     });
     parts.collect::<Vec<_>>().join(" ")

@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Base-2 logarithm of the number of buckets per octave.
-const STEP: u32 = 2;
+const SUB_BUCKET_BITS: u32 = 2;
 /// Number of octaves above the first. They cover at least 134 s, which is longer than any operation without its own
 /// deadline takes.
 const OCTAVES: usize = 26;
-const BUCKETS: usize = (OCTAVES + 1) << STEP;
+const BUCKETS: usize = (OCTAVES + 1) << SUB_BUCKET_BITS;
 /// Number of samples between recomputations of the percentile.
-const REFRESH: u32 = 64;
+const SAMPLES_PER_REFRESH: u32 = 64;
 /// Number of recomputations after which all counts are halved, so that old samples decay.
-const HALVE: u32 = 32;
+const REFRESHES_PER_DECAY: u32 = 32;
 /// Multiple of the percentile after which a response counts as late.
-const FACTOR: f64 = 1.5;
+const HEDGE_FACTOR: f64 = 1.5;
 
 /// Converts a duration to whole microseconds, saturating on overflow.
 pub(crate) fn micros(duration: Duration) -> u64 {
@@ -25,35 +25,35 @@ pub(crate) fn micros(duration: Duration) -> u64 {
 }
 
 fn bucket(us: u64) -> usize {
-    let small = 1 << STEP;
-    if us < small {
+    let sub_buckets = 1 << SUB_BUCKET_BITS;
+    if us < sub_buckets {
         return usize::try_from(us).unwrap_or(0);
     }
-    let octave = us.ilog2() - STEP;
-    let within = usize::try_from((us >> octave) - small).unwrap_or(0);
-    let index = ((usize::try_from(octave).unwrap_or(OCTAVES) + 1) << STEP) + within;
+    let octave = us.ilog2() - SUB_BUCKET_BITS;
+    let within = usize::try_from((us >> octave) - sub_buckets).unwrap_or(0);
+    let index = ((usize::try_from(octave).unwrap_or(OCTAVES) + 1) << SUB_BUCKET_BITS) + within;
     index.min(BUCKETS - 1)
 }
 
 /// Returns a bucket's exclusive upper bound in microseconds.
 fn upper_bound(bucket: usize) -> u64 {
-    let small = 1_usize << STEP;
-    if bucket < small {
+    let sub_buckets = 1_usize << SUB_BUCKET_BITS;
+    if bucket < sub_buckets {
         return bucket as u64 + 1;
     }
-    let octave = bucket / small - 1;
-    let within = bucket % small;
-    ((small + within + 1) as u64) << octave
+    let octave = bucket / sub_buckets - 1;
+    let within = bucket % sub_buckets;
+    ((sub_buckets + within + 1) as u64) << octave
 }
 
 fn percentile(counts: &[u64], quantile: f64) -> Option<u64> {
     let total: u64 = counts.iter().sum();
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rank")]
     let rank = ((total as f64 * quantile.clamp(0.0, 1.0)).ceil() as u64).max(1);
-    let mut seen = 0;
+    let mut cumulative = 0;
     let index = counts.iter().position(|count| {
-        seen += count;
-        seen >= rank
+        cumulative += count;
+        cumulative >= rank
     })?;
     Some(upper_bound(index))
 }
@@ -77,8 +77,8 @@ impl RecentLatency {
     pub(crate) fn record(&self, latency: Duration) {
         self.counts[bucket(micros(latency))].fetch_add(1, Ordering::Relaxed);
         let samples = self.samples.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        if samples.is_multiple_of(REFRESH) {
-            self.refresh(samples.is_multiple_of(REFRESH * HALVE));
+        if samples.is_multiple_of(SAMPLES_PER_REFRESH) {
+            self.refresh(samples.is_multiple_of(SAMPLES_PER_REFRESH * REFRESHES_PER_DECAY));
         }
     }
 
@@ -95,9 +95,9 @@ impl RecentLatency {
     }
 
     /// Returns how long to wait before a response counts as late. Until there are enough samples, this is half of
-    /// `longest`.
+    /// `max`.
     pub(crate) fn hedge_delay(&self, max: Duration) -> Duration {
-        self.percentile().map_or(max / 2, |usual| usual.mul_f64(FACTOR))
+        self.percentile().map_or(max / 2, |latency| latency.mul_f64(HEDGE_FACTOR))
     }
 
     /// Returns the percentile, or `None` until there are enough samples.

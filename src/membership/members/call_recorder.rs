@@ -21,7 +21,7 @@ pub(crate) struct CallRecorder {
 #[derive(Debug)]
 pub(crate) struct RecordedCall {
     pub(crate) node: NodeId,
-    pub(crate) verb: &'static str,
+    pub(crate) label: &'static str,
     pub(crate) started: Instant,
     /// The time at which the call completed, and the error if it failed.
     pub(crate) completed: Option<(Instant, Option<String>)>,
@@ -50,13 +50,13 @@ impl CallRecorder {
     }
 
     /// Records the start of a peer call. Returns the index of the entry, or `None` if the call is not recorded.
-    pub(crate) fn call_started(&self, trace: TraceId, node: NodeId, verb: &'static str) -> Option<usize> {
+    pub(crate) fn call_started(&self, trace: TraceId, node: NodeId, label: &'static str) -> Option<usize> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
         }
         let mut calls = self.calls();
         let calls = calls.get_mut(&trace).filter(|calls| calls.len() < limits::EXPLAINED_PEERS_MAX)?;
-        calls.push(RecordedCall { node, verb, started: Instant::now(), completed: None });
+        calls.push(RecordedCall { node, label, started: Instant::now(), completed: None });
         Some(calls.len() - 1)
     }
 
@@ -75,16 +75,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn records_only_explained_requests_up_to_the_limit() {
-        let explains = CallRecorder::default();
+        let recorder = CallRecorder::default();
         let trace = TraceId(7);
-        assert_eq!(explains.call_started(trace, NodeId(1), "fetch"), None);
-        explains.begin(trace);
-        assert_eq!(explains.call_started(TraceId(8), NodeId(1), "fetch"), None);
-        let index = explains.call_started(trace, NodeId(1), "fetch");
-        explains.call_completed(trace, index, || Some("late".to_owned()));
-        let more = (0..1_000).filter(|_| explains.call_started(trace, NodeId(1), "fetch").is_some()).count();
+        assert_eq!(recorder.call_started(trace, NodeId(1), "fetch"), None);
+        recorder.begin(trace);
+        assert_eq!(recorder.call_started(TraceId(8), NodeId(1), "fetch"), None);
+        let index = recorder.call_started(trace, NodeId(1), "fetch");
+        recorder.call_completed(trace, index, || Some("late".to_owned()));
+        let more = (0..1_000).filter(|_| recorder.call_started(trace, NodeId(1), "fetch").is_some()).count();
         assert_eq!(more, limits::EXPLAINED_PEERS_MAX - 1);
-        assert_eq!(explains.end(trace)[0].completed.as_ref().unwrap().1.as_deref(), Some("late"));
-        assert_eq!(explains.call_started(trace, NodeId(1), "fetch"), None);
+        assert_eq!(recorder.end(trace)[0].completed.as_ref().unwrap().1.as_deref(), Some("late"));
+        assert_eq!(recorder.call_started(trace, NodeId(1), "fetch"), None);
     }
 }

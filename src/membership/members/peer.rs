@@ -51,17 +51,18 @@ impl MemberHealth {
         matches!(self.liveness, Liveness::Alive | Liveness::Suspect)
     }
 
-    /// Returns whether the change from `self` to `now` is a failure: a reachable member was declared dead, or restarted
-    /// without leaving first.
-    pub(super) fn is_failure(self, now: Self) -> bool {
+    /// Returns whether the change from `self` to `next` is a failure: a reachable member was declared dead, or
+    /// restarted without leaving first.
+    pub(super) fn is_failure(self, next: Self) -> bool {
         self.is_reachable()
-            && (now.liveness == Liveness::Dead || (now.process_id != self.process_id && now.liveness != Liveness::Left))
+            && (next.liveness == Liveness::Dead
+                || (next.process_id != self.process_id && next.liveness != Liveness::Left))
     }
 }
 
 /// A snapshot of a member's state. The local node always appears connected and healthy here.
 pub(crate) struct PeerState {
-    pub(super) is_own: bool,
+    pub(super) is_local: bool,
     pub(super) peer: Option<Arc<Peer>>,
     pub(super) health: Option<MemberHealth>,
 }
@@ -70,7 +71,7 @@ impl PeerState {
     /// Returns whether the connection is up, however slow it is, and gossip does not consider the member dead or
     /// departed. A member that has never responded is not connected.
     pub(crate) fn is_connected(&self) -> bool {
-        self.is_own
+        self.is_local
             || self.peer.as_ref().is_some_and(|peer| peer.is_up()) && self.health.is_none_or(MemberHealth::is_reachable)
     }
 

@@ -99,7 +99,7 @@ struct PeerTable {
 
 /// The pool of connections to the other members.
 pub(crate) struct Peers {
-    own: NodeId,
+    local_node: NodeId,
     endpoint: Endpoint,
     settings: LinkSettings,
     env: Env,
@@ -112,9 +112,9 @@ pub(crate) struct Peers {
 
 impl Peers {
     /// Creates an empty pool. [`Peers::reconcile`] adds the connections.
-    pub(crate) fn new(endpoint: &Endpoint, settings: &LinkSettings, own: NodeId, env: &Env) -> Arc<Self> {
+    pub(crate) fn new(endpoint: &Endpoint, settings: &LinkSettings, local_node: NodeId, env: &Env) -> Arc<Self> {
         Arc::new(Self {
-            own,
+            local_node,
             endpoint: endpoint.clone(),
             settings: settings.clone(),
             env: env.clone(),
@@ -141,7 +141,7 @@ impl Peers {
         for (id, member) in view.members() {
             wanted.insert(*id, (member.name.clone(), member.quic.clone()));
         }
-        wanted.remove(&self.own);
+        wanted.remove(&self.local_node);
         table.peers.retain(|id, _| wanted.contains_key(id));
 
         for (id, (name, quic)) in wanted {
@@ -240,11 +240,11 @@ impl Peers {
 
     /// Returns a snapshot of a member's state.
     pub(crate) fn state(&self, node: NodeId) -> PeerState {
-        if node == self.own {
-            return PeerState { is_own: true, peer: None, health: None };
+        if node == self.local_node {
+            return PeerState { is_local: true, peer: None, health: None };
         }
         let table = self.table();
-        PeerState { is_own: false, peer: table.peers.get(&node).cloned(), health: table.health.get(&node).copied() }
+        PeerState { is_local: false, peer: table.peers.get(&node).cloned(), health: table.health.get(&node).copied() }
     }
 
     /// Returns whether the connection to a member has the given remote address.
@@ -316,7 +316,7 @@ impl Peers {
         }
     }
 
-    /// Like [`Self::fetch`] for one key, but the peer returns its record only if it confirms it.
+    /// Like [`Self::fetch`] for one key, but sends the [`Request::Confirm`] of a linearizable read.
     pub(crate) async fn confirm(
         &self,
         node: NodeId,

@@ -76,9 +76,9 @@ impl Views {
         let Some(info) = change(current.info()) else { return Ok(false) };
         let next = Arc::new(current.becoming(info)?);
 
-        let known = override_warnings(&current);
-        for text in override_warnings(&next).into_iter().filter(|text| !known.contains(text)) {
-            tracing::warn!("{text}");
+        let old_warnings = override_warnings(&current);
+        for warning in override_warnings(&next).into_iter().filter(|warning| !old_warnings.contains(warning)) {
+            tracing::warn!("{warning}");
         }
 
         self.peers.reconcile(&next);

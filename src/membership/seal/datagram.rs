@@ -17,10 +17,10 @@ use crate::membership::seal::window::ReplayWindow;
 use crate::model::types::{ClusterName, NodeId};
 
 const VERSION: u8 = 1;
-const HEADER: usize = 1 + 2 + 4 + 8 + 8 + 6;
-const TAG: usize = 16;
+const HEADER_LEN: usize = 1 + 2 + 4 + 8 + 8 + 6;
+const TAG_LEN: usize = 16;
 /// Number of bytes that sealing adds to a message.
-pub const OVERHEAD: usize = HEADER + TAG;
+pub const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 /// The largest counter that fits in the header.
 const COUNTER_MAX: u64 = (1 << 48) - 1;
 static ALGORITHM: &aead::Algorithm = &aead::CHACHA20_POLY1305;
@@ -41,11 +41,11 @@ impl ProcessId {
 
 /// A hash of the cluster name, which binds every datagram to its cluster.
 #[derive(Debug, Clone)]
-struct Binding {
+struct ClusterBinding {
     id: [u8; 32],
 }
 
-impl Binding {
+impl ClusterBinding {
     fn new(cluster: &ClusterName) -> Self {
         let mut hash = digest::Context::new(&digest::SHA256);
         hash.update(b"dynamomini gossip cluster 1");
@@ -69,7 +69,7 @@ impl Binding {
         LessSafeKey::new(UnboundKey::from(okm))
     }
 
-    fn associated(&self, header: &[u8]) -> Aad<Vec<u8>> {
+    fn associated_data(&self, header: &[u8]) -> Aad<Vec<u8>> {
         Aad::from([self.id.as_slice(), header].concat())
     }
 }
@@ -83,7 +83,7 @@ fn nonce(counter: u64) -> Nonce {
 /// Encrypts outgoing datagrams. Each process must have exactly one sealer, or nonces would be reused.
 #[derive(Debug)]
 pub struct Sealer {
-    binding: Binding,
+    binding: ClusterBinding,
     sender: NodeId,
     process_id: ProcessId,
     counter: u64,
@@ -96,7 +96,7 @@ impl Sealer {
     /// Creates a sealer for one process of one node.
     pub fn new(cluster: &ClusterName, sender: NodeId, process_id: ProcessId) -> Self {
         Self {
-            binding: Binding::new(cluster),
+            binding: ClusterBinding::new(cluster),
             sender,
             process_id,
             counter: 0,
@@ -119,11 +119,11 @@ impl Sealer {
         if preferred == active {
             return;
         }
-        let settled =
+        let has_propagated =
             |id: KeyId| self.first_seen.get(&id).is_some_and(|since| now >= *since + limits::KEY_ACTIVATION_DELAY);
         let is_revoked = active.is_none_or(|id| keyring.key(id).is_none());
         self.active = match preferred {
-            Some(id) if is_revoked || settled(id) => keyring.key(id).map(|key| {
+            Some(id) if is_revoked || has_propagated(id) => keyring.key(id).map(|key| {
                 let derived = self.binding.derive(key, self.sender, self.process_id);
                 (id, derived)
             }),
@@ -157,10 +157,10 @@ impl Sealer {
         datagram.extend_from_slice(&self.sender.0.to_be_bytes());
         datagram.extend_from_slice(&self.process_id.0.to_be_bytes());
         datagram.extend_from_slice(&counter.to_be_bytes()[2..]);
-        let associated = self.binding.associated(&datagram);
+        let associated_data = self.binding.associated_data(&datagram);
         datagram.extend_from_slice(message);
-        let (_, body) = datagram.split_at_mut(HEADER);
-        let tag = key.seal_in_place_separate_tag(nonce(counter), associated, body).ok()?;
+        let (_, body) = datagram.split_at_mut(HEADER_LEN);
+        let tag = key.seal_in_place_separate_tag(nonce(counter), associated_data, body).ok()?;
         datagram.extend_from_slice(tag.as_ref());
         Some(datagram)
     }
@@ -209,7 +209,7 @@ pub struct Opened {
 /// Decrypts incoming datagrams and rejects replays.
 #[derive(Debug)]
 pub struct Opener {
-    binding: Binding,
+    binding: ClusterBinding,
     own: NodeId,
     senders: BTreeMap<NodeId, SenderState>,
 }
@@ -235,7 +235,7 @@ struct Header {
     counter: u64,
 }
 
-fn header(datagram: &[u8], binding: &Binding) -> Result<Header, DropReason> {
+fn header(datagram: &[u8], binding: &ClusterBinding) -> Result<Header, DropReason> {
     let mut rest = datagram;
     if datagram.first() != Some(&VERSION) {
         return Err(DropReason::Junk);
@@ -264,7 +264,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], DropReason> {
 impl Opener {
     /// Creates an opener for the local node `own`.
     pub fn new(cluster: &ClusterName, own: NodeId) -> Self {
-        Self { binding: Binding::new(cluster), own, senders: BTreeMap::new() }
+        Self { binding: ClusterBinding::new(cluster), own, senders: BTreeMap::new() }
     }
 
     /// Sets a sender's current process ID from a trusted source. The ID may be lower than the previous one, which
@@ -314,10 +314,10 @@ impl Opener {
     }
 
     fn unseal(&self, datagram: &[u8], header: &Header, key: &LessSafeKey) -> Result<Vec<u8>, DropReason> {
-        let (head, sealed) = datagram.split_at(HEADER);
+        let (head, sealed) = datagram.split_at(HEADER_LEN);
         let mut message = sealed.to_vec();
-        let associated = self.binding.associated(head);
-        let opened = key.open_in_place(nonce(header.counter), associated, &mut message);
+        let associated_data = self.binding.associated_data(head);
+        let opened = key.open_in_place(nonce(header.counter), associated_data, &mut message);
         let length = opened.map_err(|_| DropReason::Forged)?.len();
         message.truncate(length);
         Ok(message)

@@ -24,7 +24,7 @@ pub(super) struct BroadcastQueue {
     /// Time of the next gossip round.
     next: Option<Duration>,
     /// Rate limiter for early rounds. Each one advances this time by half a gossip interval.
-    used: Duration,
+    rate_limit_clock: Duration,
 }
 
 impl BroadcastQueue {
@@ -41,8 +41,8 @@ impl Swim {
         let interval = self.config.gossip_interval;
         let pace = interval / 2;
 
-        let soon = if self.broadcasts.used <= now + pace * BURST_ROUNDS {
-            self.broadcasts.used = self.broadcasts.used.max(now) + pace;
+        let soon = if self.broadcasts.rate_limit_clock <= now + pace * BURST_ROUNDS {
+            self.broadcasts.rate_limit_clock = self.broadcasts.rate_limit_clock.max(now) + pace;
             now + BATCH_DELAY
         } else {
             now + interval
@@ -73,7 +73,8 @@ impl Swim {
         }
     }
 
-    pub(super) fn header(&self, you: Belief) -> Header {
+    /// Builds a datagram header. `belief` is the local view of the receiver.
+    pub(super) fn header(&self, belief: Belief) -> Header {
         let [a, b, c, d, ..] = self.view_digest().to_le_bytes();
         Header {
             version: VERSION,
@@ -81,7 +82,7 @@ impl Swim {
             from: self.me,
             record_version: self.own.record().version(),
             view: u32::from_le_bytes([a, b, c, d]),
-            you,
+            belief,
         }
     }
 
@@ -150,20 +151,20 @@ impl Swim {
         match &member.state {
             State::Up | State::Left => Some(Part::Record(member.signed.envelope())),
             State::Suspect(_) => self.accusation(node).map(Part::Suspect),
-            State::Down(_) => self.death(now, node).map(|(accusation, age)| Part::Dead { accusation, age }),
+            State::Down(_) => self.death_claim(now, node).map(|(accusation, age)| Part::Dead { accusation, age }),
             State::Unverified => None,
         }
     }
 
     /// Returns the death claim for `node` and its age in tenths of a second, or `None` if the member is not dead.
-    pub(super) fn death(&self, now: Duration, node: NodeId) -> Option<(Accusation, u32)> {
+    pub(super) fn death_claim(&self, now: Duration, node: NodeId) -> Option<(Accusation, u32)> {
         let member = self.table.get(node)?;
         let State::Down(death) = &member.state else { return None };
         let age = now.saturating_sub(death.at).as_millis() / 100;
 
         let mut accusers = death.accusers.clone();
         if accusers.is_empty() {
-            accusers.push(Accuser { node: self.me, refused: false });
+            accusers.push(Accuser { node: self.me, port_closed: false });
         }
         let accusation = Accusation { node, record_version: member.version(), accusers };
         Some((accusation, u32::try_from(age).unwrap_or(u32::MAX)))

@@ -19,7 +19,7 @@ use crate::model::types::NodeId;
 /// from the side of a network partition that was itself cut off.
 const DEATH_CLAIM_MAX_AGE: u32 = 100;
 /// Number of a suspect's predecessors in ID order that probe it immediately to confirm a suspicion.
-const WATCHERS: usize = 3;
+const CONFIRMING_PREDECESSORS: usize = 3;
 /// Number of accusers that must have found the port closed for the short suspicion timeout to apply. Hosts rate-limit
 /// ICMP errors, so not every accuser receives one.
 const CLOSED_PORT_ACCUSERS: usize = 2;
@@ -77,14 +77,14 @@ impl Swim {
 
         self.detect_name_conflict(node, &old, &signed);
         let left = signed.record().left;
-        let same_instance = old.record().process_id == signed.record().process_id;
+        let same_process = old.record().process_id == signed.record().process_id;
         let changed = !old.record().same_content(signed.record());
 
         self.table.change(node, |member| {
             member.signed = signed;
             member.failed_probe = None;
             member.state = if left { State::Left } else { State::Up };
-            if !same_instance {
+            if !same_process {
                 member.reset_flapping();
             }
         });
@@ -101,7 +101,7 @@ impl Swim {
 
         match before {
             State::Down(_) | State::Left | State::Unverified => {
-                self.on_return(now, node, same_instance && matches!(before, State::Down(_)));
+                self.on_return(now, node, same_process && matches!(before, State::Down(_)));
                 return true;
             }
             State::Suspect(_) if reported == Liveness::Suspect => {
@@ -132,11 +132,11 @@ impl Swim {
         self.table.insert(node, Member::new(signed, state, now));
 
         if up {
-            self.enter_round(node);
+            self.add_to_probe_list(node);
             self.announce_joined(node);
             self.broadcast(now, node);
         } else {
-            self.retry_by(now);
+            self.schedule_retry(now);
         }
         true
     }
@@ -172,7 +172,7 @@ impl Swim {
     /// Handles a newer record from a member that was dead, had left or was unverified. `refuted` means that the same
     /// process refuted its death, which is the only case in which flap damping applies.
     fn on_return(&mut self, now: Duration, node: NodeId, refuted: bool) {
-        self.enter_round(node);
+        self.add_to_probe_list(node);
         let Some(member) = self.table.get_mut(node) else { return };
 
         match member.damping(now) {
@@ -227,10 +227,10 @@ impl Swim {
             return;
         }
 
-        let known = |accuser: &Accuser| {
+        let is_known = |accuser: &Accuser| {
             accuser.node != node && (accuser.node == self.me || self.table.get(accuser.node).is_some())
         };
-        let accusers: Vec<Accuser> = accusers.into_iter().filter(known).collect();
+        let accusers: Vec<Accuser> = accusers.into_iter().filter(is_known).collect();
 
         let Some(member) = self.table.get(node).filter(|_| self.table.get(from).is_some() && !accusers.is_empty())
         else {
@@ -242,18 +242,18 @@ impl Swim {
             return;
         }
 
-        let mut all = match &member.state {
+        let mut all_accusers = match &member.state {
             State::Down(_) | State::Left => return,
             State::Suspect(suspicion) => suspicion.accusers.clone(),
             State::Up | State::Unverified => Vec::new(),
         };
         let unverified = member.state == State::Unverified;
-        merge(&mut all, &accusers);
+        merge(&mut all_accusers, &accusers);
 
         match age {
-            Some(_) if unverified => self.declare_dead(now, node, all),
-            Some(age) if age <= DEATH_CLAIM_MAX_AGE && all.len() >= self.required_accusers() => {
-                self.declare_dead(now, node, all)
+            Some(_) if unverified => self.declare_dead(now, node, all_accusers),
+            Some(age) if age <= DEATH_CLAIM_MAX_AGE && all_accusers.len() >= self.required_accusers() => {
+                self.declare_dead(now, node, all_accusers)
             }
             Some(age) if age > DEATH_CLAIM_MAX_AGE => self.notify_accused(now, node, from),
             _ if unverified => {}
@@ -271,7 +271,7 @@ impl Swim {
     pub(super) fn suspect(&mut self, now: Duration, node: NodeId, accusers: &[Accuser]) {
         let Some(member) = self.table.get(node) else { return };
         let reported = member.liveness();
-        let (mut suspicion, fresh) = match &member.state {
+        let (mut suspicion, is_new) = match &member.state {
             State::Up => (Suspicion { began: now, accusers: Vec::new(), deadline: now }, true),
             State::Suspect(suspicion) => (suspicion.clone(), false),
             State::Down(_) | State::Left | State::Unverified => return,
@@ -287,7 +287,7 @@ impl Swim {
         self.table.change(node, |member| member.state = State::Suspect(suspicion));
         self.broadcast(now, node);
 
-        if fresh && reported == Liveness::Alive {
+        if is_new && reported == Liveness::Alive {
             self.mark_status_change(now, node);
             self.events.push(Event::Suspect(node));
         }
@@ -298,11 +298,11 @@ impl Swim {
 
     fn suspicion_timeout(&self, suspicion: &Suspicion, is_accuser: bool) -> Duration {
         let required = self.required_accusers();
-        let refused = suspicion.accusers.iter().filter(|accuser| accuser.refused).count();
+        let closed_port_accusers = suspicion.accusers.iter().filter(|accuser| accuser.port_closed).count();
 
         if !is_accuser {
             self.config.suspicion_max + Duration::from_secs(1)
-        } else if suspicion.accusers.len() >= required && refused >= required.min(CLOSED_PORT_ACCUSERS) {
+        } else if suspicion.accusers.len() >= required && closed_port_accusers >= required.min(CLOSED_PORT_ACCUSERS) {
             self.config.suspicion_refused
         } else {
             self.config.suspicion(suspicion.accusers.len(), required)
@@ -313,27 +313,32 @@ impl Swim {
     /// suspect or is one of the suspect's closest predecessors.
     fn confirm(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get(node) else { return };
-        let since_failure = member.failed_probe.map(|(index, refused)| (now.saturating_sub(index), refused));
+        let since_failure =
+            member.failed_probe.map(|(failed_at, port_closed)| (now.saturating_sub(failed_at), port_closed));
 
         match since_failure {
             Some((since, true)) if since < CLOSED_PORT_TTL => self.raise_suspicion(now, node, true),
             Some((since, _)) if since < FAILED_PROBE_TTL => self.recheck(now, node),
             _ => {
-                let up = self.table.before(node).filter(|(_, member)| member.is_up() || member.is_reachable());
+                let predecessors =
+                    self.table.before(node).filter(|(_, member)| member.is_up() || member.is_reachable());
                 // The local member is not in the table, so count the members between it and the suspect.
-                let between = up.take(WATCHERS).filter(|(other, _)| closer(*other, self.me, node)).count();
-                if between < WATCHERS {
+                let between = predecessors
+                    .take(CONFIRMING_PREDECESSORS)
+                    .filter(|(other, _)| closer(*other, self.me, node))
+                    .count();
+                if between < CONFIRMING_PREDECESSORS {
                     self.recheck(now, node);
                 }
             }
         }
     }
 
-    /// Accuses a member after a local probe failed. `refused` means that the member's port was closed.
-    pub(super) fn raise_suspicion(&mut self, now: Duration, node: NodeId, refused: bool) {
+    /// Accuses a member after a local probe failed. `port_closed` means that the probe found the member's port closed.
+    pub(super) fn raise_suspicion(&mut self, now: Duration, node: NodeId, port_closed: bool) {
         if !self.left {
             self.counters.accusations += 1;
-            self.suspect(now, node, &[Accuser { node: self.me, refused }]);
+            self.suspect(now, node, &[Accuser { node: self.me, port_closed }]);
         }
     }
 
@@ -393,7 +398,7 @@ impl Swim {
             (member.retry_at, member.retry_wait) = (retry_at, wait);
         });
 
-        self.retry_by(retry_at);
+        self.schedule_retry(retry_at);
         self.drop_probes(node);
         self.broadcast(now, node);
 
@@ -405,15 +410,18 @@ impl Swim {
 
     /// Declares a restored member dead because it has not responded since startup.
     pub(super) fn expire_unverified(&mut self, now: Duration, node: NodeId) {
-        self.declare_dead(now, node, vec![Accuser { node: self.me, refused: false }]);
+        self.declare_dead(now, node, vec![Accuser { node: self.me, port_closed: false }]);
         self.events.push(Event::Dead(node));
     }
 
     /// Tells a member that is reachable from here that `by` considers it dead, so that it can refute the claim.
     pub(super) fn notify_accused(&mut self, now: Duration, node: NodeId, by: NodeId) {
         let Some(member) = self.table.get(node) else { return };
-        let accusation =
-            Accusation { node, record_version: member.version(), accusers: vec![Accuser { node: by, refused: false }] };
+        let accusation = Accusation {
+            node,
+            record_version: member.version(),
+            accusers: vec![Accuser { node: by, port_closed: false }],
+        };
         self.send_parts(now, node, &[Part::Dead { accusation, age: 0 }]);
     }
 }
@@ -424,8 +432,8 @@ fn merge(accusers: &mut Vec<Accuser>, others: &[Accuser]) -> bool {
     for other in others {
         match accusers.iter().position(|accuser| accuser.node == other.node) {
             Some(index) => {
-                changed |= other.refused && !accusers[index].refused;
-                accusers[index].refused |= other.refused;
+                changed |= other.port_closed && !accusers[index].port_closed;
+                accusers[index].port_closed |= other.port_closed;
             }
             None if accusers.len() < limits::ACCUSERS_MAX => {
                 accusers.push(*other);

@@ -105,7 +105,7 @@ impl Config {
     }
 
     /// Returns the suspicion timeout. As in Lifeguard, it falls logarithmically from the maximum to the minimum as
-    /// `accusers` approaches `required_accusers`.
+    /// `accusers` approaches `required`.
     pub(super) fn suspicion(&self, accusers: usize, required: usize) -> Duration {
         let min = self.suspicion_min;
         let max = self.suspicion_max.max(self.suspicion_min);
@@ -118,8 +118,8 @@ impl Config {
         }
 
         let count = |number: usize| f64::from(u32::try_from(number).unwrap_or(u32::MAX));
-        let share = count(accusers.max(1)).ln() / count(required).ln();
-        max - (max - min).mul_f64(share.clamp(0.0, 1.0))
+        let fraction = count(accusers.max(1)).ln() / count(required).ln();
+        max - (max - min).mul_f64(fraction.clamp(0.0, 1.0))
     }
 
     /// Returns the ping timeout for a member with the given round-trip time.

@@ -67,12 +67,12 @@ impl Swim {
             self.retry(now, node);
         }
         if let Some(next) = next {
-            self.retry_by(next);
+            self.schedule_retry(next);
         }
     }
 
     /// Schedules a scan for members to retry no later than `when`.
-    pub(super) fn retry_by(&mut self, when: Duration) {
+    pub(super) fn schedule_retry(&mut self, when: Duration) {
         if self.retries_due.is_none_or(|due| when < due) {
             self.retries_due = Some(when);
             self.timers.schedule(when, Timer::Retry);
@@ -95,7 +95,7 @@ impl Swim {
             member.retry_at = now + jittered;
         }
 
-        self.retry_by(now + jittered.max(RETRY_ROUND_INTERVAL));
+        self.schedule_retry(now + jittered.max(RETRY_ROUND_INTERVAL));
         self.send_parts(now, node, &[Part::Ping { seq: 0, target: node }]);
         if timed_out {
             self.expire_unverified(now, node);
@@ -115,7 +115,7 @@ impl Swim {
             {
                 member.retry_at = soon;
                 member.retry_wait = Duration::ZERO;
-                self.retry_by(soon);
+                self.schedule_retry(soon);
             }
         }
     }
@@ -138,7 +138,10 @@ impl Swim {
 
         let alone = self.table.reachable().is_empty();
         let member_at = |address: SocketAddr| {
-            self.table.at(address).and_then(|node| self.table.get(node)).is_some_and(|member| member.is_reachable())
+            self.table
+                .node_at(address)
+                .and_then(|node| self.table.get(node))
+                .is_some_and(|member| member.is_reachable())
         };
         let candidates: Vec<SocketAddr> =
             self.seeds.addresses.iter().copied().filter(|address| !member_at(*address)).collect();

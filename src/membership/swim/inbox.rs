@@ -30,7 +30,7 @@ struct PendingReply {
     /// Members whose records to request from the sender.
     want: Vec<NodeId>,
     /// Whether to include the local record, ahead of any other records.
-    own: bool,
+    send_local_record: bool,
     /// Whether the reply is worth sending for its header alone, which carries the local view of the sender.
     needs_correction: bool,
 }
@@ -55,7 +55,7 @@ impl PendingReply {
 
 impl Swim {
     pub(super) fn on_datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) {
-        if let Some(member) = self.table.at(from).and_then(|node| self.table.get_mut(node)) {
+        if let Some(member) = self.table.node_at(from).and_then(|node| self.table.get_mut(node)) {
             member.last_heard = Some(now);
         }
         if let Some(bytes) = self.process_datagram(now, bytes) {
@@ -93,8 +93,9 @@ impl Swim {
         if self.yielded {
             return None;
         }
-        let send_correction = (reply.own || reply.needs_correction) && self.allow_correction(now, header.from);
-        (reply.has_content() || send_correction).then(|| self.compose(now, &header, &reply))
+        let send_correction =
+            (reply.send_local_record || reply.needs_correction) && self.allow_correction(now, header.from);
+        (reply.has_content() || send_correction).then(|| self.build_reply(now, &header, &reply))
     }
 
     fn validate<'a>(&mut self, bytes: &'a [u8]) -> Option<Datagram<'a>> {
@@ -127,8 +128,8 @@ impl Swim {
 
     /// Processes the sender's record version, its view of the local member and its view digest.
     fn on_header(&mut self, now: Duration, header: &Header, reply: &mut PendingReply) {
-        let (send_own, want_proof) = self.on_belief(now, header.you);
-        reply.own |= send_own;
+        let (send_own, want_proof) = self.on_belief(now, header.belief);
+        reply.send_local_record |= send_own;
         if want_proof {
             reply.want(self.me);
         }
@@ -160,7 +161,7 @@ impl Swim {
             Part::Ping { seq, target } if target == self.me => reply.acks.push(seq),
             Part::Ping { .. } => {
                 self.counters.misdirected += 1;
-                reply.own = true;
+                reply.send_local_record = true;
             }
             Part::Ack { seq } => self.on_ack(now, from, seq),
             Part::Relay { seq, target, incarnation } => {
@@ -168,8 +169,8 @@ impl Swim {
                     reply.nacks.push(seq);
                 }
             }
-            Part::Nack { seq, refused } => self.on_nack(now, from, seq, refused),
-            Part::Hello => (reply.own, reply.needs_correction) = (true, true),
+            Part::Nack { seq, port_closed: refused } => self.on_nack(now, from, seq, refused),
+            Part::Hello => (reply.send_local_record, reply.needs_correction) = (true, true),
             Part::Suspect(accusation) => {
                 let (node, version) = (accusation.node, accusation.record_version);
                 self.on_accusation(now, from, accusation, None);
@@ -188,7 +189,7 @@ impl Swim {
     /// record.
     fn reconcile_version(&mut self, node: NodeId, version: RecordVersion, reply: &mut PendingReply) {
         if node == self.me {
-            reply.own |= version != self.own.record().version();
+            reply.send_local_record |= version != self.own.record().version();
             return;
         }
 
@@ -217,18 +218,18 @@ impl Swim {
         true
     }
 
-    fn compose(&mut self, now: Duration, to: &Header, reply: &PendingReply) -> Vec<u8> {
+    fn build_reply(&mut self, now: Duration, to: &Header, reply: &PendingReply) -> Vec<u8> {
         let header = self.header(self.belief(to.from, Some(to.record_version.process_id)));
         let mut writer = Writer::new(&header, self.config.datagram_max);
         for seq in &reply.acks {
             writer.push(&Part::Ack { seq: *seq });
         }
-        if reply.own {
+        if reply.send_local_record {
             writer.push(&Part::Record(self.own.envelope()));
         }
 
         for seq in &reply.nacks {
-            writer.push(&Part::Nack { seq: *seq, refused: false });
+            writer.push(&Part::Nack { seq: *seq, port_closed: false });
         }
         for node in &reply.want {
             writer.push(&Part::Want { node: *node });
@@ -238,7 +239,7 @@ impl Swim {
             if let Some(member) = self.table.get(*node) {
                 writer.push(&Part::Record(member.signed.envelope()));
             }
-            if let Some((accusation, age)) = self.death(now, *node).filter(|_| *node != to.from) {
+            if let Some((accusation, age)) = self.death_claim(now, *node).filter(|_| *node != to.from) {
                 writer.push(&Part::Dead { accusation, age });
             }
         }
@@ -271,7 +272,7 @@ impl Swim {
             member.state = State::Up;
             member.since = now;
         });
-        self.enter_round(node);
+        self.add_to_probe_list(node);
         self.announce_joined(node);
     }
 

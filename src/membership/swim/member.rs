@@ -17,7 +17,7 @@ use crate::model::types::NodeId;
 /// Window in which deaths are counted to detect flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(120);
 /// Number of deaths within the window at which a member is considered to be flapping.
-const FLAPS: usize = 3;
+const FLAP_THRESHOLD: usize = 3;
 /// Initial time for which a flapping member is still reported as dead after it returns. Doubles with each further
 /// death.
 const PROBATION: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ pub(super) struct Member {
     /// Sequence number and start time of a failed probe whose ack may still arrive.
     pub(super) timed_out_probe: Option<(u32, Duration)>,
     /// Time of the last port-unreachable error that was not suppressed by the rate limit.
-    pub(super) refused_at: Option<Duration>,
+    pub(super) port_closed_at: Option<Duration>,
     /// Number of consecutive stream pings answered although the gossip port was closed, which indicates that the member
     /// advertises the wrong address.
     pub(super) closed_port_acks: u32,
@@ -94,7 +94,7 @@ impl Member {
             indirect_acks: 0,
             failed_probe: None,
             timed_out_probe: None,
-            refused_at: None,
+            port_closed_at: None,
             closed_port_acks: 0,
             last_correction: None,
             retry_at: now,
@@ -137,7 +137,7 @@ impl Member {
     /// Records a death for flap detection.
     pub(super) fn record_death(&mut self, now: Duration) {
         self.deaths.push_back(now);
-        if self.deaths.len() > FLAPS + 8 {
+        if self.deaths.len() > FLAP_THRESHOLD + 8 {
             self.deaths.pop_front();
         }
         self.probation = None;
@@ -146,7 +146,7 @@ impl Member {
     /// Returns the probation for a member that returns at `now`, or `None` if the member is not flapping.
     pub(super) fn damping(&mut self, now: Duration) -> Option<Duration> {
         self.deaths.retain(|at| now.saturating_sub(*at) < FLAP_WINDOW);
-        let beyond = self.deaths.len().checked_sub(FLAPS)?;
+        let beyond = self.deaths.len().checked_sub(FLAP_THRESHOLD)?;
         let doubled = PROBATION * 2u32.saturating_pow(u32::try_from(beyond).unwrap_or(u32::MAX)).min(64);
         Some(doubled.min(PROBATION_MAX))
     }
@@ -218,7 +218,7 @@ impl Table {
     }
 
     /// Looks up a member by its gossip address.
-    pub(super) fn at(&self, address: SocketAddr) -> Option<NodeId> {
+    pub(super) fn node_at(&self, address: SocketAddr) -> Option<NodeId> {
         self.addresses.get(&address).copied()
     }
 
@@ -233,7 +233,7 @@ impl Table {
     pub(super) fn remove(&mut self, node: NodeId) {
         self.unindex(node);
         if let Some(member) = self.members.remove(&node)
-            && self.at(member.address()) == Some(node)
+            && self.node_at(member.address()) == Some(node)
         {
             self.addresses.remove(&member.address());
         }

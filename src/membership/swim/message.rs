@@ -57,7 +57,7 @@ pub(super) struct Header {
     /// The low 32 bits of the sender's view digest. Members whose digests keep differing start a sync.
     #[serde(with = "postcard::fixint::le")]
     pub(super) view: u32,
-    pub(super) you: Belief,
+    pub(super) belief: Belief,
 }
 
 /// A member whose own probe of the suspect failed.
@@ -66,7 +66,7 @@ pub(super) struct Accuser {
     #[serde(with = "id")]
     pub(super) node: NodeId,
     /// Whether the probe found a closed port, as opposed to timing out.
-    pub(super) refused: bool,
+    pub(super) port_closed: bool,
 }
 
 /// A claim by `accusers` that `node` is unresponsive. It applies only to the given version of the node's record.
@@ -97,8 +97,8 @@ pub(super) enum Part<'a> {
         target: NodeId,
         incarnation: u64,
     },
-    /// A relay's report that the target has not responded. `refused` is set if the target's port was closed.
-    Nack { seq: u32, refused: bool },
+    /// A relay's report that the target has not responded. `port_closed` is set if the target's port was closed.
+    Nack { seq: u32, port_closed: bool },
     /// Requests the receiver's record. Sent to seeds, whose IDs are not known in advance.
     Hello,
     /// A member's signed record.

@@ -257,7 +257,7 @@ impl Swim {
         }
 
         if self.table.down() > 0 {
-            self.retry_by(now);
+            self.schedule_retry(now);
         }
         self.broadcast(now, self.me);
     }
@@ -272,7 +272,7 @@ impl Swim {
         match input {
             Input::Datagram { from, bytes } => self.on_datagram(now, from, bytes),
             Input::Unreachable { address } => {
-                if let Some(node) = self.table.at(address) {
+                if let Some(node) = self.table.node_at(address) {
                     self.on_port_closed(now, node);
                 }
             }
@@ -314,8 +314,8 @@ impl Swim {
         self.health.degrade(1);
         self.postpone_probes(late);
 
-        let accused: Vec<NodeId> = self.table.reachable().to_vec();
-        for node in accused {
+        let reachable: Vec<NodeId> = self.table.reachable().to_vec();
+        for node in reachable {
             let Some(State::Suspect(suspicion)) = self.table.get_mut(node).map(|member| &mut member.state) else {
                 continue;
             };

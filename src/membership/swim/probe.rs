@@ -56,19 +56,19 @@ pub(super) struct Probe {
     target: NodeId,
     next: ProbeStep,
     /// Time at which the next step is due.
-    at: Duration,
-    began: Duration,
+    due: Duration,
+    started: Duration,
     /// Time to wait before the second ping.
     overdue: Duration,
     /// Time to wait for a direct ack before trying relays and a stream.
-    direct: Duration,
-    indirect: Duration,
+    direct_timeout: Duration,
+    indirect_timeout: Duration,
     pings: u32,
     relays: Vec<NodeId>,
     nacked: Vec<NodeId>,
-    refused: bool,
+    port_closed: bool,
     /// Whether a relay reported that the target's port is closed.
-    relay_refused: bool,
+    relay_saw_closed_port: bool,
     /// Whether this is a periodic probe. Only periodic probes affect the local health score.
     periodic: bool,
 }
@@ -83,7 +83,7 @@ pub(super) struct Relayed {
     known_incarnation: u64,
     /// The next step: 0 pings again, 1 sends a nack and 2 discards this entry.
     steps: u8,
-    at: Duration,
+    due: Duration,
 }
 
 impl Swim {
@@ -105,8 +105,8 @@ impl Swim {
         for target in next.into_iter().chain(random) {
             let timeout = self.config.ping_timeout_for(self.table.get(target).and_then(|member| member.rtt));
             let factor = self.health.factor();
-            let indirect = self.config.relay_timeout.max(timeout) * factor;
-            self.probe(now, target, timeout * factor, indirect, true);
+            let indirect_timeout = self.config.relay_timeout.max(timeout) * factor;
+            self.probe(now, target, timeout * factor, indirect_timeout, true);
         }
     }
 
@@ -131,7 +131,7 @@ impl Swim {
     }
 
     /// Inserts a member at a random position in the shuffled list.
-    pub(super) fn enter_round(&mut self, node: NodeId) {
+    pub(super) fn add_to_probe_list(&mut self, node: NodeId) {
         if self.round.len() < limits::MEMBERS_REMEMBERED_MAX {
             let at = self.rng.below(self.round.len() + 1);
             self.round.insert(at, node);
@@ -141,11 +141,18 @@ impl Swim {
     /// Probes a member over all paths at once, skipping the direct-only phase.
     pub(super) fn recheck(&mut self, now: Duration, node: NodeId) {
         let timeout = self.config.ping_timeout_for(self.table.get(node).and_then(|member| member.rtt));
-        let indirect = self.config.relay_timeout.max(timeout) * self.health.factor();
-        self.probe(now, node, Duration::ZERO, indirect, false);
+        let indirect_timeout = self.config.relay_timeout.max(timeout) * self.health.factor();
+        self.probe(now, node, Duration::ZERO, indirect_timeout, false);
     }
 
-    fn probe(&mut self, now: Duration, target: NodeId, direct: Duration, indirect: Duration, periodic: bool) {
+    fn probe(
+        &mut self,
+        now: Duration,
+        target: NodeId,
+        direct_timeout: Duration,
+        indirect_timeout: Duration,
+        periodic: bool,
+    ) {
         if self.left || self.probes.values().any(|probe| probe.target == target) {
             return;
         }
@@ -158,25 +165,25 @@ impl Swim {
         let seq = self.next_seq();
         // The second ping and the port check are harmless if the port is open, so they can precede the ping timeout.
         let rtt = self.table.get(target).and_then(|member| member.rtt);
-        let overdue = rtt.map_or(direct, |rtt| (OVERDUE_TRIPS * rtt).max(OVERDUE_MIN)).min(direct / 2);
+        let overdue = rtt.map_or(direct_timeout, |rtt| (OVERDUE_TRIPS * rtt).max(OVERDUE_MIN)).min(direct_timeout / 2);
         let probe = Probe {
             target,
-            next: if direct.is_zero() { ProbeStep::Indirect } else { ProbeStep::SecondPing },
-            at: now + overdue,
-            began: now,
+            next: if direct_timeout.is_zero() { ProbeStep::Indirect } else { ProbeStep::SecondPing },
+            due: now + overdue,
+            started: now,
             overdue,
-            direct,
-            indirect,
+            direct_timeout,
+            indirect_timeout,
             pings: 0,
             relays: Vec::new(),
             nacked: Vec::new(),
-            refused: false,
-            relay_refused: false,
+            port_closed: false,
+            relay_saw_closed_port: false,
             periodic,
         };
 
-        self.timers.schedule(probe.at, Timer::Probe(seq));
-        let first = !direct.is_zero();
+        self.timers.schedule(probe.due, Timer::Probe(seq));
+        let first = !direct_timeout.is_zero();
         self.probes.insert(seq, probe);
         if first {
             self.ping(now, seq);
@@ -192,17 +199,17 @@ impl Swim {
 
     pub(super) fn on_probe_timer(&mut self, now: Duration, seq: u32) {
         let Some(probe) = self.probes.get_mut(&seq) else { return };
-        if now < probe.at {
+        if now < probe.due {
             return;
         }
 
         let step = probe.next;
-        (probe.next, probe.at) = match step {
-            ProbeStep::SecondPing => (ProbeStep::Indirect, probe.at + probe.direct - probe.overdue),
-            ProbeStep::Indirect => (ProbeStep::LastPing, probe.at + probe.indirect / 2),
-            ProbeStep::LastPing | ProbeStep::Fail => (ProbeStep::Fail, probe.at + probe.indirect / 2),
+        (probe.next, probe.due) = match step {
+            ProbeStep::SecondPing => (ProbeStep::Indirect, probe.due + probe.direct_timeout - probe.overdue),
+            ProbeStep::Indirect => (ProbeStep::LastPing, probe.due + probe.indirect_timeout / 2),
+            ProbeStep::LastPing | ProbeStep::Fail => (ProbeStep::Fail, probe.due + probe.indirect_timeout / 2),
         };
-        self.timers.schedule(probe.at, Timer::Probe(seq));
+        self.timers.schedule(probe.due, Timer::Probe(seq));
 
         match step {
             ProbeStep::SecondPing => {
@@ -290,9 +297,9 @@ impl Swim {
         member.indirect_acks = indirect_acks.saturating_add(u32::from(in_time));
 
         // ICMP errors are rate-limited, so a stream ack without a recent error leaves the count unchanged.
-        let refused = member.refused_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_TTL);
-        member.closed_port_acks = before.saturating_add(u32::from(refused));
-        if refused && member.closed_port_acks == WRONG_ADDRESS_ACKS {
+        let port_closed = member.port_closed_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_TTL);
+        member.closed_port_acks = before.saturating_add(u32::from(port_closed));
+        if port_closed && member.closed_port_acks == WRONG_ADDRESS_ACKS {
             self.events.push(Event::WrongGossipAddress(member.signed.shared().clone()));
         }
     }
@@ -321,7 +328,7 @@ impl Swim {
         let elapsed = member
             .timed_out_probe
             .take_if(|(timed_out, _)| *timed_out == seq)
-            .map(|(_, began)| now.saturating_sub(began));
+            .map(|(_, started)| now.saturating_sub(started));
         // A longer delay indicates a paused process, not network latency.
         if let Some(elapsed) = elapsed.filter(|elapsed| *elapsed <= self.config.ping_timeout_max()) {
             member.record_rtt(elapsed);
@@ -330,7 +337,7 @@ impl Swim {
 
     fn succeed(&mut self, now: Duration, from: NodeId, seq: u32) {
         let Some(probe) = self.probes.remove(&seq) else { return };
-        self.timers.cancel(probe.at, Timer::Probe(seq));
+        self.timers.cancel(probe.due, Timer::Probe(seq));
         if probe.periodic {
             self.health.improve();
         }
@@ -341,8 +348,8 @@ impl Swim {
 
         // After a second ping, it is unknown which ping the ack belongs to. The sample is still used if it is short
         // enough, because otherwise a member whose latency has risen would be pinged twice indefinitely.
-        let elapsed = now.saturating_sub(probe.began);
-        let is_rtt_sample = probe.pings == 1 || probe.pings == 2 && elapsed < probe.direct / 2;
+        let elapsed = now.saturating_sub(probe.started);
+        let is_rtt_sample = probe.pings == 1 || probe.pings == 2 && elapsed < probe.direct_timeout / 2;
         if from != probe.target {
             self.counters.probes_relayed += 1;
         } else if let Some(member) = self.table.get_mut(from).filter(|_| is_rtt_sample) {
@@ -375,18 +382,18 @@ impl Swim {
 
         let node = probe.target;
         // ICMP errors are rate-limited, so recent errors and those seen by other accusers also count.
-        let port_closed = probe.refused || self.port_recently_closed(now, node);
+        let port_closed = probe.port_closed || self.port_recently_closed(now, node);
         let corroborated = probe.relays.is_empty()
-            || probe.relay_refused
+            || probe.relay_saw_closed_port
             || self.accusation(node).is_some_and(|accusation| {
-                accusation.accusers.iter().any(|accuser| accuser.refused && accuser.node != self.me)
+                accusation.accusers.iter().any(|accuser| accuser.port_closed && accuser.node != self.me)
             });
 
         if !port_closed && let Some(member) = self.table.get_mut(node) {
             member.failed_probe = Some((now, false));
             // Several probes can fail within one round trip, so keep the earlier one while its ack may still arrive.
-            let earlier = member.timed_out_probe.filter(|(_, began)| now < *began + self.config.ping_timeout_max());
-            member.timed_out_probe = earlier.or(Some((seq, probe.began)));
+            let earlier = member.timed_out_probe.filter(|(_, started)| now < *started + self.config.ping_timeout_max());
+            member.timed_out_probe = earlier.or(Some((seq, probe.started)));
         }
         self.raise_suspicion(now, node, port_closed && corroborated);
 
@@ -399,16 +406,16 @@ impl Swim {
     /// Returns whether the member's port was recently found closed and the member has not responded since.
     fn port_recently_closed(&self, now: Duration, node: NodeId) -> bool {
         let failed = self.table.get(node).and_then(|member| member.failed_probe);
-        failed.is_some_and(|(at, refused)| refused && now.saturating_sub(at) < CLOSED_PORT_TTL)
+        failed.is_some_and(|(at, port_closed)| port_closed && now.saturating_sub(at) < CLOSED_PORT_TTL)
     }
 
-    pub(super) fn on_nack(&mut self, now: Duration, from: NodeId, seq: u32, refused: bool) {
+    pub(super) fn on_nack(&mut self, now: Duration, from: NodeId, seq: u32, port_closed: bool) {
         match self.probes.get_mut(&seq) {
             Some(probe) if probe.relays.contains(&from) => {
                 if !probe.nacked.contains(&from) {
                     probe.nacked.push(from);
                 }
-                probe.relay_refused |= refused;
+                probe.relay_saw_closed_port |= port_closed;
                 self.fail_if_port_closed(now, seq);
             }
             _ => self.counters.unsolicited += 1,
@@ -424,15 +431,15 @@ impl Swim {
 
         if member.closed_port_acks >= WRONG_ADDRESS_ACKS {
             // The member is alive but advertises the wrong port. If it does fail, timeouts will detect that.
-            member.refused_at = Some(now);
+            member.port_closed_at = Some(now);
             return;
         }
 
         // ICMP errors are easy to forge, so rate-limit the probes that they trigger.
-        let rate_limited = member.refused_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_PROBE_INTERVAL);
+        let rate_limited = member.port_closed_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_PROBE_INTERVAL);
         member.failed_probe = Some((now, true));
         if !rate_limited {
-            member.refused_at = Some(now);
+            member.port_closed_at = Some(now);
         }
 
         let relayed: Vec<u32> =
@@ -445,10 +452,10 @@ impl Swim {
             self.probes.iter().filter(|(_, probe)| probe.target == node).map(|(seq, _)| *seq).collect();
         for seq in &running {
             let Some(probe) = self.probes.get_mut(seq) else { continue };
-            probe.refused = true;
+            probe.port_closed = true;
             if probe.next == ProbeStep::SecondPing || probe.next == ProbeStep::Indirect {
                 probe.next = ProbeStep::Indirect;
-                probe.at = now;
+                probe.due = now;
                 self.timers.schedule(now, Timer::Probe(*seq));
             }
             self.fail_if_port_closed(now, *seq);
@@ -463,14 +470,17 @@ impl Swim {
     fn fail_if_port_closed(&mut self, now: Duration, seq: u32) {
         let Some(target) = self.probes.get(&seq).map(|probe| probe.target) else { return };
         // An existing accuser waits for the full timeout. Otherwise its repeated probes would form a tight loop.
-        let accused = self.accusation(target).is_some_and(|one| one.accusers.iter().any(|one| one.node == self.me));
+        let accused = self
+            .accusation(target)
+            .is_some_and(|accusation| accusation.accusers.iter().any(|accuser| accuser.node == self.me));
         let Some(probe) = self.probes.get_mut(&seq) else { return };
 
         let is_indirect = probe.next == ProbeStep::LastPing || probe.next == ProbeStep::Fail;
-        let relays_done = probe.nacked.len() == probe.relays.len() && (probe.relay_refused || probe.relays.is_empty());
-        if probe.refused && is_indirect && relays_done && probe.pings > 0 && !accused {
+        let relays_done =
+            probe.nacked.len() == probe.relays.len() && (probe.relay_saw_closed_port || probe.relays.is_empty());
+        if probe.port_closed && is_indirect && relays_done && probe.pings > 0 && !accused {
             probe.next = ProbeStep::Fail;
-            probe.at = now;
+            probe.due = now;
             self.timers.schedule(now, Timer::Probe(seq));
         }
     }
@@ -478,15 +488,15 @@ impl Swim {
     /// Extends all probes and relayed pings by the length of a local pause.
     pub(super) fn postpone_probes(&mut self, late: Duration) {
         for (seq, probe) in &mut self.probes {
-            probe.at += late;
+            probe.due += late;
             // Count an extra ping, so that the pause is not taken as a round-trip sample.
             probe.pings += 1;
-            self.timers.schedule(probe.at, Timer::Probe(*seq));
+            self.timers.schedule(probe.due, Timer::Probe(*seq));
         }
 
         for (seq, relayed) in &mut self.relayed {
-            relayed.at += late;
-            self.timers.schedule(relayed.at, Timer::Relay(*seq));
+            relayed.due += late;
+            self.timers.schedule(relayed.due, Timer::Relay(*seq));
         }
     }
 
@@ -517,9 +527,9 @@ impl Swim {
         }
 
         let relay_seq = self.next_seq();
-        let at = now + self.config.relay_timeout * 2 / 5;
-        self.relayed.insert(relay_seq, Relayed { requester, seq, target, known_incarnation, steps: 0, at });
-        self.timers.schedule(at, Timer::Relay(relay_seq));
+        let due = now + self.config.relay_timeout * 2 / 5;
+        self.relayed.insert(relay_seq, Relayed { requester, seq, target, known_incarnation, steps: 0, due });
+        self.timers.schedule(due, Timer::Relay(relay_seq));
 
         self.send_parts(now, target, &[Part::Ping { seq: relay_seq, target }]);
         // The requester reports a closed port only if it is corroborated, so the relay checks the port too.
@@ -529,7 +539,7 @@ impl Swim {
 
     pub(super) fn on_relay_timer(&mut self, now: Duration, relay_seq: u32) {
         let Some(relayed) = self.relayed.get_mut(&relay_seq) else { return };
-        if now < relayed.at {
+        if now < relayed.due {
             return;
         }
 
@@ -538,14 +548,14 @@ impl Swim {
         match step {
             0 => {
                 relayed.steps = 1;
-                relayed.at += self.config.relay_timeout * 2 / 5;
-                self.timers.schedule(relayed.at, Timer::Relay(relay_seq));
+                relayed.due += self.config.relay_timeout * 2 / 5;
+                self.timers.schedule(relayed.due, Timer::Relay(relay_seq));
                 self.send_parts(now, target, &[Part::Ping { seq: relay_seq, target }]);
             }
             // Four fifths of the relay timeout have passed, which leaves time for the nack to reach the requester.
             1 => {
-                let refused = self.port_recently_closed(now, target);
-                self.nack(now, relay_seq, refused);
+                let port_closed = self.port_recently_closed(now, target);
+                self.nack(now, relay_seq, port_closed);
             }
             _ => {
                 self.relayed.remove(&relay_seq);
@@ -554,28 +564,28 @@ impl Swim {
     }
 
     /// Notifies the requester that the target has not responded yet. A later ack is still forwarded.
-    fn nack(&mut self, now: Duration, relay_seq: u32, refused: bool) {
+    fn nack(&mut self, now: Duration, relay_seq: u32, port_closed: bool) {
         let Some(relayed) = self.relayed.get_mut(&relay_seq) else { return };
         if relayed.steps >= 2 {
             return;
         }
 
         relayed.steps = 2;
-        relayed.at = now + 4 * self.config.relay_timeout;
+        relayed.due = now + 4 * self.config.relay_timeout;
         let Relayed { requester, seq, target, .. } = *relayed;
-        self.timers.schedule(relayed.at, Timer::Relay(relay_seq));
+        self.timers.schedule(relayed.due, Timer::Relay(relay_seq));
 
         if let Some(member) = self.table.get_mut(target)
-            && member.failed_probe.is_none_or(|(_, refused)| !refused)
+            && member.failed_probe.is_none_or(|(_, port_closed)| !port_closed)
         {
-            member.failed_probe = Some((now, refused));
+            member.failed_probe = Some((now, port_closed));
         }
-        self.send_parts(now, requester, &[Part::Nack { seq, refused }]);
+        self.send_parts(now, requester, &[Part::Nack { seq, port_closed }]);
     }
 
     fn forward(&mut self, now: Duration, relay_seq: u32) {
         let Some(relayed) = self.relayed.remove(&relay_seq) else { return };
-        self.timers.cancel(relayed.at, Timer::Relay(relay_seq));
+        self.timers.cancel(relayed.due, Timer::Relay(relay_seq));
 
         let newer =
             self.table.get(relayed.target).filter(|member| member.version().incarnation > relayed.known_incarnation);

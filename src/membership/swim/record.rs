@@ -145,9 +145,9 @@ impl Record {
 
     /// Returns whether two records are equal apart from `incarnation` and `rival`.
     pub(super) fn same_content(&self, other: &Self) -> bool {
-        let mut renamed = other.clone();
-        (renamed.incarnation, renamed.rival) = (self.incarnation, self.rival);
-        renamed == *self
+        let mut normalized = other.clone();
+        (normalized.incarnation, normalized.rival) = (self.incarnation, self.rival);
+        normalized == *self
     }
 
     fn is_within_limits(&self) -> bool {

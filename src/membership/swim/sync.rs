@@ -59,21 +59,21 @@ impl Swim {
     }
 
     fn send_sync_request(&mut self, peer: NodeId, records: &BTreeMap<NodeId, Signed>) {
-        let mut all: Vec<&Signed> = vec![&self.own];
+        let mut included: Vec<&Signed> = vec![&self.own];
         let mut budget = limits::GOSSIP_SYNC_RECORDS;
         for signed in records.values().filter(|signed| signed.record().node() != self.me) {
             if signed.size() > budget {
                 break;
             }
             budget -= signed.size();
-            all.push(signed);
+            included.push(signed);
         }
 
         let request = SyncRequest {
             version: VERSION,
             cluster: self.own.record().cluster,
             from: self.me,
-            records: all.into_iter().map(Signed::envelope).collect(),
+            records: included.into_iter().map(Signed::envelope).collect(),
             digests: self.member_digests(),
         };
         let bytes = postcard::to_stdvec(&request).expect("numbers and byte strings always encode");
@@ -81,8 +81,8 @@ impl Swim {
     }
 
     fn member_digests(&self) -> Vec<MemberDigest> {
-        let claimed = self.table.iter().filter(|(_, member)| member.state != State::Unverified);
-        let others = claimed.map(|(node, member)| MemberDigest {
+        let verified = self.table.iter().filter(|(_, member)| member.state != State::Unverified);
+        let others = verified.map(|(node, member)| MemberDigest {
             node,
             record_version: member.version(),
             dead: matches!(member.state, State::Down(_)),
@@ -187,7 +187,7 @@ impl Swim {
             .filter(|(node, ours)| {
                 !digests.get(node).is_some_and(|entry| entry.dead && entry.record_version == ours.version())
             })
-            .filter_map(|(node, _)| self.death(now, node))
+            .filter_map(|(node, _)| self.death_claim(now, node))
             .collect();
 
         let reply = SyncReply {

@@ -56,7 +56,7 @@ fn swim(others: &[&str]) -> Swim {
     swim
 }
 
-fn datagram(from: &str, you: Belief, parts: &[Part<'_>]) -> Vec<u8> {
+fn datagram(from: &str, belief: Belief, parts: &[Part<'_>]) -> Vec<u8> {
     let record = record(from);
     let header = Header {
         version: VERSION,
@@ -64,7 +64,7 @@ fn datagram(from: &str, you: Belief, parts: &[Part<'_>]) -> Vec<u8> {
         from: record.node(),
         record_version: record.version(),
         view: 0,
-        you,
+        belief,
     };
     let mut writer = Writer::new(&header, 1_336);
     parts.iter().for_each(|part| assert!(writer.push(part)));
@@ -76,7 +76,7 @@ fn node(name: &str) -> NodeId {
 }
 
 fn accused(of: &str, by: &[&str]) -> Accusation {
-    let accusers = by.iter().map(|name| Accuser { node: node(name), refused: false }).collect();
+    let accusers = by.iter().map(|name| Accuser { node: node(name), port_closed: false }).collect();
     Accusation { node: node(of), record_version: record(of).version(), accusers }
 }
 
@@ -91,11 +91,11 @@ fn wire_encoding_is_stable() {
         Belief::Suspect(300),
         &[
             Part::Ping { seq: 7, target: NodeId(1) },
-            Part::Nack { seq: 7, refused: true },
+            Part::Nack { seq: 7, port_closed: true },
             Part::Suspect(Accusation {
                 node: NodeId(2),
                 record_version: RecordVersion { incarnation: 1, process_id: 2 },
-                accusers: vec![Accuser { node: NodeId(3), refused: true }],
+                accusers: vec![Accuser { node: NodeId(3), port_closed: true }],
             }),
         ],
     );
@@ -202,7 +202,7 @@ fn relay_nacks_before_requester_times_out() {
         for effect in swim.take_effects() {
             if let Effect::Send { to, bytes } = effect
                 && to == record("bb").gossip
-                && decode(&bytes).unwrap().parts.contains(&Part::Nack { seq: 42, refused: false })
+                && decode(&bytes).unwrap().parts.contains(&Part::Nack { seq: 42, port_closed: false })
             {
                 nacked = Some(now);
             }

@@ -109,7 +109,7 @@ fn is_label(text: &str, max_len: usize) -> bool {
 }
 
 fn is_node_name(text: &str) -> bool {
-    // A node's name is a DNS label, so that any certificate authority can put it into a certificate.
+    // A node's name is a DNS label, so that any CA can put it into a certificate.
     is_label(text, limits::NODE_NAME_MAX) && !text.contains('_') && !text.starts_with('-') && !text.ends_with('-')
 }
 

@@ -117,15 +117,15 @@ impl Partitions {
 
     /// Returns the partition that contains a position, as given by the position's leading bits.
     pub fn of(self, position: u64) -> PartitionId {
-        self.nth(self.leading(position))
+        self.nth(self.leading_bits(position))
     }
 
     /// Returns the bucket that contains a position, in a store with this number of buckets.
     pub fn bucket_of(self, position: u64) -> Bucket {
-        Bucket(self.leading(position))
+        Bucket(self.leading_bits(position))
     }
 
-    fn leading(self, position: u64) -> u32 {
+    fn leading_bits(self, position: u64) -> u32 {
         u32::try_from(position >> (u64::BITS - self.bits())).expect("a count has fewer than 32 bits")
     }
 
@@ -146,14 +146,14 @@ impl Partitions {
 
     /// Iterates over the partitions within `bucket`. This count must be at least the bucket count `buckets`.
     pub fn within(self, bucket: Bucket, buckets: Self) -> impl Iterator<Item = PartitionId> {
-        let finer = self.bits().saturating_sub(buckets.bits());
-        ((bucket.0 << finer)..((bucket.0 + 1) << finer)).map(move |number| self.nth(number))
+        let extra_bits = self.bits().saturating_sub(buckets.bits());
+        ((bucket.0 << extra_bits)..((bucket.0 + 1) << extra_bits)).map(move |number| self.nth(number))
     }
 
     /// Returns the partition at this count that equals or contains `partition`, or `None` if `partition` is coarser.
     pub fn around(self, partition: PartitionId) -> Option<PartitionId> {
-        let finer = partition.bits().checked_sub(self.bits())?;
-        Some(PartitionId(partition.0 >> finer))
+        let extra_bits = partition.bits().checked_sub(self.bits())?;
+        Some(PartitionId(partition.0 >> extra_bits))
     }
 
     /// Returns the index of `partition`, or `None` if it belongs to a different partition count.

@@ -22,7 +22,7 @@ use crate::model::version::dot::{Actor, Dot, RequestId};
 use crate::model::version::hlc::Stamp;
 use crate::model::version::siblings::{Siblings, Version};
 
-/// A Paxos ballot. Zero stands for "no proposal".
+/// A Paxos ballot. Zero means "no proposal".
 ///
 /// Ballots carry no node ID. An owner promises each ballot of a key at most once, so of two proposers that pick the same
 /// ballot at most one gets a majority.
@@ -82,7 +82,7 @@ impl Siblings {
         self.versions().first().filter(|version| version.is_proposal())
     }
 
-    /// Checks whether a request is applied if this record is chosen.
+    /// Checks whether a request counts as applied once consensus chooses this record.
     pub fn applies(&self, request: RequestId) -> bool {
         self.has_applied(request) || self.proposal().is_some_and(|proposal| proposal.own_requests().contains(&request))
     }
@@ -124,8 +124,8 @@ impl Siblings {
         Self::assemble(context, versions)
     }
 
-    /// Returns the requests that this record's proposal reported as newly applied and that its successor no longer lists.
-    /// There are any only if both proposals apply several requests.
+    /// Returns the request IDs that this record's proposal listed as recently applied and that no longer fit in the
+    /// list of its successor. The result is empty unless both proposals apply several requests.
     pub fn displaced_by(&self, successor: &Self) -> Vec<RequestId> {
         let Some((proposal, next)) = self.proposal().zip(successor.proposal()) else { return Vec::new() };
         let recent = proposal.own_requests().len() + limits::PROPOSAL_REQUESTS_MAX;
@@ -135,7 +135,7 @@ impl Siblings {
 
     /// Checks whether the record lists every request that was ever applied to the key.
     pub fn lists_all_requests(&self) -> bool {
-        // A `put` that replaces a proposal does not take over its list.
+        // A `put` that replaces a proposal does not inherit the proposal's list of request IDs.
         let is_continuous = self.proposal().is_some() || self.ballot() == Ballot::NONE;
         is_continuous && self.versions().iter().all(|version| version.supersedes.len() < limits::SUPERSEDED_MAX)
     }
@@ -156,7 +156,8 @@ impl Siblings {
 
         let mut versions = self.versions().to_vec();
         if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
-            // Under the ID of the proposal, a value that was proposed again is not a duplicate of its earlier self.
+            // The version keeps the proposal's unique request ID, so a value that was proposed again does not count as
+            // a duplicate of its earlier import.
             proposal.dot = dot;
             proposal.supersedes.clear();
         }

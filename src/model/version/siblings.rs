@@ -61,9 +61,9 @@ impl Version {
         (self.stamp, self.dot)
     }
 
-    /// Checks whether this version lists a request as superseded. A proposal's own requests do not count: the proposal
-    /// may still lose, and must not take an acknowledged duplicate with it.
-    fn replaced(&self, request: RequestId) -> bool {
+    /// Checks whether this version lists a request as superseded. A proposal's own requests do not count, because the
+    /// proposal may still lose and must not remove an acknowledged duplicate.
+    fn supersedes_request(&self, request: RequestId) -> bool {
         self.request != request && request_ids::contains(self.earlier_requests(), request)
     }
 
@@ -184,7 +184,7 @@ impl Siblings {
 
     /// Checks whether another version lists this version's request as replaced.
     fn is_replaced(&self, version: &Version) -> bool {
-        self.versions.iter().any(|other| other.dot != version.dot && other.replaced(version.origin()))
+        self.versions.iter().any(|other| other.dot != version.dot && other.supersedes_request(version.origin()))
     }
 
     /// Returns the versions, including tombstones, that a writer has not seen. `after` lists the requests that the
@@ -220,7 +220,7 @@ impl Siblings {
 
     /// Returns the version that superseded a request.
     fn successor(&self, request: RequestId) -> Option<&Version> {
-        self.versions.iter().find(|version| version.replaced(request))
+        self.versions.iter().find(|version| version.supersedes_request(request))
     }
 
     /// Returns the latest timestamp of any version.
@@ -255,8 +255,9 @@ impl Siblings {
         writes.fold((0, 0), |(count, total), version| (count + 1, total + bytes(version)))
     }
 
-    /// Adds a write. It supersedes exactly the versions that `from_context` covers, and is concurrent with the others. Its
-    /// counter is above `floor`, the highest counter that the actor may have used in a record that has been dropped.
+    /// Adds a write. It supersedes exactly the versions that the writer's context `seen` covers, and is concurrent with
+    /// the others. Its counter is above `floor`, the highest counter that the actor may have used in a record that has
+    /// been dropped.
     pub fn put(&mut self, seen: &Context, new: NewVersion, actor: Actor, floor: u64) -> PutOutcome {
         let NewVersion { request: id, expires_at, value, .. } = new;
         let request = id.plain();
@@ -280,7 +281,7 @@ impl Siblings {
         PutOutcome::Added(dot)
     }
 
-    /// Removes the versions that `from_context` covers, their duplicates, and the versions that those superseded. Returns the
+    /// Removes the versions that `seen` covers, their duplicates, and the versions that those superseded. Returns the
     /// superseded requests, oldest first.
     fn supersede(&mut self, seen: &Context, after: Vec<RequestId>) -> Vec<RequestId> {
         let mut requests = after;
@@ -296,9 +297,9 @@ impl Siblings {
             }
 
             removed.sort_by_key(Version::time_order);
-            let mut all = request_ids_of(&removed.iter().collect::<Vec<_>>());
-            requests.into_iter().for_each(|request| request_ids::add(&mut all, request));
-            requests = all;
+            let mut merged = request_ids_of(&removed.iter().collect::<Vec<_>>());
+            requests.into_iter().for_each(|request| request_ids::add(&mut merged, request));
+            requests = merged;
         }
     }
 
@@ -307,11 +308,12 @@ impl Siblings {
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
         let survives =
             |candidate: &Version| !other.context.covers(candidate.dot) || is_in(&other.versions, candidate.dot);
-        self.context.includes(&other.context) && (other.is_outvoted_by(self) || self.versions.iter().all(survives))
+        self.context.includes(&other.context)
+            && (other.has_lower_ballot_than(self) || self.versions.iter().all(survives))
     }
 
     /// Checks whether this record holds a proposal with a lower ballot than the other record.
-    fn is_outvoted_by(&self, other: &Self) -> bool {
+    fn has_lower_ballot_than(&self, other: &Self) -> bool {
         self.proposal().is_some() && self.ballot() < other.ballot()
     }
 
@@ -323,7 +325,7 @@ impl Siblings {
     pub fn merge(&mut self, other: &Self) {
         let (mine, theirs) = (&self.versions, &other.versions);
         let has = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-        let (keeps_mine, keeps_theirs) = (other.is_outvoted_by(self), self.is_outvoted_by(other));
+        let (keeps_mine, keeps_theirs) = (other.has_lower_ballot_than(self), self.has_lower_ballot_than(other));
         let survives_mine =
             |version: &&Version| keeps_mine || has(theirs, version.dot) || !other.context.covers(version.dot);
         let survives_theirs =
@@ -365,7 +367,7 @@ impl Siblings {
         cover(self.versions.iter(), select)
     }
 
-    /// Returns this state with its versions also superseding everything else that `from_context` covers.
+    /// Returns this state with its versions also superseding everything else that `seen` covers.
     #[must_use]
     pub fn superseding(mut self, seen: &Context) -> Self {
         self.context.merge(seen);
@@ -422,7 +424,7 @@ impl Siblings {
         listed.filter(|id| id.is_sent_twice() && !is_listed(*id)).collect()
     }
 
-    /// Removes the duplicates of superseded requests, as identified by the other versions or by `replaced`. The context
+    /// Removes the duplicates of superseded requests, as identified by the other versions or by `supersedes_request`. The context
     /// still covers them, so the removal spreads to all replicas. Returns whether any were removed.
     pub fn forget_replaced(&mut self, replaced: impl Fn(&Version) -> bool) -> bool {
         let is_replaced = |version: &&Version| self.is_replaced(version) || !version.is_proposal() && replaced(version);
@@ -438,13 +440,13 @@ impl Siblings {
 
 /// Returns a context that covers the selected versions and no others. A dot implies all earlier dots of its actor, so a
 /// selected version is left out if an unselected one precedes it.
-fn cover<'a>(versions: impl Iterator<Item = &'a Version>, select: impl Fn(&Version) -> bool) -> Context {
-    let (select, others): (Vec<&Version>, Vec<&Version>) = versions.partition(|version| select(version));
-    let spares_others = |dot: Dot| {
+fn cover<'a>(versions: impl Iterator<Item = &'a Version>, selected: impl Fn(&Version) -> bool) -> Context {
+    let (selected, others): (Vec<&Version>, Vec<&Version>) = versions.partition(|version| selected(version));
+    let excludes_others = |dot: Dot| {
         !others.iter().any(|candidate| candidate.dot.actor == dot.actor && candidate.dot.counter < dot.counter)
     };
     let mut context = Context::new();
-    select.iter().filter(|version| spares_others(version.dot)).for_each(|version| context.add(version.dot));
+    selected.iter().filter(|version| excludes_others(version.dot)).for_each(|version| context.add(version.dot));
     context
 }
 

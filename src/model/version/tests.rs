@@ -42,7 +42,8 @@ fn concurrent_puts_are_siblings_until_resolved() {
 
 #[test]
 fn interleaved_clients_do_not_multiply_siblings() {
-    // Two clients that each carry only their own contexts: a vector clock per server would grow without end.
+    // Each client carries only its own context. With a plain version vector per key, the siblings would grow without
+    // bound.
     let mut state = Siblings::new();
     let (mut alice, mut bob) = (Context::new(), Context::new());
     for turn in 0..100 {

@@ -26,7 +26,7 @@ const INDIRECT_PROBES_MIN: u32 = 3;
 pub(super) async fn build_report(core: &Core) -> NodeReport {
     let usage = core.process.host.usage();
     let is_active = |task: &Task| !task.state.has_ended();
-    let GossipSummary { quic, gossip, others } = core.gossip.peer_summaries().await.unwrap_or_default();
+    let GossipSummary { quic, gossip, peers: others } = core.gossip.peer_summaries().await.unwrap_or_default();
     let view = core.view();
 
     NodeReport {
@@ -135,11 +135,11 @@ fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
             node,
             state: if unreached.is_some() { MemberState::Failed } else { MemberState::Alive },
             since_ms: unreached.as_ref().map_or(0, |disconnection| disconnection.for_ms),
-            detours: 0,
+            indirect_acks: 0,
             silent_ms: 0,
         };
 
-        let PeerSummary { state, since_ms, detours, silent_ms, .. } =
+        let PeerSummary { state, since_ms, indirect_acks: detours, silent_ms, .. } =
             summaries.get(&node).cloned().unwrap_or_else(from_connection_state);
         let losses = base.peers.recent_failures(node);
         let is_healthy =

@@ -46,7 +46,7 @@ impl ExplainGuard<'_> {
         let since_arrival = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
         let to_peer_call = |call: RecordedCall| PeerCall {
             node: self.core.views.name_of(call.node),
-            verb: call.verb.to_owned(),
+            verb: call.label.to_owned(),
             asked_us: since_arrival(call.started),
             answered_us: call.completed.as_ref().map(|(at, _)| since_arrival(*at)),
             error: call.completed.and_then(|(_, error)| error),

@@ -76,8 +76,8 @@ pub enum Progress {
 
 /// Decides the next action for `layout`.
 ///
-/// `is_crowd` returns whether the given members could serve requests on their own under the previous layout, that is,
-/// whether they form a read or write quorum for some partition.
+/// `forms_quorum` returns whether the given members could serve requests on their own under the previous layout, that
+/// is, whether they form a read or write quorum for some partition.
 pub fn advance(layout: &Layout, view: &LeaderView, forms_quorum: impl Fn(&[&NodeName]) -> bool) -> Progress {
     let expected: Vec<&NodeName> = layout.members().into_keys().filter(|name| !layout.is_dead(name)).collect();
     let (down, up): (Vec<&NodeName>, Vec<&NodeName>) =
@@ -104,8 +104,9 @@ pub fn advance(layout: &Layout, view: &LeaderView, forms_quorum: impl Fn(&[&Node
         // A down member that has nothing to fetch does not block the change, because it already owns its partitions.
         let down_owners = down.iter().filter(|name| view.gaining.contains(**name));
         let down_owners = down_owners.map(|name| Obstacle::OwnerDown((*name).clone()));
-        let copies = |name: &&&NodeName| report(name).copied < layout.version;
-        let busy = up.iter().filter(|name| owns(name)).filter(copies).map(|name| Obstacle::Copying((*name).clone()));
+        let is_copying = |name: &&&NodeName| report(name).copied < layout.version;
+        let busy =
+            up.iter().filter(|name| owns(name)).filter(is_copying).map(|name| Obstacle::Copying((*name).clone()));
         let obstacles: Vec<Obstacle> = down_owners.chain(busy).collect();
         if !obstacles.is_empty() {
             return Progress::Wait(obstacles);

@@ -155,9 +155,9 @@ fn split(placement: &mut Placement, partitions: Partitions) -> Result<(), Change
     if partitions > before && before.halved() != Some(partitions) {
         let before = before.count();
         let after = partitions.count();
-        let text =
+        let message =
             format!("a split doubles the partition count, so {before} partitions cannot become {after} in one step");
-        return Err(ChangeError::Limit(text));
+        return Err(ChangeError::Limit(message));
     }
     placement.partitions = before.max(partitions);
     Ok(())
@@ -190,7 +190,7 @@ impl Change {
                 }
                 dead.remove(name);
             }
-            // The member was already leaving and failed before it finished.
+            // The member was already leaving and went down before it finished.
             Self::Remove { name } if !roles.contains_key(name) && layout.current.has(name) => {
                 dead.insert(name.clone());
             }

@@ -20,8 +20,8 @@ fn differences(before: &Placement, after: &Placement, dead: &BTreeSet<NodeName>)
         changes.push(Change::Split { partitions: after.partitions });
     }
     changes.extend(role_changes(&before.roles, &after.roles, dead));
-    let other = |(namespace, n): &(&Namespace, &u8)| before.copies.get(*namespace) != Some(*n);
-    let copies = after.copies.iter().filter(other);
+    let is_changed = |(namespace, n): &(&Namespace, &u8)| before.copies.get(*namespace) != Some(*n);
+    let copies = after.copies.iter().filter(is_changed);
     changes.extend(copies.map(|(namespace, n)| Change::Copies { namespace: namespace.clone(), n: *n }));
     changes
 }

@@ -41,10 +41,10 @@ use crate::model::types::{Copies, Namespace, NodeId, NodeName, Partitions};
 
 /// The number of versions in an era. An imposed layout starts a new era ([`Layout::imposed_by`]), which is far longer
 /// than any sequence of versions that a cluster agrees on.
-const ERA: u64 = 1_000_000;
+const ERA_VERSIONS: u64 = 1_000_000;
 /// The size of the version range that an imposing node gets within an era. Two partitioned nodes that impose layouts
 /// concurrently thus produce different versions, and all nodes eventually adopt the higher one.
-const ERA_SHARE: u64 = 1_000;
+const VERSIONS_PER_NODE: u64 = 1_000;
 
 /// The stage of an ownership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -129,8 +129,8 @@ impl Layout {
     /// Returns the current and next replica counts of a namespace. `configured` applies if a placement does not list
     /// the namespace.
     pub fn copies(&self, namespace: &Namespace, configured: u8) -> Copies {
-        let by = |placement: &Placement| placement.copies.get(namespace).copied().unwrap_or(configured);
-        Copies { now: by(&self.current), next: by(self.last_placement()) }
+        let factor_in = |placement: &Placement| placement.copies.get(namespace).copied().unwrap_or(configured);
+        Copies { now: factor_in(&self.current), next: factor_in(self.last_placement()) }
     }
 
     /// Returns all members that have a role in the current or the next placement.
@@ -178,7 +178,8 @@ impl Layout {
     /// the node ID, on the assumption that different nodes get different offsets.
     #[must_use]
     pub fn imposed_by(mut self, node: NodeId) -> Self {
-        let version = (self.version / ERA + 1) * ERA + node.0 % (ERA / ERA_SHARE) * ERA_SHARE;
+        let version = (self.version / ERA_VERSIONS + 1) * ERA_VERSIONS
+            + node.0 % (ERA_VERSIONS / VERSIONS_PER_NODE) * VERSIONS_PER_NODE;
         if let Some(next) = self.next.as_mut().filter(|next| next.since == self.version) {
             next.since = version;
         }

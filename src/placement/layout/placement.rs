@@ -50,13 +50,14 @@ impl Placement {
     pub(super) fn is_sound(&self) -> bool {
         let roles = &self.roles;
         let seats: BTreeSet<&NodeName> = roles.values().map(|role| &role.seat).collect();
-        let within = |role: &Role| role.weight <= limits::WEIGHT_MAX && role.quic.len() <= limits::GOSSIP_ADDRESS_MAX;
-        let possible = |copies: &u8| (1..=limits::REPLICAS_MAX).contains(&usize::from(*copies));
+        let is_valid_role =
+            |role: &Role| role.weight <= limits::WEIGHT_MAX && role.quic.len() <= limits::GOSSIP_ADDRESS_MAX;
+        let is_valid_factor = |copies: &u8| (1..=limits::REPLICAS_MAX).contains(&usize::from(*copies));
         !roles.is_empty()
             && roles.len() <= limits::MEMBERS_MAX
             && seats.len() == roles.len()
-            && roles.values().all(within)
+            && roles.values().all(is_valid_role)
             && self.copies.len() <= limits::NAMESPACES_MAX
-            && self.copies.values().all(possible)
+            && self.copies.values().all(is_valid_factor)
     }
 }

@@ -20,12 +20,12 @@ fn roles(names: &[&str]) -> Roles {
 }
 
 /// Returns a placement with these members and no replica counts.
-fn placed(names: &[&str]) -> Placement {
+fn placement_of(names: &[&str]) -> Placement {
     Placement { roles: roles(names), ..Placement::default() }
 }
 
 fn founded(names: &[&str]) -> Layout {
-    Layout::founding(placed(names))
+    Layout::founding(placement_of(names))
 }
 
 fn join(member: &str) -> Change {
@@ -48,21 +48,21 @@ fn step(layout: &Layout) -> Layout {
 }
 
 #[test]
-fn a_change_goes_through_its_stages_and_settles() {
+fn change_passes_through_all_stages() {
     let first = join("d").apply(&founded(&["a", "b", "c"])).unwrap();
     assert_eq!((first.version, first.stage()), (1, Some(Stage::Spreading)));
-    assert_eq!(first.read_placement(), &placed(&["a", "b", "c"]));
-    assert_eq!(first.other_placement(), Some(&placed(&["a", "b", "c", "d"])));
+    assert_eq!(first.read_placement(), &placement_of(&["a", "b", "c"]));
+    assert_eq!(first.other_placement(), Some(&placement_of(&["a", "b", "c", "d"])));
     let copying = step(&first);
     assert_eq!(copying.stage(), Some(Stage::Copying));
     let reading = step(&copying);
     assert_eq!(reading.stage(), Some(Stage::Reading));
-    assert_eq!(reading.read_placement(), &placed(&["a", "b", "c", "d"]));
-    assert_eq!(reading.other_placement(), Some(&placed(&["a", "b", "c"])));
+    assert_eq!(reading.read_placement(), &placement_of(&["a", "b", "c", "d"]));
+    assert_eq!(reading.other_placement(), Some(&placement_of(&["a", "b", "c"])));
     assert_eq!(join("e").apply(&reading), Err(ChangeError::Busy));
-    let settled = step(&reading);
-    assert_eq!(settled, Layout { version: 4, current: placed(&["a", "b", "c", "d"]), next: None });
-    assert_eq!(advance(&settled, &all_at(&settled), |_| false), Progress::Settled);
+    let completed = step(&reading);
+    assert_eq!(completed, Layout { version: 4, current: placement_of(&["a", "b", "c", "d"]), next: None });
+    assert_eq!(advance(&completed, &all_at(&completed), |_| false), Progress::Settled);
 }
 
 #[test]
@@ -70,8 +70,8 @@ fn second_change_is_merged_and_restarts() {
     let copying = step(&join("d").apply(&founded(&["a", "b", "c"])).unwrap());
     let both = join("e").apply(&copying).unwrap();
     assert_eq!((both.version, both.stage()), (3, Some(Stage::Spreading)));
-    assert_eq!(both.other_placement(), Some(&placed(&["a", "b", "c", "d", "e"])));
-    assert_eq!(both.current, placed(&["a", "b", "c"]));
+    assert_eq!(both.other_placement(), Some(&placement_of(&["a", "b", "c", "d", "e"])));
+    assert_eq!(both.current, placement_of(&["a", "b", "c"]));
     // A change that reverts the change in progress leaves nothing to do.
     let back = Change::Leave { name: name("d") }.apply(&join("d").apply(&founded(&["a"])).unwrap()).unwrap();
     assert_eq!((back.version, back.next), (2, None));
@@ -103,8 +103,8 @@ fn replacement_takes_over_the_seat() {
     leader_view.reports.remove(&name("a"));
     assert!(matches!(advance(&replaced, &leader_view, |_| false), Progress::Advance(_)));
     // A node cannot join under a name that another member uses as its seat.
-    let settled = Layout { version: 4, current: next.placement.clone(), next: None };
-    let rejected = join("a").apply(&settled).unwrap_err().to_string();
+    let completed = Layout { version: 4, current: next.placement.clone(), next: None };
+    let rejected = join("a").apply(&completed).unwrap_err().to_string();
     assert_eq!(rejected, "the name a is still in use as the seat of its replacement, d; give the node another name");
 }
 
@@ -136,7 +136,7 @@ fn reads_switch_only_after_copying() {
     leader_view.failed.push(name("d"));
     leader_view.gaining.insert(name("d"));
     assert_eq!(advance(&copying, &leader_view, |_| false), Progress::Wait(vec![Obstacle::OwnerDown(name("d"))]));
-    // A failed member with nothing to fetch does not block the change.
+    // A member that is down and has nothing to fetch does not block the change.
     let mut leader_view = all_at(&copying);
     leader_view.reports.remove(&name("c"));
     leader_view.failed.push(name("c"));
@@ -163,11 +163,11 @@ fn member_lost_during_a_change_can_be_declared_dead() {
     assert_eq!(with_dead_member.voters().collect::<Vec<_>>(), [&name("a"), &name("c")]);
     let mut leader_view = all_at(&with_dead_member);
     leader_view.reports.remove(&name("b"));
-    let Progress::Advance(settled) = advance(&with_dead_member, &leader_view, |down| !down.is_empty()) else {
+    let Progress::Advance(completed) = advance(&with_dead_member, &leader_view, |down| !down.is_empty()) else {
         panic!("the change still waits for the dead member")
     };
-    assert_eq!(Some(&*settled), with_dead_member.completed().as_ref());
-    assert!(remove("b").apply(&settled).unwrap().is_dead(&name("b")), "the member can be removed afterwards");
+    assert_eq!(Some(&*completed), with_dead_member.completed().as_ref());
+    assert!(remove("b").apply(&completed).unwrap().is_dead(&name("b")), "the member can be removed afterwards");
 }
 
 #[test]
@@ -210,7 +210,7 @@ proptest! {
             votes: BTreeSet::new(),
         };
         let mut proposers: Vec<Proposer> = (0..3).map(|number| begin(number, Ballot::default())).collect();
-        for (number, voter, declare_dead) in moves {
+        for (number, voter, restarts) in moves {
             let proposer = &mut proposers[number];
             let vote = &mut votes[voter];
             let rejected = match &proposer.value {
@@ -231,7 +231,7 @@ proptest! {
                 let value = proposer.value.clone().unwrap();
                 decided.insert(format!("{value:?}"), value);
             }
-            if let Some(VoteRejection::Promised(ballot)) = rejected && declare_dead {
+            if let Some(VoteRejection::Promised(ballot)) = rejected && restarts {
                 *proposer = begin(number, ballot);
             }
         }
@@ -257,8 +257,8 @@ fn split_doubles_the_partitions_until_cancelled() {
     let both = join("c").apply(&after_split).unwrap();
     assert_eq!(both.differences(), [split(2048), join("c")]);
     assert_eq!(Change::Cancel.apply(&both).unwrap().partitions(), count(1024));
-    let settled = step(&step(&step(&both)));
-    assert_eq!((settled.stage(), settled.current.partitions), (None, count(2048)));
+    let completed = step(&step(&step(&both)));
+    assert_eq!((completed.stage(), completed.current.partitions), (None, count(2048)));
 }
 
 #[test]
@@ -270,12 +270,12 @@ fn changes_are_derived_from_the_roles() {
         Change::Weight { name: name("c"), weight: 7 },
         Change::Leave { name: name("a") },
     ];
-    let mut all = layout;
+    let mut merged = layout;
     for change in &changes {
-        all = change.apply(&all).unwrap();
-        assert_eq!(all.next.as_ref().unwrap().since, 1, "the changes must be merged");
+        merged = change.apply(&merged).unwrap();
+        assert_eq!(merged.next.as_ref().unwrap().since, 1, "the changes must be merged");
     }
-    let mut derived = all.differences();
+    let mut derived = merged.differences();
     let order = |change: &Change| format!("{change:?}");
     let mut requested = changes.to_vec();
     derived.sort_by_key(order);
@@ -293,19 +293,19 @@ fn replication_factor_changes_in_stages() {
     let mut founded = founded(&["a", "b", "c"]);
     founded.current.copies.insert(namespace.clone(), 2);
     let copies = |n| Change::Copies { namespace: namespace.clone(), n };
-    let at = |layout: &Layout| layout.copies(&namespace, 9);
-    assert_eq!(at(&founded), Copies::settled(2));
+    let factors = |layout: &Layout| layout.copies(&namespace, 9);
+    assert_eq!(factors(&founded), Copies::settled(2));
     assert_eq!(founded.copies(&other, 5), Copies::settled(5));
     let started = copies(3).apply(&founded).unwrap();
-    assert_eq!((at(&started), started.stage()), (Copies { now: 2, next: 3 }, Some(Stage::Spreading)));
+    assert_eq!((factors(&started), started.stage()), (Copies { now: 2, next: 3 }, Some(Stage::Spreading)));
     assert_eq!(started.differences(), [copies(3)]);
     assert!(matches!(copies(3).apply(&started), Err(ChangeError::Nothing(_))));
     assert_eq!(copies(2).apply(&started).unwrap().next, None, "reverting leaves no change");
     let both = join("d").apply(&started).unwrap();
     assert_eq!(both.differences(), [join("d"), copies(3)]);
-    assert_eq!(at(&Change::Cancel.apply(&both).unwrap()), Copies::settled(2));
-    let settled = step(&step(&step(&both)));
-    assert_eq!((at(&settled), settled.stage()), (Copies::settled(3), None));
+    assert_eq!(factors(&Change::Cancel.apply(&both).unwrap()), Copies::settled(2));
+    let completed = step(&step(&step(&both)));
+    assert_eq!((factors(&completed), completed.stage()), (Copies::settled(3), None));
     for impossible in [0, 17] {
         let rejected = copies(impossible).apply(&founded).unwrap_err().to_string();
         assert!(rejected.contains("choose 1 to 16"), "{rejected}");

@@ -6,23 +6,29 @@ use crate::placement::plan::{NodePlan, Observations, Plan, ZonePlan};
 use crate::placement::view::ClusterView;
 
 /// The ratio of actual to ideal load above which a plan gets a note about imbalance.
-const UNEVEN: f64 = 1.05;
+const IMBALANCE_THRESHOLD: f64 = 1.05;
 
-/// Fills in the plan's dangers and notes. `view` is the planned view, and `now` is the layout whose voters decide on
-/// the change.
-pub(super) fn assess(plan: &mut Plan, view: &ClusterView, change: &Change, observations: &Observations, now: &Layout) {
+/// Fills in the plan's dangers and notes. `view` is the planned view, and `current` is the layout whose voters decide
+/// on the change.
+pub(super) fn assess(
+    plan: &mut Plan,
+    view: &ClusterView,
+    change: &Change,
+    observations: &Observations,
+    current: &Layout,
+) {
     if *change == Change::Cancel {
         return;
     }
     let mut dangers = check_liveness(change, observations);
     dangers.extend(check_quorums(plan, view));
     dangers.extend(check_node_counts(plan, view));
-    dangers.extend(check_members(plan, view, observations, now));
+    dangers.extend(check_members(plan, view, observations, current));
     if let Change::Copies { namespace, .. } = change {
         dangers.extend(check_new_factor(view, namespace));
     }
     plan.dangers = dangers;
-    for ring in plan.rings.iter().filter(|ring| ring.max_over_mean.1 > UNEVEN) {
+    for ring in plan.rings.iter().filter(|ring| ring.max_over_mean.1 > IMBALANCE_THRESHOLD) {
         let n = ring.copies.next;
         let ratio = ring.max_over_mean.1;
         plan.notes.push(format!("with {n} copies, one node owns {ratio:.2} times its ideal share"));
@@ -31,17 +37,17 @@ pub(super) fn assess(plan: &mut Plan, view: &ClusterView, change: &Change, obser
     let partitions = view.partitions();
     if owners > partitions.suits_nodes() {
         let count = partitions.count();
-        let suits = partitions.suits_nodes();
-        let text = format!(
-            "{count} partitions are recommended for up to {suits} nodes; more partitions (`cluster split`) would \
+        let recommended_nodes = partitions.suits_nodes();
+        let message = format!(
+            "{count} partitions are recommended for up to {recommended_nodes} nodes; more partitions (`cluster split`) would \
              move less data"
         );
-        plan.notes.push(text);
+        plan.notes.push(message);
     }
     if matches!(change, Change::Split { .. }) {
-        let text =
+        let message =
             "before any data is copied, each node scans its store once to build the hash trees of the new partitions";
-        plan.notes.push(text.to_owned());
+        plan.notes.push(message.to_owned());
     }
     if plan.next.next.as_ref().is_some_and(|next| next.since < plan.next.version) {
         plan.notes.push(
@@ -55,7 +61,7 @@ pub(super) fn assess(plan: &mut Plan, view: &ClusterView, change: &Change, obser
 /// Checks that the kind of change fits the liveness of the nodes that it names.
 fn check_liveness(change: &Change, observations: &Observations) -> Vec<String> {
     let is_alive = |name: &NodeName| observations.alive.contains(name);
-    let text = match change {
+    let message = match change {
         Change::Remove { name } if is_alive(name) => {
             format!(
                 "{name} is alive: use `leave` to hand over its data; `remove` is for a node that is permanently lost"
@@ -74,40 +80,40 @@ fn check_liveness(change: &Change, observations: &Observations) -> Vec<String> {
         }
         _ => return Vec::new(),
     };
-    vec![text]
+    vec![message]
 }
 
 /// Checks that every partition has enough live owners for its quorums during the change.
 fn check_quorums(plan: &Plan, view: &ClusterView) -> Vec<String> {
-    let short = view.namespaces().filter_map(|(name, policy)| {
+    let shortfalls = view.namespaces().filter_map(|(name, policy)| {
         let copies = view.copies(name)?;
         let ring = plan.rings.iter().find(|ring| ring.copies == copies)?;
         let sides = [(copies.now, ring.min_live.0), (copies.next, ring.min_live.1)];
-        let needs = sides.map(|(n, live)| (levels(policy, n), live));
+        let needs = sides.map(|(n, live)| (quorum_sizes(policy, n), live));
         let (r, w, live) = needs.into_iter().find_map(|((r, w), live)| (live < r.max(w)).then_some((r, w, live)))?;
         Some(format!(
             "namespace {name} needs R={r} and W={w}, but during the change some partition would have only {live} live \
          owners"
         ))
     });
-    short.collect()
+    shortfalls.collect()
 }
 
 /// Returns the read and write quorum sizes for `n` replicas.
-fn levels(policy: &NamespacePolicy, n: u8) -> (usize, usize) {
-    let level = |asked: Consistency| usize::from(asked.within(n).needed(n).unwrap_or(n));
+fn quorum_sizes(policy: &NamespacePolicy, n: u8) -> (usize, usize) {
+    let level = |consistency: Consistency| usize::from(consistency.within(n).needed(n).unwrap_or(n));
     (level(policy.r), level(policy.w))
 }
 
 /// Checks whether a new replica count reduces durability, fault tolerance or quorum overlap.
 fn check_new_factor(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
     let (Some(policy), Some(copies)) = (view.policy(namespace), view.copies(namespace)) else { return Vec::new() };
-    let at = |n: u8| {
-        let (r, w) = levels(policy, n);
+    let quorums_for = |n: u8| {
+        let (r, w) = quorum_sizes(policy, n);
         (r, w, usize::from(n) - r.max(w), r + w > usize::from(n))
     };
-    let (_, _, spare_now, overlap_now) = at(copies.now);
-    let (r, w, spare, overlap) = at(copies.next);
+    let (_, _, spare_now, overlap_now) = quorums_for(copies.now);
+    let (r, w, spare, overlap) = quorums_for(copies.next);
     let n = copies.next;
     let mut dangers = Vec::new();
     if n == 1 && copies.now > 1 {
@@ -130,37 +136,37 @@ fn check_new_factor(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
 
 /// Checks whether the change leaves too few nodes or zones for the replica count.
 fn check_node_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
-    let most = |of: fn(Copies) -> u8| view.all_copies().map(of).max().map_or(1, usize::from);
-    let most_before = most(|copies| copies.now);
-    let most = most(|copies| copies.next);
+    let max_factor = |of: fn(Copies) -> u8| view.all_copies().map(of).max().map_or(1, usize::from);
+    let factor_before = max_factor(|copies| copies.now);
+    let factor_after = max_factor(|copies| copies.next);
     let owners = |after: bool| {
         let weight = |node: &NodePlan| if after { node.weight.1 } else { node.weight.0 };
         plan.nodes.iter().filter(|node| weight(node).is_some_and(|weight| weight > 0)).count()
     };
     let mut dangers = Vec::new();
     let (before, after) = (owners(false), owners(true));
-    if after < most && (after < before || most > most_before) {
-        dangers.push(format!("there would be {after} nodes for {most} copies of each key"));
+    if after < factor_after && (after < before || factor_after > factor_before) {
+        dangers.push(format!("there would be {after} nodes for {factor_after} copies of each key"));
     }
     let zones = |of: fn(&ZonePlan) -> usize| plan.zones.iter().filter(|zone| of(zone) > 0).count();
     let (before, after) = (zones(|zone| zone.nodes.0), zones(|zone| zone.nodes.1));
-    if after < before && after < most {
+    if after < before && after < factor_after {
         let lost: Vec<&str> =
             plan.zones.iter().filter(|zone| zone.nodes.1 == 0).map(|zone| zone.name.as_str()).collect();
         dangers.push(format!(
-            "no node would be left in zone {}: {most} copies of each key would be in {after} zones instead of {}",
+            "no node would be left in zone {}: {factor_after} copies of each key would be in {after} zones instead of {}",
             lost.join(", "),
-            before.min(most)
+            before.min(factor_after)
         ));
     }
     dangers
 }
 
-/// Checks for unreachable members that would prevent the change from completing.
-fn check_members(plan: &Plan, view: &ClusterView, observations: &Observations, now: &Layout) -> Vec<String> {
+/// Checks for members that are down and would prevent the change from completing.
+fn check_members(plan: &Plan, view: &ClusterView, observations: &Observations, current: &Layout) -> Vec<String> {
     let layout = view.layout();
     let mut dangers = Vec::new();
-    let voters: Vec<&NodeName> = now.voters().collect();
+    let voters: Vec<&NodeName> = current.voters().collect();
     let up = voters.iter().filter(|name| observations.alive.contains(**name)).count();
     if up * 2 <= voters.len() {
         dangers.push(format!(
@@ -171,7 +177,7 @@ fn check_members(plan: &Plan, view: &ClusterView, observations: &Observations, n
     }
     for node in plan.nodes.iter().filter(|node| !node.alive && node.gains > 0 && !layout.is_dead(&node.name)) {
         let name = &node.name;
-        // `check_liveness` already reports an unreachable joining node.
+        // `check_liveness` already reports a joining node that is down.
         if layout.current.has(name) {
             dangers.push(format!(
                 "{name} is down and would gain {} partitions, so the change would wait for it",

@@ -20,7 +20,7 @@ use crate::placement::view::{ClusterView, ViewError};
 /// Observations about the nodes, as input to a plan.
 #[derive(Debug, Clone, Default)]
 pub struct Observations {
-    /// The reachable nodes, including nodes that are not members.
+    /// The nodes that are alive, including nodes that are not members.
     pub alive: BTreeSet<NodeName>,
     /// The storage size in bytes of each node that reported it.
     pub bytes: BTreeMap<NodeName, u64>,
@@ -74,7 +74,7 @@ pub struct NodePlan {
     pub name: NodeName,
     /// The node's zone after the change, or its current zone if it leaves.
     pub zone: Zone,
-    /// Whether the node is reachable.
+    /// Whether the node is alive.
     pub alive: bool,
     /// The node's weight before and after the change, or `None` where it has no role.
     pub weight: (Option<u32>, Option<u32>),
@@ -124,7 +124,9 @@ impl Plan {
         };
         match (change.apply(&completed), change.give_up(layout)) {
             // The member is already leaving, so it only needs to be marked dead.
-            (Err(ChangeError::NotAMember(_)), Ok(given_up)) => Self::from_layout(view, given_up, change, observations),
+            (Err(ChangeError::NotAMember(_)), Ok(with_dead_member)) => {
+                Self::from_layout(view, with_dead_member, change, observations)
+            }
             (next, _) => {
                 Self::from_layout(&view.becoming(view.info().with_layout(completed))?, next?, change, observations)
             }
@@ -146,13 +148,13 @@ impl Plan {
             rings: rings.iter().map(|rings| ring_plan(&planned, rings, observations)).collect(),
             zones: zones(&planned, &nodes),
             copies: nodes.iter().map(|node| u64::from(node.gains)).sum(),
-            min_copies: rings.iter().map(|rings| rings.now.moves_to(rings.next).least).sum(),
+            min_copies: rings.iter().map(|rings| rings.current.moves_to(rings.next).least).sum(),
             bytes: nodes.iter().map(|node| node.bytes).sum(),
             duration: nodes
                 .iter()
                 .filter_map(|node| node.bytes)
                 .max()
-                .map(|most| transfer_time(most, observations.rate)),
+                .map(|bytes| transfer_time(bytes, observations.rate)),
             dangers: Vec::new(),
             notes: Vec::new(),
             next,
@@ -171,14 +173,14 @@ fn transfer_time(bytes: u64, rate: u64) -> Duration {
 /// The current and next rings for one replica count.
 struct Rings<'a> {
     copies: Copies,
-    now: &'a Ring,
+    current: &'a Ring,
     next: &'a Ring,
 }
 
 fn rings(view: &ClusterView) -> Vec<Rings<'_>> {
     let rings = view.all_copies().filter_map(|copies| {
-        let now = view.ring(copies)?;
-        Some(Rings { copies, now, next: view.other_ring(copies).unwrap_or(now) })
+        let current = view.ring(copies)?;
+        Some(Rings { copies, current, next: view.other_ring(copies).unwrap_or(current) })
     });
     rings.collect()
 }
@@ -187,13 +189,13 @@ fn rings(view: &ClusterView) -> Vec<Rings<'_>> {
 fn bytes_per_copy(view: &ClusterView, observations: &Observations) -> Option<f64> {
     let mut copies = 0;
     let mut bytes = 0.0;
-    for (name, held) in &observations.bytes {
+    for (name, node_bytes) in &observations.bytes {
         let node = ClusterHash::node_id(name);
         let owned: usize =
             view.all_copies().filter_map(|copies| view.ring(copies)).map(|ring| ring.owned(node).count()).sum();
         if owned > 0 {
             copies += owned;
-            bytes += *held as f64;
+            bytes += *node_bytes as f64;
         }
     }
     (copies > 0).then(|| bytes / copies as f64)
@@ -208,18 +210,18 @@ fn ring_plan(view: &ClusterView, rings: &Rings<'_>, observations: &Observations)
     let live = |owners: &[NodeId]| {
         owners.iter().filter(|node| !dead.contains(*node) && is_alive(view, **node, observations)).count()
     };
-    let least = |of: &dyn Fn(crate::model::types::PartitionId) -> usize| {
-        rings.now.partitions().iter().map(of).min().unwrap_or(0)
+    let min_over_partitions = |of: &dyn Fn(crate::model::types::PartitionId) -> usize| {
+        rings.current.partitions().iter().map(of).min().unwrap_or(0)
     };
-    let now = least(&|partition| {
-        rings.now.preference_list(partition).iter().filter(|node| is_alive(view, **node, observations)).count()
+    let live_now = min_over_partitions(&|partition| {
+        rings.current.preference_list(partition).iter().filter(|node| is_alive(view, **node, observations)).count()
     });
-    let least_of = |ring: &Ring| least(&|partition| live(ring.preference_list(partition)));
-    let max_over_mean = (rings.now.balance().max_over_mean, rings.next.balance().max_over_mean);
+    let min_live_in = |ring: &Ring| min_over_partitions(&|partition| live(ring.preference_list(partition)));
+    let max_over_mean = (rings.current.balance().max_over_mean, rings.next.balance().max_over_mean);
     RingPlan {
         copies: rings.copies,
-        live_now: now,
-        min_live: (least_of(rings.now), least_of(rings.next)),
+        live_now,
+        min_live: (min_live_in(rings.current), min_live_in(rings.next)),
         max_over_mean,
     }
 }
@@ -236,11 +238,12 @@ fn nodes(view: &ClusterView, rings: &[Rings<'_>], observations: &Observations, p
         let mut owned = (0, 0);
         let mut gains = 0;
         let mut loses = 0;
-        for Rings { now, next, .. } in rings {
-            let (before, later): (BTreeSet<_>, BTreeSet<_>) = (now.owned(node).collect(), next.owned(node).collect());
-            owned = (owned.0 + count(before.len()), owned.1 + count(later.len()));
-            gains += count(later.difference(&before).count());
-            loses += count(before.difference(&later).count());
+        for Rings { current, next, .. } in rings {
+            let (before, owned_after): (BTreeSet<_>, BTreeSet<_>) =
+                (current.owned(node).collect(), next.owned(node).collect());
+            owned = (owned.0 + count(before.len()), owned.1 + count(owned_after.len()));
+            gains += count(owned_after.difference(&before).count());
+            loses += count(before.difference(&owned_after).count());
         }
         let ideal = ideals.get(&node).copied().unwrap_or(0.0);
         NodePlan {

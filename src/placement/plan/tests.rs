@@ -77,16 +77,16 @@ fn dangers_are_reported() {
     assert!(danger(&THREE, &all[..3], &join("n4")).contains("n4 is down; start it first"));
     let reading =
         |layout: Layout| Layout { next: layout.next.map(|next| Next { stage: Stage::Reading, ..next }), ..layout };
-    let by = |layout: Layout| ClusterView::new(view(&THREE).info().with_layout(layout)).unwrap();
-    let nearly = by(reading(join("n4").apply(view(&THREE).layout()).unwrap()));
-    let plan = Plan::new(&nearly, &remove("n3"), &observations(&["n1", "n2", "n4"])).unwrap();
+    let view_of = |layout: Layout| ClusterView::new(view(&THREE).info().with_layout(layout)).unwrap();
+    let final_stage = view_of(reading(join("n4").apply(view(&THREE).layout()).unwrap()));
+    let plan = Plan::new(&final_stage, &remove("n3"), &observations(&["n1", "n2", "n4"])).unwrap();
     assert_eq!(
         (plan.dangers.join(" "), plan.changes),
         (String::new(), vec![remove("n3")]),
         "the plan starts from the completed change"
     );
     assert!(matches!(
-        Plan::new(&nearly, &Change::Cancel, &observations(&["n1"])),
+        Plan::new(&final_stage, &Change::Cancel, &observations(&["n1"])),
         Err(PlanError::Change(ChangeError::Busy))
     ));
     let replace = Change::Replace { old: name("n2"), new: name("n9"), quic: "n9:1".to_owned() };
@@ -138,20 +138,21 @@ fn replication_factor_changes_are_assessed() {
     let copies = |n| Change::Copies { namespace: "default".parse().unwrap(), n };
     let six = [("n1", "a"), ("n2", "a"), ("n3", "b"), ("n4", "b"), ("n5", "c"), ("n6", "c")];
     let all = ["n1", "n2", "n3", "n4", "n5", "n6"];
-    let of = |nodes: &[(&str, &str)], change: &Change| Plan::new(&view(nodes), change, &observations(&all)).unwrap();
-    let five = of(&six, &copies(5));
+    let plan_for =
+        |nodes: &[(&str, &str)], change: &Change| Plan::new(&view(nodes), change, &observations(&all)).unwrap();
+    let five = plan_for(&six, &copies(5));
     assert!(five.dangers.is_empty(), "{:?}", five.dangers);
     let ring = &five.rings[0];
     assert_eq!((ring.copies, ring.live_now, ring.min_live), (Copies { now: 3, next: 5 }, 3, (3, 5)));
     assert!(five.copies >= 2 * 64 && five.nodes.iter().all(|node| node.owned.1 > node.owned.0), "{five:?}");
-    let danger = |nodes: &[(&str, &str)], n| of(nodes, &copies(n)).dangers.join("\n");
+    let danger = |nodes: &[(&str, &str)], n| plan_for(nodes, &copies(n)).dangers.join("\n");
     assert!(danger(&six, 1).contains("would be on one node"));
     assert!(danger(&six, 2).contains("and cannot tolerate"));
     assert_eq!(danger(&six, 4), "");
     assert!(danger(&THREE, 5).contains("there would be 3 nodes for 5 copies"));
     let mut info = view(&six).info().clone();
-    let one = crate::model::types::Consistency::Count(2);
-    (info.namespaces[0].1.r, info.namespaces[0].1.w) = (one, one);
+    let level = crate::model::types::Consistency::Count(2);
+    (info.namespaces[0].1.r, info.namespaces[0].1.w) = (level, level);
     let numbers = ClusterView::new(info).unwrap();
     let plan = |n| Plan::new(&numbers, &copies(n), &observations(&all));
     assert!(plan(5).unwrap().dangers.join("\n").contains("do not overlap"));

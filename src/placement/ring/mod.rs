@@ -148,12 +148,12 @@ impl Ring {
         members.sort_by_key(|member| member.seat);
         check(replicas, &members)?;
 
-        let usable: Vec<&RingMember> = members.iter().filter(|member| member.weight > 0).collect();
-        let width = usable.len().min(usize::from(replicas));
-        let shares = share::Shares::new(&hash, counts.placed, width, &usable);
-        let sets = place::place(&hash, counts, &usable, &shares);
-        let lists = order::order(&hash, counts, &usable, &shares, sets);
-        let owners = lists.into_iter().flatten().map(|node| usable[node].id).collect();
+        let weighted: Vec<&RingMember> = members.iter().filter(|member| member.weight > 0).collect();
+        let width = weighted.len().min(usize::from(replicas));
+        let shares = share::Shares::new(&hash, counts.placed, width, &weighted);
+        let sets = place::place(&hash, counts, &weighted, &shares);
+        let lists = order::order(&hash, counts, &weighted, &shares, sets);
+        let owners = lists.into_iter().flatten().map(|node| weighted[node].id).collect();
         Ok(Self { hash, counts, partitions: counts.placed, replicas, members, width, owners })
     }
 
@@ -228,8 +228,8 @@ impl Ring {
     /// A partition that is finer than this ring's partitions has the owners of the partition that contains it. The list
     /// is empty for a coarser partition, or if no member has a nonzero weight.
     pub fn preference_list(&self, partition: PartitionId) -> &[NodeId] {
-        let around = self.partitions.around(partition);
-        let Some(index) = around.and_then(|partition| self.partitions.place(partition)) else { return &[] };
+        let containing = self.partitions.around(partition);
+        let Some(index) = containing.and_then(|partition| self.partitions.place(partition)) else { return &[] };
         let start = index.saturating_mul(self.width);
         self.owners.get(start..start.saturating_add(self.width)).unwrap_or(&[])
     }
@@ -238,7 +238,7 @@ impl Ring {
     /// own it.
     ///
     /// Members of zones without an owner come first. Otherwise the order is pseudorandom per partition and respects
-    /// weights, so that all members share the load of a failed node.
+    /// weights, so that all members share the load of a node that is down.
     pub fn fallback_nodes(&self, partition: PartitionId) -> Vec<NodeId> {
         let owners = self.preference_list(partition);
         let Some(placed) = self.counts.placed.around(partition) else { return Vec::new() };

@@ -30,13 +30,13 @@ pub(super) fn order(
 
     let mut firsts = FirstOwners::new(shares, &sets);
     for partition in 0..counts.placed.count() {
-        firsts.settle(partition, &sets, &scores);
+        firsts.assign(partition, &sets, &scores);
     }
     firsts.complete(&sets);
 
     for (owners, first) in sets.iter_mut().zip(&firsts.first_of) {
-        if let Some(at) = first.and_then(|first| owners.iter().position(|&node| node == first)) {
-            owners[..=at].rotate_right(1);
+        if let Some(index) = first.and_then(|first| owners.iter().position(|&node| node == first)) {
+            owners[..=index].rotate_right(1);
         }
     }
     sets
@@ -46,7 +46,7 @@ pub(super) fn order(
 struct FirstOwners {
     capacity: Vec<usize>,
     /// For each node, the partitions that it is first owner of, ordered by score. The last entry is evicted first.
-    held: Vec<BTreeSet<(u64, u32)>>,
+    accepted: Vec<BTreeSet<(u64, u32)>>,
     /// For each partition, the number of owners that have rejected it.
     rejections: Vec<usize>,
     first_of: Vec<Option<usize>>,
@@ -63,30 +63,30 @@ impl FirstOwners {
             .ideal
             .iter()
             .zip(&owned)
-            .map(|(&ideal, &owned)| share::floor(share::allowed(ideal / width as f64)).max(owned.div_ceil(width)))
+            .map(|(&ideal, &owned)| share::floor(share::max_load(ideal / width as f64)).max(owned.div_ceil(width)))
             .collect();
 
         Self {
             capacity,
-            held: vec![BTreeSet::new(); shares.ideal.len()],
+            accepted: vec![BTreeSet::new(); shares.ideal.len()],
             rejections: vec![0; sets.len()],
             first_of: vec![None; sets.len()],
         }
     }
 
     /// Assigns a first owner to a partition, and to any partition that it displaces, by deferred acceptance.
-    fn settle(&mut self, partition: u32, sets: &[Vec<usize>], scores: &[Scores]) {
+    fn assign(&mut self, partition: u32, sets: &[Vec<usize>], scores: &[Scores]) {
         let mut waiting = Some(partition);
         while let Some(partition) = waiting.take() {
-            let at = partition as usize;
-            while let Some(&node) = sets[at].get(self.rejections[at]) {
-                self.held[node].insert((scores[node].score(partition), partition));
-                self.first_of[at] = Some(node);
-                if self.held[node].len() <= self.capacity[node] {
+            let index = partition as usize;
+            while let Some(&node) = sets[index].get(self.rejections[index]) {
+                self.accepted[node].insert((scores[node].score(partition), partition));
+                self.first_of[index] = Some(node);
+                if self.accepted[node].len() <= self.capacity[node] {
                     break;
                 }
 
-                let Some((_, evicted)) = self.held[node].pop_last() else { break };
+                let Some((_, evicted)) = self.accepted[node].pop_last() else { break };
                 self.first_of[evicted as usize] = None;
                 self.rejections[evicted as usize] += 1;
                 if evicted != partition {
@@ -99,21 +99,24 @@ impl FirstOwners {
 
     /// Assigns a first owner to each partition that all of its owners rejected, using shortest augmenting paths.
     fn complete(&mut self, sets: &[Vec<usize>]) {
-        let mut firsts: Vec<Vec<usize>> =
-            self.held.iter().map(|held| held.iter().map(|&(_, partition)| partition as usize).collect()).collect();
+        let mut firsts: Vec<Vec<usize>> = self
+            .accepted
+            .iter()
+            .map(|accepted| accepted.iter().map(|&(_, partition)| partition as usize).collect())
+            .collect();
         let mut count: Vec<usize> = firsts.iter().map(Vec::len).collect();
         firsts.iter_mut().for_each(|partitions| partitions.sort_unstable());
 
         let missing: Vec<usize> = (0..sets.len()).filter(|&partition| self.first_of[partition].is_none()).collect();
         for partition in missing {
-            let Some(end) = self.exchange(partition, sets, &mut firsts, &count) else { continue };
+            let Some(end) = self.augment(partition, sets, &mut firsts, &count) else { continue };
             count[end] += 1;
         }
     }
 
     /// Searches breadth-first for an augmenting path for `partition` and applies it. Returns the node at the end of the
     /// path, which becomes first owner of one more partition.
-    fn exchange(
+    fn augment(
         &mut self,
         partition: usize,
         sets: &[Vec<usize>],
@@ -124,13 +127,13 @@ impl FirstOwners {
         let mut reached: BTreeMap<usize, usize> = BTreeMap::new();
         let mut queue = VecDeque::from([partition]);
 
-        while let Some(moving) = queue.pop_front() {
-            for &node in &sets[moving] {
-                if reached.contains_key(&node) || self.first_of[moving] == Some(node) {
+        while let Some(candidate) = queue.pop_front() {
+            for &node in &sets[candidate] {
+                if reached.contains_key(&node) || self.first_of[candidate] == Some(node) {
                     continue;
                 }
 
-                reached.insert(node, moving);
+                reached.insert(node, candidate);
                 if count[node] < self.capacity[node] {
                     self.apply(&reached, firsts, node);
                     return Some(node);
@@ -144,12 +147,12 @@ impl FirstOwners {
     fn apply(&mut self, reached: &BTreeMap<usize, usize>, firsts: &mut [Vec<usize>], end: usize) {
         let mut to = Some(end);
         while let Some(node) = to {
-            let moving = reached[&node];
-            to = self.first_of[moving].replace(node);
+            let candidate = reached[&node];
+            to = self.first_of[candidate].replace(node);
             if let Some(from) = to {
-                firsts[from].retain(|&other| other != moving);
+                firsts[from].retain(|&other| other != candidate);
             }
-            firsts[node].push(moving);
+            firsts[node].push(candidate);
         }
     }
 }

@@ -25,43 +25,43 @@ pub(super) fn place(
 ) -> Vec<Vec<usize>> {
     let partitions = counts.placed;
     let scores = members.iter().map(|m| Scores::new(hash, counts, m.seat, m.weight, ScorePurpose::Own)).collect();
-    let mut placement = Placement::new(scores, partitions, shares);
+    let mut matching = Matching::new(scores, partitions, shares);
 
     let mut unplaced = Vec::new();
     for partition in 0..partitions.count() {
-        placement.settle(partition, &mut unplaced);
+        matching.assign(partition, &mut unplaced);
     }
     unplaced.sort_unstable();
     for partition in unplaced {
-        placement.force(partition);
+        matching.force(partition);
     }
 
-    placement.relieve();
-    placement.owners
+    matching.shed_excess();
+    matching.owners
 }
 
 /// A `(score, partition)` pair that a node holds. The greatest pair is evicted first.
-type Held = (u64, u32);
+type ScoredPartition = (u64, u32);
 
-struct Placement<'a> {
+struct Matching<'a> {
     shares: &'a Shares,
     scores: Vec<Scores>,
     owners: Vec<Vec<usize>>,
-    held: Vec<BinaryHeap<Held>>,
+    accepted: Vec<BinaryHeap<ScoredPartition>>,
     /// The score of each node for the current partition.
     row: Vec<u64>,
     /// The number of the current partition's owners in each zone.
     in_zone: Vec<usize>,
 }
 
-impl<'a> Placement<'a> {
+impl<'a> Matching<'a> {
     fn new(scores: Vec<Scores>, partitions: Partitions, shares: &'a Shares) -> Self {
         let nodes = scores.len();
         Self {
             shares,
             scores,
             owners: partitions.iter().map(|_| Vec::with_capacity(shares.width)).collect(),
-            held: vec![BinaryHeap::new(); nodes],
+            accepted: vec![BinaryHeap::new(); nodes],
             row: vec![0; nodes],
             in_zone: vec![0; shares.zones.len()],
         }
@@ -69,7 +69,7 @@ impl<'a> Placement<'a> {
 
     /// Assigns owners to a partition and to any partitions that it displaces. Partitions that every eligible node
     /// rejects are appended to `unplaced`.
-    fn settle(&mut self, partition: u32, unplaced: &mut Vec<u32>) {
+    fn assign(&mut self, partition: u32, unplaced: &mut Vec<u32>) {
         let mut waiting = vec![partition];
         while let Some(partition) = waiting.pop() {
             self.select(partition);
@@ -80,8 +80,8 @@ impl<'a> Placement<'a> {
                     break;
                 };
 
-                self.give(partition, node);
-                if self.held[node].len() > self.shares.capacity[node] {
+                self.add_owner(partition, node);
+                if self.accepted[node].len() > self.shares.capacity[node] {
                     waiting.extend(self.evict(node));
                 }
             }
@@ -92,9 +92,9 @@ impl<'a> Placement<'a> {
     fn force(&mut self, partition: u32) {
         self.select(partition);
         while self.owners_of(partition).len() < self.shares.width {
-            let with_capacity = self.best(partition, |this, node| this.held[node].len() < this.shares.limit[node]);
+            let with_capacity = self.best(partition, |this, node| this.accepted[node].len() < this.shares.limit[node]);
             let Some(node) = with_capacity.or_else(|| self.best(partition, |_, _| true)) else { break };
-            self.give(partition, node);
+            self.add_owner(partition, node);
         }
     }
 
@@ -114,7 +114,7 @@ impl<'a> Placement<'a> {
     }
 
     /// Returns the best-scoring node that does not own the current partition yet, satisfies the zone constraints and
-    /// passes `willing`.
+    /// passes `is_eligible`.
     fn best(&self, partition: u32, is_eligible: impl Fn(&Self, usize) -> bool) -> Option<usize> {
         let owners = self.owners_of(partition);
         let extras = self.shares.extras - extras_used(self.shares, &self.in_zone);
@@ -138,27 +138,28 @@ impl<'a> Placement<'a> {
 
     /// Checks whether the node accepts the current partition, possibly by evicting another partition.
     fn accepts(&self, node: usize, partition: u32) -> bool {
-        let held = &self.held[node];
-        held.len() < self.shares.capacity[node] || held.peek().is_some_and(|&worst| (self.row[node], partition) < worst)
+        let accepted = &self.accepted[node];
+        accepted.len() < self.shares.capacity[node]
+            || accepted.peek().is_some_and(|&worst| (self.row[node], partition) < worst)
     }
 
-    fn give(&mut self, partition: u32, node: usize) {
-        self.held[node].push((self.row[node], partition));
+    fn add_owner(&mut self, partition: u32, node: usize) {
+        self.accepted[node].push((self.row[node], partition));
         self.owners[index(partition)].push(node);
         self.in_zone[self.shares.zone_of[node]] += 1;
     }
 
     /// Evicts and returns the node's worst-scoring partition.
     fn evict(&mut self, node: usize) -> Option<u32> {
-        let (_, partition) = self.held[node].pop()?;
+        let (_, partition) = self.accepted[node].pop()?;
         self.owners[index(partition)].retain(|&owner| owner != node);
         Some(partition)
     }
 
     /// Moves partitions off nodes that `force` pushed above their limits, using chains of handovers if necessary.
-    fn relieve(&mut self) {
+    fn shed_excess(&mut self) {
         let overfull: Vec<usize> =
-            (0..self.held.len()).filter(|&node| self.held[node].len() > self.shares.limit[node]).collect();
+            (0..self.accepted.len()).filter(|&node| self.accepted[node].len() > self.shares.limit[node]).collect();
         if overfull.is_empty() {
             return;
         }
@@ -167,7 +168,7 @@ impl<'a> Placement<'a> {
         let mut failed = 0;
         for node in overfull {
             while failed < limits::RING_SEARCHES_FAILED_MAX && chains.owned[node].len() > self.shares.limit[node] {
-                if !chains.relieve(node) {
+                if !chains.shed_excess(node) {
                     failed += 1;
                     break;
                 }
@@ -203,7 +204,7 @@ impl<'a> Chains<'a> {
     }
 
     /// Moves one partition off `start` along the shortest chain. Returns `false` if no chain exists.
-    fn relieve(&mut self, start: usize) -> bool {
+    fn shed_excess(&mut self, start: usize) -> bool {
         // Maps each visited node to the partition and the predecessor node through which it was reached.
         let mut reached: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
@@ -258,8 +259,8 @@ impl<'a> Chains<'a> {
             let (partition, from) = reached[&to];
             self.owners[partition].iter_mut().filter(|owner| **owner == from).for_each(|owner| *owner = to);
             self.owned[from].retain(|&other| other != partition);
-            let at = self.owned[to].partition_point(|&other| other < partition);
-            self.owned[to].insert(at, partition);
+            let position = self.owned[to].partition_point(|&other| other < partition);
+            self.owned[to].insert(position, partition);
             to = from;
         }
     }

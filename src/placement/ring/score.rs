@@ -47,7 +47,7 @@ pub(super) struct Scores {
 /// The scores for one generation of partitions.
 struct Permutation {
     rounds: [(u64, u64); ROUNDS as usize],
-    rest: u64,
+    offset_seed: u64,
     /// The base-2 logarithm of the number of partitions in this generation.
     bits: u32,
 }
@@ -69,7 +69,7 @@ impl Scores {
             // An odd factor is invertible modulo a power of two, so each round is a permutation.
             let rounds = [0, 1, 2, 3].map(|round| (draw(2 * round) | 1, draw(2 * round + 1)));
             // Each split adds as many partitions as existed before it.
-            Permutation { rounds, rest: draw(2 * ROUNDS), bits: founded + split.saturating_sub(1) }
+            Permutation { rounds, offset_seed: draw(2 * ROUNDS), bits: founded + split.saturating_sub(1) }
         };
         Self { generations: (0..=splits).map(generation).collect(), weight: f64::from(weight) }
     }
@@ -98,9 +98,9 @@ impl Permutation {
             stratum ^= stratum >> (self.bits / 2);
         }
 
-        let rest_bits = UNIFORM_BITS - self.bits;
-        let rest = scramble(self.rest ^ u64::from(number)) >> (64 - rest_bits);
-        stratum << rest_bits | rest
+        let offset_bits = UNIFORM_BITS - self.bits;
+        let offset = scramble(self.offset_seed ^ u64::from(number)) >> (64 - offset_bits);
+        stratum << offset_bits | offset
     }
 }
 

@@ -55,12 +55,12 @@ impl Shares {
         let count = f64::from(partitions.count());
         let ideal: Vec<f64> =
             fractions(&weights, &zone_of, &zones, width).into_iter().map(|part| part * count).collect();
-        let limit: Vec<usize> = ideal.iter().map(|&ideal| floor(allowed(ideal).min(count))).collect();
+        let limit: Vec<usize> = ideal.iter().map(|&ideal| floor(max_load(ideal).min(count))).collect();
 
         let dithered: Vec<usize> = members
             .iter()
             .zip(&ideal)
-            .map(|(member, &ideal)| floor((allowed(ideal) - dither(hash, member, ideal)).min(count)))
+            .map(|(member, &ideal)| floor((max_load(ideal) - dither(hash, member, ideal)).min(count)))
             .collect();
         let capacity = adjust_capacities(&zone_of, zones.len(), &ideal, &limit, dithered);
         Self { width, zone_of, zones, extras, ideal, limit, capacity }
@@ -68,14 +68,14 @@ impl Shares {
 }
 
 /// Returns the maximum load of a node with this ideal load, before rounding down.
-pub(super) fn allowed(ideal: f64) -> f64 {
+pub(super) fn max_load(ideal: f64) -> f64 {
     (ideal * (1.0 + SLACK)).max(ideal + SLACK_PARTITIONS)
 }
 
 /// Returns a per-node amount to subtract from the capacity before rounding down. Without it, the capacities of equal
 /// nodes would all drop by one at the same join, and every full node would hand over a partition at once.
 fn dither(hash: &ClusterHash, member: &RingMember, ideal: f64) -> f64 {
-    score::rounding(hash, member.seat) * (allowed(ideal) - ideal - SLACK_KEPT).clamp(0.0, 1.0)
+    score::rounding(hash, member.seat) * (max_load(ideal) - ideal - SLACK_KEPT).clamp(0.0, 1.0)
 }
 
 /// Rounds down. `x` must be between 0 and the partition count.
@@ -150,13 +150,13 @@ fn capped_sum(weights: &[f64], factor: f64) -> f64 {
     weights.iter().map(|weight| (weight * factor).min(1.0)).sum()
 }
 
-/// Bisects for the factor between 0 and 1 at which the nondecreasing function `at` reaches `goal`. A solution always
+/// Bisects for the factor between 0 and 1 at which the nondecreasing `function` reaches `goal`. A solution always
 /// exists: weights are at least 1, so a factor of 1 gives every node the maximum share.
-fn solve(goal: f64, at: impl Fn(f64) -> f64) -> f64 {
+fn solve(goal: f64, function: impl Fn(f64) -> f64) -> f64 {
     let (mut below, mut above) = (0.0, 1.0);
     for _ in 0..60 {
         let middle = (below + above) / 2.0;
-        if at(middle) < goal { below = middle } else { above = middle }
+        if function(middle) < goal { below = middle } else { above = middle }
     }
     above
 }

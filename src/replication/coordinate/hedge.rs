@@ -59,7 +59,7 @@ impl ReadHedge {
 
     /// Checks whether a read may be hedged after waiting this long, and charges the budget for an early hedge.
     pub(crate) fn try_hedge(&self, waited: Duration) -> bool {
-        waited >= self.max_delay || self.budget.take(1, 0)
+        waited >= self.max_delay || self.budget.try_spend(1, 0)
     }
 }
 

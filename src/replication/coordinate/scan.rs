@@ -378,7 +378,7 @@ pub(crate) async fn live_page(
         {
             let is_dead = is_dead(&record);
             // A header without values comes from the engine's index in memory, and has no checksum of its own.
-            if !(is_dead && record::needs_full_records(&record)) {
+            if !(is_dead && record::is_header_only(&record)) {
                 base.replica.verify(&key, &record)?;
             }
 

@@ -113,7 +113,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     };
 
     let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng, memory_probe } = options;
-    let Inventory { live, spares, name_counter: name, gaps, skipped } = read_file_heads(&*disk, &owner)?;
+    let Inventory { live, spares, name_counter, gaps, skipped } = read_file_heads(&*disk, &owner)?;
     let newest = live.values().next_back().map(|live| live.head.clone());
     let evidence = Evidence {
         watermark: watermark::read(&*disk),
@@ -134,10 +134,13 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
 
     let Replay { trailer, gaps, has_unverified_tail, budget, .. } = replay;
     budget.finish().map_err(RecoveryError::OutOfMemory)?;
-    let last = trailer.map_or(0, |trailer| trailer.position.commits);
-    let has_lost_tail = has_unverified_tail || last < evidence.watermark;
+    let last_frame = trailer.map_or(0, |trailer| trailer.position.commits);
+    let has_lost_tail = has_unverified_tail || last_frame < evidence.watermark;
     if has_lost_tail {
-        tracing::warn!(last_frame = last, "the end of the log is corrupt or missing; acknowledged writes may be lost");
+        tracing::warn!(
+            last_frame = last_frame,
+            "the end of the log is corrupt or missing; acknowledged writes may be lost"
+        );
     }
     let has_lost_frames = has_lost_tail || gaps.iter().any(|gap| !evidence.gaps.contains(gap));
     let unsynced = index.unsynced.first().and_then(|unsynced| FrameHead::decode(&unsynced.frame));
@@ -148,12 +151,12 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         file_min,
         current: None,
         file_number: newest.as_ref().map_or(0, |newest| newest.number) + skipped,
-        last_frame: last,
-        durable_frame: unsynced.map_or(last, |first| first.previous),
+        last_frame,
+        durable_frame: unsynced.map_or(last_frame, |first| first.previous),
         cleaned_through: newest.as_ref().map_or(0, |newest| newest.oldest.saturating_sub(1)),
         gaps,
         spares,
-        name_counter: name,
+        name_counter,
         cleaner: Cleaner::default(),
         watermark: Watermark::default(),
         must_mark_loss: has_lost_frames,

@@ -203,11 +203,11 @@ pub(super) struct Link {
     /// The capacity of each session's write cache.
     pub(super) cache_bytes: usize,
     /// Held during a handshake, so that concurrent callers share one handshake.
-    pub(super) state: tokio::sync::Mutex<ConnectionState>,
+    pub(super) state: tokio::sync::Mutex<ReconnectState>,
 }
 
 /// The state that outlives a session.
-pub(super) struct ConnectionState {
+pub(super) struct ReconnectState {
     /// The sentinel of the last handshake, whether or not it was written successfully.
     pub(super) sentinel: Sentinel,
     pub(super) highest_commits: Arc<AtomicU64>,
@@ -254,7 +254,7 @@ impl Link {
     }
 
     /// Writes the current position to the position file.
-    pub(super) async fn save_position(&self, state: &ConnectionState, clean: bool) -> std::io::Result<()> {
+    pub(super) async fn save_position(&self, state: &ReconnectState, clean: bool) -> std::io::Result<()> {
         let sentinel = &state.sentinel;
         let position = StoragePosition {
             epoch: self.epoch(),
@@ -321,7 +321,7 @@ impl Link {
     /// Starts a session. The flag is true if the database has lost data since the previous session.
     async fn handshake(
         &self,
-        state: &mut ConnectionState,
+        state: &mut ReconnectState,
         renew: Option<&'static str>,
     ) -> Result<(Session, bool), Failure> {
         let failure = |error: redis::RedisError| Failure::of(&error);

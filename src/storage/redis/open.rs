@@ -15,7 +15,7 @@ use crate::storage::health::HealthMonitor;
 use crate::storage::position_file::{PositionFile, PositionFileState};
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link;
-use crate::storage::redis::link::{ConnectionState, Dialer, Link};
+use crate::storage::redis::link::{Dialer, Link, ReconnectState};
 use crate::storage::redis::scripts::{Meta, Scripts};
 use crate::storage::redis::sentinel::Sentinel;
 use crate::storage::redis::server::ServerInfo;
@@ -34,10 +34,10 @@ pub(super) async fn open(
         return Err(OpenError::Config(format!("the key prefix for Redis must have 1 to {PREFIX_MAX} bytes")));
     }
 
-    let address = Dialer::new(config)?;
+    let dialer = Dialer::new(config)?;
     let scripts = Scripts::new(&config.key_prefix);
-    let name = address.name.clone();
-    let mut connection = address.connect().await.map_err(|error| unreachable(&name, &error))?;
+    let name = dialer.name.clone();
+    let mut connection = dialer.connect().await.map_err(|error| unreachable(&name, &error))?;
     let server = ServerInfo::query(&mut connection).await.map_err(|error| unreachable(&name, &error))?;
     server.check(&name)?;
     let mut warnings = server.warnings();
@@ -71,9 +71,9 @@ pub(super) async fn open(
     let epoch = AtomicU64::new(sentinel.epoch.0);
     let highest_commits = Arc::new(AtomicU64::new(commits));
     let connection_state =
-        ConnectionState { sentinel, highest_commits, server, backoff: limits::REDIS_BACKOFF_MIN, retry_at: None };
+        ReconnectState { sentinel, highest_commits, server, backoff: limits::REDIS_BACKOFF_MIN, retry_at: None };
     let link = Link {
-        dialer: address,
+        dialer,
         scripts,
         monitor: HealthMonitor::default(),
         position_file,

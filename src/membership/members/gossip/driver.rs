@@ -48,14 +48,14 @@ const RESOLVE_MIN: Duration = Duration::from_millis(100);
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs gossip until the node shuts down. Returns early if another process is already using the node's name.
-pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>, prepared: Prepared) {
+pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>, prepared: Prepared) {
     let Prepared { parts, file, saved, inbox } = prepared;
     let env = gossip.env.clone();
 
     let is_unique = tokio::select! {
         biased;
         () = env.stopped() => return,
-        is_unique = claim_name(&*own, &gossip, &parts.quic) => is_unique,
+        is_unique = claim_name(&*local_state, &gossip, &parts.quic) => is_unique,
     };
     if !is_unique {
         return;
@@ -64,7 +64,7 @@ pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>, prepared:
     let started = tokio::select! {
         biased;
         () = env.stopped() => return,
-        started = Driver::start(&*own, gossip, parts, file, saved) => started,
+        started = Driver::start(&*local_state, gossip, parts, file, saved) => started,
     };
     match started {
         Ok(mut driver) => driver.run(inbox).await,
@@ -73,16 +73,16 @@ pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>, prepared:
 }
 
 /// Returns whether no other process is using the node's name. If one is, signals the local node to exit.
-async fn claim_name(own: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
-    let Some(other) = name_conflict::find(own, gossip, quic).await else {
+async fn claim_name(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
+    let Some(other) = name_conflict::find(local_state, gossip, quic).await else {
         gossip.name_checked.cancel();
         // The storage health in the record decides a name conflict that is discovered later, so wait for it.
-        own.wait_for_storage_check(Instant::now() + STORAGE_CHECK_TIMEOUT).await;
+        local_state.wait_for_storage_check(Instant::now() + STORAGE_CHECK_TIMEOUT).await;
         return true;
     };
 
     log_name_conflict(gossip.name.as_str(), [quic, other.as_str()], true);
-    gossip.yielded.cancel();
+    gossip.lost_name_conflict.cancel();
     false
 }
 
@@ -108,7 +108,7 @@ struct Driver {
     file: StateFile,
     /// Whether the membership has changed since it was last saved.
     unsaved: bool,
-    turns: PollScheduler,
+    poll_scheduler: PollScheduler,
     /// Time of the last housekeeping pass, which applies new keys and credentials and saves the membership.
     last_housekeeping: Option<Instant>,
     warnings: Warnings,
@@ -118,15 +118,15 @@ struct Driver {
 
 impl Driver {
     async fn start(
-        own: &dyn LocalState,
+        local_state: &dyn LocalState,
         gossip: Arc<Gossip>,
         parts: GossipParts,
         file: StateFile,
         saved: SavedMembers,
     ) -> Result<Self, crate::membership::swim::RecordError> {
-        let address = own_address(&parts, &gossip).await;
+        let address = resolve_advertised_address(&parts, &gossip).await;
         *gossip.address.lock() = Some(address);
-        let record = own_record(own, &gossip, &parts, saved.incarnation, address);
+        let record = local_record(local_state, &gossip, &parts, saved.incarnation, address);
 
         let now = gossip.now();
         let wall_ms = gossip.env.wall_ms();
@@ -137,7 +137,7 @@ impl Driver {
         for member in swim.members() {
             gossip.peers.add_known(member.node, &member.record.name, &member.record.quic);
             gossip.peers.set_health(member.node, health(&member));
-            // The configuration may still list an address that the member has since left.
+            // The configuration may still list an address that the member no longer uses.
             gossip.views.update_address(member.node, &member.record.quic);
         }
         gossip.peers.reconcile(&gossip.views.latest());
@@ -152,7 +152,7 @@ impl Driver {
             credential_generation: 0,
             file,
             unsaved: true,
-            turns: gossip.env.poll_scheduler(limits::POLL_INTERVAL, limits::POLL_SPACING),
+            poll_scheduler: gossip.env.poll_scheduler(limits::POLL_INTERVAL, limits::POLL_SPACING),
             last_housekeeping: None,
             warnings: Warnings::default(),
             save_permit: Arc::new(Semaphore::new(1)),
@@ -167,11 +167,11 @@ impl Driver {
     async fn run(&mut self, mut inbox: mpsc::Receiver<DriverCommand>) {
         let env = self.gossip.env.clone();
         let mut buffer = vec![0; limits::GOSSIP_DATAGRAM_MAX + 1];
-        let mut datagrams = 0;
+        let mut consecutive_datagrams = 0;
 
         loop {
             // To save wakeups, housekeeping waits for the next probe, which usually comes before this deadline.
-            let overdue = self.last_housekeeping.map_or_else(Instant::now, |at| at + self.turns.interval())
+            let overdue = self.last_housekeeping.map_or_else(Instant::now, |at| at + self.poll_scheduler.interval())
                 + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
@@ -182,8 +182,8 @@ impl Driver {
             tokio::select! {
                 biased;
                 () = env.stopped() => break,
-                received = receive(&*socket, &mut buffer), if datagrams < limits::GOSSIP_RECEIVE_BURST => {
-                    datagrams += 1;
+                received = receive(&*socket, &mut buffer), if consecutive_datagrams < limits::GOSSIP_RECEIVE_BURST => {
+                    consecutive_datagrams += 1;
                     match received {
                         Ok((length, from)) => self.on_datagram(from, &buffer[..length]),
                         Err(error) => tracing::debug!(%error, "failed to receive gossip datagram"),
@@ -191,13 +191,13 @@ impl Driver {
                 }
                 command = inbox.recv() => match command {
                     Some(command) => {
-                        datagrams = 0;
+                        consecutive_datagrams = 0;
                         self.handle_command(command);
                     }
                     None => break,
                 },
                 () = sleep_until(due) => {}
-                () = std::future::ready(()), if datagrams >= limits::GOSSIP_RECEIVE_BURST => datagrams = 0,
+                () = std::future::ready(()), if consecutive_datagrams >= limits::GOSSIP_RECEIVE_BURST => consecutive_datagrams = 0,
             }
 
             self.run_due_work();
@@ -219,8 +219,8 @@ impl Driver {
         self.apply_events();
 
         let now = Instant::now();
-        self.turns.on_wakeup(now);
-        if self.last_housekeeping.is_none_or(|at| now >= at + self.turns.interval()) {
+        self.poll_scheduler.on_wakeup(now);
+        if self.last_housekeeping.is_none_or(|at| now >= at + self.poll_scheduler.interval()) {
             self.last_housekeeping = Some(now);
             self.apply_keys_and_credentials();
             self.spawn_save();
@@ -246,10 +246,10 @@ impl Driver {
         };
 
         self.gossip.traffic.opened.increment();
-        let (unknown, _) = self.gossip.signer.progress();
+        let (unknown, _) = self.gossip.signer.unknown_and_added_counts();
         self.swim.handle(now, Input::Datagram { from, bytes: &opened.message });
 
-        if self.gossip.signer.progress().0 > unknown {
+        if self.gossip.signer.unknown_and_added_counts().0 > unknown {
             // Some records could not be verified yet. Defer the message, and fetch the certificates from its sender.
             if self.deferred.len() >= limits::GOSSIP_DEFERRED_MAX {
                 self.deferred.pop_front();
@@ -264,7 +264,7 @@ impl Driver {
         match command {
             DriverCommand::HandlePing(bytes, reply) => drop(reply.send(self.swim.handle_ping(now, &bytes))),
             DriverCommand::HandleSync(from, bytes, reply) => {
-                let (unknown, _) = self.gossip.signer.progress();
+                let (unknown, _) = self.gossip.signer.unknown_and_added_counts();
                 drop(reply.send(self.swim.handle_sync(now, &bytes)));
                 self.fetch_missing_certificates(from, unknown);
             }
@@ -272,7 +272,7 @@ impl Driver {
                 self.swim.handle(now, Input::StreamPong { token, reply: reply.as_deref() })
             }
             DriverCommand::Synced(peer, reply) => {
-                let (unknown, _) = self.gossip.signer.progress();
+                let (unknown, _) = self.gossip.signer.unknown_and_added_counts();
                 self.swim.handle(now, Input::SyncReply { peer, reply: reply.as_deref() });
                 self.fetch_missing_certificates(peer, unknown);
             }
@@ -312,7 +312,7 @@ impl Driver {
     }
 
     fn fetch_missing_certificates(&self, peer: NodeId, unknown_before: u64) {
-        if self.gossip.signer.progress().0 > unknown_before {
+        if self.gossip.signer.unknown_and_added_counts().0 > unknown_before {
             self.gossip.request_certificates_from(peer);
         }
     }
@@ -328,7 +328,7 @@ impl Driver {
             self.opener.keys_changed(&ring);
         }
 
-        let (_, credentials) = self.gossip.signer.progress();
+        let (_, credentials) = self.gossip.signer.unknown_and_added_counts();
         if self.credential_generation != credentials {
             self.credential_generation = credentials;
             for (at, from, message) in std::mem::take(&mut self.deferred) {
@@ -360,7 +360,7 @@ impl Driver {
     fn send(&mut self, to: SocketAddr, message: &[u8]) {
         let counters = &self.gossip.traffic;
         let Some(datagram) = self.sealer.seal(message) else {
-            counters.unsealed.increment();
+            counters.without_key.increment();
             return;
         };
 
@@ -370,7 +370,7 @@ impl Driver {
                 counters.sent_bytes.count(datagram.len());
             }
             Err(error) => {
-                counters.unsent.increment();
+                counters.send_errors.increment();
                 tracing::trace!(%to, %error, "failed to send gossip datagram");
             }
         }
@@ -470,7 +470,7 @@ impl Driver {
                     let [one, other] = addresses.map(|address| address.to_string());
                     log_name_conflict(&name, [&one, &other], yields);
                     if yields {
-                        self.gossip.yielded.cancel();
+                        self.gossip.lost_name_conflict.cancel();
                     }
                 }
             }
@@ -575,7 +575,7 @@ async fn receive(socket: &dyn Datagrams, buffer: &mut [u8]) -> std::io::Result<(
 }
 
 /// Resolves the advertised gossip address, retrying indefinitely. Prefers the address family of the local socket.
-async fn own_address(parts: &GossipParts, gossip: &Gossip) -> SocketAddr {
+async fn resolve_advertised_address(parts: &GossipParts, gossip: &Gossip) -> SocketAddr {
     let is_ipv4 = parts.socket.local_addr().is_ok_and(|address| address.is_ipv4());
     let mut backoff = Backoff::new(RESOLVE_MIN, RESOLVE_MAX);
     let mut rng = gossip.env.rng("gossip/resolve");
@@ -603,8 +603,8 @@ async fn own_address(parts: &GossipParts, gossip: &Gossip) -> SocketAddr {
     }
 }
 
-fn own_record(
-    own: &dyn LocalState,
+fn local_record(
+    local_state: &dyn LocalState,
     gossip: &Gossip,
     parts: &GossipParts,
     incarnation: u64,
@@ -627,8 +627,8 @@ fn own_record(
         weight: listed.map_or(parts.weight, |member| member.weight),
         software: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: newest_protocol().into(),
-        state: own.ownership_phase(),
-        storage: own.storage(),
+        state: local_state.ownership_phase(),
+        storage: local_state.storage(),
         clock_offset_ms: None,
         certificate: gossip.signer.certificate(),
         key: gossip.signer.public_key(),

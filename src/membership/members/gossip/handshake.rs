@@ -7,9 +7,9 @@
 //! 3. The initiator merges the reply, estimates the clock offset, and passes the peer's gossip address to the state
 //!    machine as a seed.
 //!
-//! A node shakes hands with each newly connected peer, again when the keyring changes or a certificate is missing, and
-//! periodically. Seeds are resolved and contacted indefinitely, except at addresses that a member's connection already
-//! covers.
+//! A node performs a handshake with each newly connected peer, again when the keyring changes or a certificate is
+//! missing, and periodically. Seeds are resolved and contacted indefinitely, except at addresses that a member's
+//! connection already covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -90,9 +90,9 @@ impl Gossip {
     /// Applies a peer's handshake request or response, and returns the digest of the peer's keyring.
     fn apply_hello(&self, node: NodeId, name: &NodeName, hello: &Hello) -> Result<u64, ServeError> {
         if hello.cluster != self.cluster {
-            let text =
+            let message =
                 format!("this node belongs to cluster {}, not {}: correct cluster.seeds", self.cluster, hello.cluster);
-            return Err(ServeError::Forbidden(text));
+            return Err(ServeError::Forbidden(message));
         }
 
         // This underestimates the peer's clock offset by the message's transit time.
@@ -103,8 +103,8 @@ impl Gossip {
             |_| ServeError::Invalid("failed to decode the keyring; the peer may be running a newer version".to_owned());
         let ring: Keyring = postcard::from_bytes(&hello.keyring.0).map_err(decode_error)?;
 
-        let (before, _) = self.signer.progress();
-        let merged = self.keys.change(|own| own.merge(&ring));
+        let (before, _) = self.signer.unknown_and_added_counts();
+        let merged = self.keys.change(|keyring| keyring.merge(&ring));
         let (_, keyring_changed) = merged.map_err(|error| {
             tracing::warn!(peer = %name, %error, "failed to merge a peer's keyring");
             ServeError::Invalid(error.to_string())
@@ -117,7 +117,7 @@ impl Gossip {
         }
 
         self.try_send_command(DriverCommand::SetProcessId(node, ProcessId(hello.boot)));
-        if keyring_changed || self.signer.progress().0 != before || !hello.credentials.is_empty() {
+        if keyring_changed || self.signer.unknown_and_added_counts().0 != before || !hello.credentials.is_empty() {
             self.try_send_command(DriverCommand::KeysChanged);
         }
         Ok(ring.digest())
@@ -126,8 +126,8 @@ impl Gossip {
     /// Handles a handshake request and returns the response.
     pub(crate) fn handle_hello(&self, name: &NodeName, node: NodeId, hello: &Hello) -> Result<Hello, ServeError> {
         if *name == self.name {
-            let text = format!("this node is also named {name}: two processes share one name and certificate");
-            return Err(ServeError::Forbidden(text));
+            let message = format!("this node is also named {name}: two processes share one name and certificate");
+            return Err(ServeError::Forbidden(message));
         }
 
         self.apply_hello(node, name, hello)?;
@@ -168,8 +168,9 @@ impl Gossip {
 
         let seeds = {
             let mut handshakes = self.handshakes.lock();
-            let moved = handshakes.insert(node, handshake).is_none_or(|before| before.gossip != gossip);
-            moved.then(|| handshakes.values().map(|handshake| handshake.gossip).take(limits::SEEDS_MAX).collect())
+            let is_new_address = handshakes.insert(node, handshake).is_none_or(|before| before.gossip != gossip);
+            is_new_address
+                .then(|| handshakes.values().map(|handshake| handshake.gossip).take(limits::SEEDS_MAX).collect())
         };
         if let Some(seeds) = seeds {
             self.send_command(DriverCommand::Seeds(seeds)).await;
@@ -193,12 +194,14 @@ impl Gossip {
 
     /// Returns the connected members that need a handshake, and the member whose periodic handshake is due, if any.
     fn due_handshakes(&self, connected: &[NodeId]) -> (Vec<NodeId>, Option<NodeId>) {
-        let own = self.keys.digest();
+        let local_digest = self.keys.digest();
         let now = Instant::now();
         let mut handshakes = self.handshakes.lock();
         handshakes.retain(|node, _| connected.contains(node));
         let needs_handshake = |node: &NodeId| {
-            handshakes.get(node).is_none_or(|handshake| handshake.sent_digest != own || handshake.needs_certificates)
+            handshakes
+                .get(node)
+                .is_none_or(|handshake| handshake.sent_digest != local_digest || handshake.needs_certificates)
         };
         let pending = connected.iter().copied().filter(needs_handshake).collect();
 
@@ -307,9 +310,9 @@ pub(crate) async fn contact_seed(gossip: Arc<Gossip>, seed: String) {
             if backoff.max_delay() >= SEED_BACKOFF.1 && !std::mem::replace(&mut warned, true) {
                 tracing::warn!(seed, "no cluster member responds at this seed; will keep retrying");
             }
-            let pause = backoff.next(&mut rng);
+            let delay = backoff.next(&mut rng);
             // Retry rarely: a restarted seed contacts the members itself, and each failed attempt costs kilobytes.
-            if warned && gossip.has_connected_peer() { SEED_RECHECK_INTERVAL } else { pause }
+            if warned && gossip.has_connected_peer() { SEED_RECHECK_INTERVAL } else { delay }
         };
         pause(wait).await;
     }

@@ -6,16 +6,16 @@ use crate::common::limits;
 use crate::membership::members::gossip::{Gossip, LocalState, Prepared, driver, handshake, upkeep};
 
 /// Starts the background jobs and the driver task, which owns the state machine.
-pub(crate) fn start(own: Arc<dyn LocalState>, gossip: &Arc<Gossip>, prepared: Prepared) {
+pub(crate) fn start(local_state: Arc<dyn LocalState>, gossip: &Arc<Gossip>, prepared: Prepared) {
     let seeds = &prepared.parts.seeds;
     for seed in seeds.iter().take(limits::SEEDS_MAX) {
         gossip.env.job("seek", handshake::contact_seed(gossip.clone(), seed.clone()));
     }
 
-    let alone = seeds.is_empty();
+    let no_seeds = seeds.is_empty();
     gossip.env.job("greet", handshake::run(gossip.clone()));
-    gossip.env.job("first_key", upkeep::generate_first_key(gossip.clone(), alone));
-    gossip.env.job("upkeep", upkeep::run(own.clone(), gossip.clone()));
+    gossip.env.job("first_key", upkeep::generate_first_key(gossip.clone(), no_seeds));
+    gossip.env.job("upkeep", upkeep::run(local_state.clone(), gossip.clone()));
     // The driver is a task, not a job that is cancelled at shutdown, because it must save its state before it exits.
-    gossip.env.spawn("gossip/driver", driver::run(own, gossip.clone(), prepared));
+    gossip.env.spawn("gossip/driver", driver::run(local_state, gossip.clone(), prepared));
 }

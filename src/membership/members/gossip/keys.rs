@@ -37,9 +37,9 @@ impl KeyringStore {
         let file = StateFile::secret(data_dir, "gossip.keys", b"DMKEYS01");
         let ring: Keyring = match file.load()? {
             Some(bytes) => postcard::from_bytes(&bytes).map_err(|error| {
-                let text =
+                let message =
                     format!("failed to decode gossip.keys ({error}); remove the file to start with an empty keyring");
-                io::Error::new(io::ErrorKind::InvalidData, text)
+                io::Error::new(io::ErrorKind::InvalidData, message)
             })?,
             None => Keyring::default(),
         };
@@ -109,8 +109,8 @@ impl KeyringStore {
         }
     }
 
-    /// Describes the keys in order of creation. `seals` is the key that the local node currently encrypts with.
-    pub(crate) fn report(&self, seals: Option<KeyId>) -> Vec<KeyStatus> {
+    /// Describes the keys in order of creation. `active` is the key that the local node currently encrypts with.
+    pub(crate) fn report(&self, active: Option<KeyId>) -> Vec<KeyStatus> {
         let ring = self.ring();
         let preferred = ring.preferred();
 
@@ -120,7 +120,7 @@ impl KeyringStore {
                 id: id.0,
                 made_ms: entry.made_ms,
                 preferred: preferred == Some(id),
-                seals: seals == Some(id),
+                seals: active == Some(id),
                 removed: entry.key.is_none(),
             })
             .collect();

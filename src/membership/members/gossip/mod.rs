@@ -138,7 +138,7 @@ pub(crate) struct Gossip {
     pub(crate) process_id: ProcessId,
     /// The cluster view, which gossip updates when a member's address changes.
     pub(crate) views: Arc<Views>,
-    /// The peer pool, which gossip updates as members join, fail and leave.
+    /// The peer pool, which gossip updates as members join, die and leave.
     pub(crate) peers: Arc<Peers>,
     pub(crate) keys: Arc<KeyringStore>,
     pub(crate) signer: Arc<CertificateSigner>,
@@ -155,7 +155,7 @@ pub(crate) struct Gossip {
     /// Set once the startup check has found no older process with this node's name.
     pub(crate) name_checked: CancellationToken,
     /// Set when this process has lost a name conflict and must exit.
-    pub(crate) yielded: CancellationToken,
+    pub(crate) lost_name_conflict: CancellationToken,
     /// Limits the number of concurrent stream requests and port checks.
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) started: Instant,
@@ -229,7 +229,7 @@ impl Gossip {
             handshake_due: Notify::new(),
             running: CancellationToken::new(),
             name_checked: CancellationToken::new(),
-            yielded: CancellationToken::new(),
+            lost_name_conflict: CancellationToken::new(),
             streams: Arc::new(Semaphore::new(limits::GOSSIP_STREAMS_MAX)),
             started: Instant::now(),
             recently_paused: ExpiringFlag::unset(),
@@ -242,7 +242,7 @@ impl Gossip {
     /// Returns whether this process may act as the member: it passed the duplicate name check, and has not lost a name
     /// conflict since.
     pub(crate) fn owns_name(&self) -> bool {
-        self.name_checked.is_cancelled() && !self.yielded.is_cancelled()
+        self.name_checked.is_cancelled() && !self.lost_name_conflict.is_cancelled()
     }
 
     /// Returns the current time on the state machine's clock.

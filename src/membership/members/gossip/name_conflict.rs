@@ -33,20 +33,20 @@ const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the address of an older process with this node's name, if there is one. `quic` is the local address.
-pub(super) async fn find(own: &dyn LocalState, gossip: &Gossip, quic: &str) -> Option<String> {
-    let known = last_address(gossip).await.filter(|known| known != quic)?;
-    let reason = match timeout(REQUEST_TIMEOUT, uptime(gossip, &known)).await {
+pub(super) async fn find(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> Option<String> {
+    let previous_address = last_address(gossip).await.filter(|previous_address| previous_address != quic)?;
+    let reason = match timeout(REQUEST_TIMEOUT, uptime(gossip, &previous_address)).await {
         // The address may be an alias of the local process, so the other uptime must be clearly longer.
-        Ok(Ok(uptime)) => return (uptime > own.uptime() + REQUEST_TIMEOUT).then_some(known),
+        Ok(Ok(uptime)) => return (uptime > local_state.uptime() + REQUEST_TIMEOUT).then_some(previous_address),
         Ok(Err(reason)) => reason,
         Err(_) => "request timed out".to_owned(),
     };
-    tracing::debug!(address = known, reason, "no response at this node's previous address");
+    tracing::debug!(address = previous_address, reason, "no response at this node's previous address");
 
-    let began = Instant::now();
-    while is_reported_alive(gossip, &known).await {
-        if began.elapsed() >= FAILURE_DETECTION_TIMEOUT {
-            return Some(known);
+    let started = Instant::now();
+    while is_reported_alive(gossip, &previous_address).await {
+        if started.elapsed() >= FAILURE_DETECTION_TIMEOUT {
+            return Some(previous_address);
         }
         sleep(MEMBERS_POLL_INTERVAL).await;
     }
@@ -62,12 +62,12 @@ async fn is_reported_alive(gossip: &Gossip, address: &str) -> bool {
 
 /// Returns this node's address according to the first peer that responds.
 async fn last_address(gossip: &Gossip) -> Option<String> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(Reply::View(info)) = request_any_peer(gossip, &Request::View).await {
             return info.members.into_iter().find(|member| member.name == gossip.name).map(|member| member.quic);
         }
-        if !gossip.peers.is_connecting() || began.elapsed() >= CONNECT_TIMEOUT {
+        if !gossip.peers.is_connecting() || started.elapsed() >= CONNECT_TIMEOUT {
             return None;
         }
         sleep(CONNECT_POLL_INTERVAL).await;

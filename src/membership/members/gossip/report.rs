@@ -20,7 +20,7 @@ pub(crate) struct PeerSummary {
     /// Milliseconds since the peer entered `state`.
     pub(crate) since_ms: u64,
     /// Number of consecutive probes that were answered only through a relay or a stream.
-    pub(crate) detours: u32,
+    pub(crate) indirect_acks: u32,
     /// Milliseconds since the peer's last datagram or state change, whichever is later.
     pub(crate) silent_ms: u64,
 }
@@ -30,7 +30,7 @@ pub(crate) struct PeerSummary {
 pub(crate) struct GossipSummary {
     pub(crate) quic: String,
     pub(crate) gossip: String,
-    pub(crate) others: Vec<PeerSummary>,
+    pub(crate) peers: Vec<PeerSummary>,
 }
 
 /// Converts a liveness status to its wire representation.
@@ -136,13 +136,13 @@ impl Gossip {
             node: member.node,
             state: state_of(member.liveness),
             since_ms: ago(member.since),
-            detours: member.indirect_acks,
+            indirect_acks: member.indirect_acks,
             // Count from the last state change at the earliest, so that a member that just returned is not silent.
             silent_ms: ago(member.last_heard.map_or(member.since, |heard| heard.max(member.since))),
         };
 
-        let others = snapshot.members.iter().map(summarize).collect();
-        Some(GossipSummary { quic: snapshot.own.quic.clone(), gossip: snapshot.own.gossip.to_string(), others })
+        let peers = snapshot.members.iter().map(summarize).collect();
+        Some(GossipSummary { quic: snapshot.own.quic.clone(), gossip: snapshot.own.gossip.to_string(), peers })
     }
 
     /// Returns the numbers of alive and known members, formatted for the status output.

@@ -67,8 +67,8 @@ pub(crate) async fn keys(gossip: &Gossip, command: KeyOrder) -> Result<KeysRepor
     gossip.keys.save(&gossip.env).await;
     gossip.try_send_command(DriverCommand::KeysChanged);
     let (agree, missed) = distribute_keyring(gossip).await;
-    let seals = gossip.call(DriverCommand::ActiveKey).await.flatten();
-    Ok(KeysReport { keys: gossip.keys.report(seals), subject: subject.map(|id| id.0), agree, missed })
+    let active_key = gossip.call(DriverCommand::ActiveKey).await.flatten();
+    Ok(KeysReport { keys: gossip.keys.report(active_key), subject: subject.map(|id| id.0), agree, missed })
 }
 
 fn undistributed_key_message(missed: &[NodeName]) -> String {
@@ -83,10 +83,10 @@ fn undistributed_key_message(missed: &[NodeName]) -> String {
 /// Sends the keyring to all reachable members. Returns the members that confirmed having the same keyring, including
 /// the local node, and the members that did not.
 async fn distribute_keyring(gossip: &Gossip) -> (Vec<NodeName>, Vec<NodeName>) {
-    let up: Vec<NodeId> = gossip.peers.in_contact();
+    let reachable: Vec<NodeId> = gossip.peers.in_contact();
     let digest = gossip.keys.digest();
 
-    let handshakes = up.into_iter().map(|node| async move {
+    let handshakes = reachable.into_iter().map(|node| async move {
         let request = gossip.handshake_with(node, false);
         let responded = tokio::time::timeout(DISTRIBUTE_TIMEOUT, request).await.is_ok_and(|responded| responded);
         let latest = gossip.handshakes.lock();

@@ -81,8 +81,8 @@ impl CertificateSigner {
     /// Switches to a new certificate, private key and set of trusted CAs. Credentials that were already verified remain
     /// valid.
     pub(crate) fn renew(&self, material: &TlsMaterial) -> Result<(), TlsError> {
-        let own = SigningIdentity::new(material, &self.cluster)?;
-        *self.identity.write() = own;
+        let identity = SigningIdentity::new(material, &self.cluster)?;
+        *self.identity.write() = identity;
         self.add_credentials(&[self.own_credential()]);
         Ok(())
     }
@@ -186,7 +186,7 @@ impl CertificateSigner {
     }
 
     /// Returns two counts since startup: records that referenced an unknown certificate, and credentials added.
-    pub(crate) fn progress(&self) -> (u64, u64) {
+    pub(crate) fn unknown_and_added_counts(&self) -> (u64, u64) {
         (self.unknown.get(), self.lock().generation)
     }
 }
@@ -250,7 +250,7 @@ mod tests {
         let (one, two) = (signer("n1"), signer("n2"));
         let bytes = Signed::new(record(&one, "n1"), &one).unwrap().to_bytes();
         assert_eq!(Signed::from_bytes(&bytes, 1, &two), Err(RecordError::Forged));
-        assert_eq!((two.progress().0, two.missing().len()), (1, 1));
+        assert_eq!((two.unknown_and_added_counts().0, two.missing().len()), (1, 1));
         two.add_credentials(&one.credentials(&two.missing(), false));
         assert!(two.missing().is_empty());
         assert!(Signed::from_bytes(&bytes, 1, &two).is_ok());

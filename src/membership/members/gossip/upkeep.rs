@@ -59,13 +59,13 @@ pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
 }
 
 /// Runs the loop that keeps the local record up to date.
-pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
+pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
     let mut checked = StorageHealth::Ok;
     let mut check_at = Instant::now() + CHECK_INTERVAL;
     // Start with nothing marked as published, because the initial record may already be outdated.
     let mut published: Option<StorageHealth> = None;
     let mut better_since = None;
-    let mut clock: Option<i32> = None;
+    let mut published_offset: Option<i32> = None;
     let mut published_ownership = None;
     let mut hashed_view: Option<(Arc<ClusterView>, u64)> = None;
 
@@ -80,18 +80,18 @@ pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
         };
         hashed_view = Some((view.clone(), config));
 
-        let ownership = ownership(own.ownership_phase(), gossip.id, &view, config);
+        let ownership = ownership(local_state.ownership_phase(), gossip.id, &view, config);
         if published_ownership.as_ref() != Some(&ownership) {
             published_ownership = Some(ownership.clone());
             gossip.send_command(DriverCommand::UpdateRecord(Box::new(move |record| ownership.apply_to(record)))).await;
         }
 
         if Instant::now() >= check_at {
-            checked = own.check_storage().await;
+            checked = local_state.check_storage().await;
             check_at = Instant::now() + CHECK_INTERVAL;
         }
 
-        let health = worse(own.storage(), checked);
+        let health = worse(local_state.storage(), checked);
         if health != StorageHealth::Ok || published != Some(health) {
             gossip.env.record_activity();
         }
@@ -113,13 +113,13 @@ pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
         // The offset is unknown until there has been a handshake with a connected peer.
         let offset = (!clock_offsets.is_empty()).then(|| offset_from_median(clock_offsets));
 
-        let moved = match (clock, offset) {
-            (Some(before), Some(now)) => before.abs_diff(now) >= CLOCK_STEP_MS.unsigned_abs(),
-            (before, now) => before.is_some() != now.is_some(),
+        let has_changed = match (published_offset, offset) {
+            (Some(before), Some(current)) => before.abs_diff(current) >= CLOCK_STEP_MS.unsigned_abs(),
+            (before, current) => before.is_some() != current.is_some(),
         };
 
-        if moved {
-            clock = offset;
+        if has_changed {
+            published_offset = offset;
             if let Some(skew) = offset.and_then(describe_clock_skew) {
                 tracing::warn!("the clock of this node is {skew} the other members' clocks: synchronize it with NTP");
             }
@@ -140,8 +140,8 @@ struct Ownership {
     config: u64,
 }
 
-fn ownership(state: ClusterState, own: NodeId, view: &ClusterView, config: u64) -> Ownership {
-    let role = view.members().get(&own).map(|member| (member.zone.clone(), member.weight));
+fn ownership(state: ClusterState, local_node: NodeId, view: &ClusterView, config: u64) -> Ownership {
+    let role = view.members().get(&local_node).map(|member| (member.zone.clone(), member.weight));
     Ownership { state, role, config }
 }
 
@@ -158,7 +158,7 @@ impl Ownership {
 
 /// Returns how many milliseconds each connected member's clock is ahead of the local clock.
 fn clock_offsets(gossip: &Gossip) -> Vec<i64> {
-    gossip.handshakes.lock().values().map(|met| met.ahead_ms).collect()
+    gossip.handshakes.lock().values().map(|handshake| handshake.ahead_ms).collect()
 }
 
 /// Returns how far the local clock is ahead of the median clock, given each peer's offset from the local clock. The

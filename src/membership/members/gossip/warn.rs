@@ -26,11 +26,12 @@ enum WarningKind {
 /// Tracks the active warnings, so that they are not repeated.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
-    count: BTreeMap<(NodeId, WarningKind), u64>,
+    /// The active warnings, each with a value that identifies the condition that was logged.
+    active: BTreeMap<(NodeId, WarningKind), u64>,
     /// Members whose settings are still to be compared, with the start of their grace period.
     pending_settings: BTreeMap<NodeId, Duration>,
     /// The time by which each member's certificate should be renewed, in seconds since the Unix epoch.
-    renewed_by: BTreeMap<NodeId, i64>,
+    renewal_deadlines: BTreeMap<NodeId, i64>,
 }
 
 impl Warnings {
@@ -51,11 +52,11 @@ impl Warnings {
         if self.pending_settings.len() < limits::MEMBERS_REMEMBERED_MAX {
             self.pending_settings.entry(node).or_insert(now);
         }
-        if self.renewed_by.len() >= limits::MEMBERS_REMEMBERED_MAX {
-            self.renewed_by.clear();
+        if self.renewal_deadlines.len() >= limits::MEMBERS_REMEMBERED_MAX {
+            self.renewal_deadlines.clear();
         }
         let not_after_s = i64::try_from(record.certificate.expires_s).unwrap_or(i64::MAX);
-        self.renewed_by.insert(node, renewal_deadline(not_before_s.unwrap_or(0), not_after_s));
+        self.renewal_deadlines.insert(node, renewal_deadline(not_before_s.unwrap_or(0), not_after_s));
 
         let clock = record.clock_offset_ms.and_then(|offset| Some((offset, describe_clock_skew(offset)?)));
         if self.should_warn(node, WarningKind::Clock, clock.as_ref().map(|(offset, _)| u64::from(*offset > 0))) {
@@ -108,15 +109,16 @@ impl Warnings {
     /// number of new warnings.
     pub(crate) fn check_renewals(&mut self, wall_ms: u64, record: impl Fn(NodeId) -> Option<Arc<Record>>) -> usize {
         let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
-        let late: Vec<NodeId> = self.renewed_by.extract_if(.., |_, by| now_s > *by).map(|(node, _)| node).collect();
+        let late: Vec<NodeId> =
+            self.renewal_deadlines.extract_if(.., |_, deadline| now_s > *deadline).map(|(node, _)| node).collect();
 
         let mut count = 0;
         for record in late.into_iter().filter_map(record) {
             let expires_s = record.certificate.expires_s;
             if self.should_warn(record.node(), WarningKind::Certificate, Some(expires_s)) {
                 count += 1;
-                let left = quantity::span(Duration::from_secs(expires_s.saturating_sub(wall_ms / 1_000)));
-                tracing::warn!("the certificate of member {} expires in {left}: renew it", record.name);
+                let remaining = quantity::span(Duration::from_secs(expires_s.saturating_sub(wall_ms / 1_000)));
+                tracing::warn!("the certificate of member {} expires in {remaining}: renew it", record.name);
             }
         }
         count
@@ -124,14 +126,14 @@ impl Warnings {
 
     fn should_warn(&mut self, node: NodeId, kind: WarningKind, state: Option<u64>) -> bool {
         let Some(state) = state else {
-            self.count.remove(&(node, kind));
+            self.active.remove(&(node, kind));
             return false;
         };
 
-        if self.count.len() >= 4 * limits::MEMBERS_REMEMBERED_MAX {
-            self.count.clear();
+        if self.active.len() >= 4 * limits::MEMBERS_REMEMBERED_MAX {
+            self.active.clear();
         }
-        self.count.insert((node, kind), state) != Some(state)
+        self.active.insert((node, kind), state) != Some(state)
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let is_known = async {
         tokio::select! {
             biased;
-            () = repairer.gossip.yielded.cancelled() => {}
+            () = repairer.gossip.lost_name_conflict.cancelled() => {}
             () = repairer.gossip.name_checked.cancelled() => {}
         }
     };
