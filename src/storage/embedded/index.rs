@@ -360,8 +360,8 @@ impl Index {
         (found, false)
     }
 
-    /// Visits at most `max_rows` rows from `cursor` on, and returns the keys of those that lie in `file`. After the last
-    /// row, the cursor returns to the start.
+    /// Visits at most `max_rows` rows from `cursor` on, and returns the keys of those that lie in `file`. After the
+    /// last row, the cursor returns to the start.
     pub(super) fn keys_in(&self, file: u32, cursor: &mut IndexCursor, max_rows: usize) -> Vec<(Bucket, Key)> {
         let IndexCursor { table: first_table, key: first_key } = std::mem::take(cursor);
         let system = self.buckets.len() - 1;

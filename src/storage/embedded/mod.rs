@@ -330,22 +330,21 @@ async fn maintain(core: Weak<EngineCore>, env: Env) {
 
     loop {
         let job: fn(&EngineCore) = tokio::select! {
-                    biased;
-                    () = env.stopped() => return,
-                    () = env.tick(limits::STORE_MAINTENANCE_INTERVAL) => {
-                        let Some(core) = core.upgrade() else { return };
-                        let commits = core.commits.load(Ordering::Acquire);
-                        // Do not wake a blocking thread if the store is idle and healthy.
-                        let is_idle = last_commits.replace(commits) == Some(commits) && !core.is_reclaiming.load(Ordering::Acquire);
-                        let is_healthy = core.monitor.fault().is_none() && core.budget.pressure() == MemoryPressure::Normal && !core.has_lost_records();
-        if is_idle && is_healthy {
-                            continue;
-                        }
-                        run_maintenance
-                    }
-                    _ = position_timer.tick() => save_position,
-                    () = files_changed.notified() => prepare,
-                };
+            biased;
+            () = env.stopped() => return,
+            () = env.tick(limits::STORE_MAINTENANCE_INTERVAL) => {
+                let Some(core) = core.upgrade() else { return };
+                let commits = core.commits.load(Ordering::Acquire);
+                // Do not wake a blocking thread if the store is idle and healthy.
+                let is_unchanged = last_commits.replace(commits) == Some(commits);
+                if is_unchanged && !needs_maintenance(&core) {
+                    continue;
+                }
+                run_maintenance
+            }
+            _ = position_timer.tick() => save_position,
+            () = files_changed.notified() => prepare,
+        };
 
         let Some(core) = core.upgrade() else { return };
         run_job(core, job).await;
@@ -372,6 +371,14 @@ fn sync_now(core: &EngineCore) {
     {
         tracing::warn!(%error, "failed to sync the log; will retry");
     }
+}
+
+/// Checks whether maintenance has work to do even if nothing has been written.
+fn needs_maintenance(core: &EngineCore) -> bool {
+    core.is_reclaiming.load(Ordering::Acquire)
+        || core.monitor.fault().is_some()
+        || core.budget.pressure() != MemoryPressure::Normal
+        || core.has_lost_records()
 }
 
 fn run_maintenance(core: &EngineCore) {

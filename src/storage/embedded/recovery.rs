@@ -1,7 +1,7 @@
 //! Recovery: reads the log at startup, rebuilds the index, and determines whether anything was lost.
 //!
-//! Nothing is written here. Frames that may not have been synced stay in memory, and the next file starts with a copy of
-//! them. An unreadable block (EIO) counts as corrupt bytes throughout.
+//! Nothing is written here. Frames that may not have been synced stay in memory, and the next file starts with a copy
+//! of them. An unreadable block (EIO) counts as corrupt bytes throughout.
 //!
 //! A file is *sealed* if a later file names its last frame. A frame is *known synced* if its file is sealed, if a later
 //! frame says so, or if it is at or below the [sync watermark](super::watermark). A *loss* renews the storage epoch

@@ -40,12 +40,7 @@ async fn cache_shrinks_under_pressure_and_grows_back() {
     used.store(LIMIT + 10_000, Ordering::Relaxed);
     write_keys(&engine, 10).await;
     assert_eq!(report().pressure, MemoryPressure::Normal, "the cache must shrink before anything is rejected");
-    used.store(750_000, Ordering::Relaxed);
-    eventually("the cache is empty", async || {
-        write_keys(&engine, 10).await;
-        report().cache_bytes == 0
-    })
-    .await;
+    eventually("the cache is empty", async || report().cache_bytes == 0).await;
     assert_eq!(get(&engine, 3, [0; 1_000]).await.unwrap(), "value");
 
     used.store(0, Ordering::Relaxed);

@@ -162,7 +162,8 @@ async fn every_file_gets_its_own_salt() {
 
 #[tokio::test(start_paused = true)]
 async fn forged_frames_in_format_2_are_not_applied() {
-    // The fields are: clean shutdown, epoch of the forged frame, its distance from the log's end, whether the epoch stays.
+    // The fields are: clean shutdown, epoch of the forged frame, its distance from the log's end, whether the epoch
+    // stays.
     let cases = [
         (true, EPOCH, 0, true),
         (true, EPOCH, 64, true),
