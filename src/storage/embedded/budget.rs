@@ -9,6 +9,9 @@ use crate::storage::embedded::index::Index;
 use crate::storage::embedded::log::SharedIndex;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryUsage};
 
+/// An allowance for the memory that a serving node needs in addition to what it uses during recovery.
+const SERVING_BYTES: u64 = 32 << 20;
+
 /// Keeps an open store within the memory limit.
 pub(super) struct MemoryLimiter {
     probe: Option<MemoryProbe>,
@@ -117,7 +120,7 @@ pub(crate) struct Overflow {
 impl Overflow {
     /// Returns the memory limit under which the store would open and work normally.
     pub(super) fn recommended_limit(&self) -> u64 {
-        MemoryUsage::recommended_limit(self.usage.used + (self.index_bytes - self.fitting_bytes))
+        MemoryUsage::recommended_limit(self.usage.used + (self.index_bytes - self.fitting_bytes) + SERVING_BYTES)
     }
 }
 
