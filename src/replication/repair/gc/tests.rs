@@ -210,7 +210,8 @@ impl World {
         }
     }
 
-    /// Writes or deletes the key with the context of node `at`, and starts replicating to some of the other owners.
+    /// Writes or deletes the key with the context of the given node, and starts replicating to some of the other
+    /// owners.
     fn write(&mut self, node_index: usize, delete: bool) {
         self.tick();
         let state = self.nodes[node_index].try_state(&storage_key());

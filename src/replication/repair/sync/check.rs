@@ -60,8 +60,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Returns the next unknown partition after `tried`, wrapping around, so that an unreadable partition cannot starve the
-/// others.
+/// Returns the next unknown partition after `last_tried`, wrapping around, so that an unreadable partition cannot
+/// starve the others.
 fn next_unknown(
     partitions: &[PartitionId],
     last_tried: Option<PartitionId>,
