@@ -137,10 +137,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     let last_frame = trailer.map_or(0, |trailer| trailer.position.commits);
     let has_lost_tail = has_unverified_tail || last_frame < evidence.watermark;
     if has_lost_tail {
-        tracing::warn!(
-            last_frame = last_frame,
-            "the end of the log is corrupt or missing; acknowledged writes may be lost"
-        );
+        tracing::warn!(last_frame, "the end of the log is corrupt or missing; acknowledged writes may be lost");
     }
     let has_lost_frames = has_lost_tail || gaps.iter().any(|gap| !evidence.gaps.contains(gap));
     let unsynced = index.unsynced.first().and_then(|unsynced| FrameHead::decode(&unsynced.frame));
