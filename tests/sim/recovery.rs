@@ -433,7 +433,7 @@ fn node_with_new_disk_serves_no_reads_until_refilled() {
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
-            assert!(caught_up(&cluster, &client, 3).await || cluster.status(&client, 3).await.uptime_s > 0);
+            assert!(caught_up(&cluster, &client, 3).await, "the node served reads without catching up");
         });
     }
 }

@@ -115,10 +115,10 @@ async fn work(client: &Client, rng: &mut StdRng, model: &mut Model, round: usize
     }
 }
 
-/// Describes the first key whose values differ from the model.
-async fn find_mismatch(client: &Client, model: &Model) -> Option<String> {
+/// Describes the first key whose values, read with the quorum `r`, differ from the model.
+async fn find_mismatch(client: &Client, model: &Model, r: Consistency) -> Option<String> {
     for (key, value) in &model.values {
-        let (values, _) = read(client, key, Consistency::All).await;
+        let (values, _) = read(client, key, r).await;
         let expected: Vec<String> = value.iter().cloned().collect();
         if values != expected {
             return Some(format!("{key} shows {values:?}, not {expected:?}"));
@@ -172,7 +172,7 @@ async fn scenario(simulation: Simulation) -> u64 {
             cluster.isolate(victim, false);
         }
         wait_until_collected(&cluster).await;
-        assert_eq!(find_mismatch(&client, &model).await, None);
+        assert_eq!(find_mismatch(&client, &model, Consistency::All).await, None);
     }
     cluster.network.trace()
 }
@@ -208,7 +208,8 @@ fn check_detects_collection_by_age_alone() {
         cluster.isolate(3, true);
         deletes(&client, &mut rng, &mut model).await;
         tokio::time::sleep(GRACE_PERIOD).await;
-        assert_eq!(find_mismatch(&cluster.client(2).await, &Model::default()).await, None);
+        // The two connected nodes agree with the model until their tombstones are removed.
+        assert_eq!(find_mismatch(&cluster.client(2).await, &model, Consistency::Quorum).await, None);
         for engine in [1, 2].map(|number| cluster.engines().remove(&number).unwrap()) {
             let dead = tombstones(&cluster, &engine).await.into_iter().map(|(storage_key, _)| storage_key);
             let page = engine.scan(Bucket::SYSTEM, b"", None, 1_000, usize::MAX).await.unwrap();
@@ -225,7 +226,7 @@ fn check_detects_collection_by_age_alone() {
         }
         cluster.isolate(3, false);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert!(find_mismatch(&client, &model).await.is_some(), "no deleted value was resurrected");
+        assert!(find_mismatch(&client, &model, Consistency::All).await.is_some(), "no deleted value was resurrected");
     });
 }
 
