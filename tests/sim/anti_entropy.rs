@@ -25,13 +25,13 @@ const FULL_ROUND: Duration = Duration::from_secs(340);
 
 /// Returns the number of records that anti-entropy has transferred, and whether all trees were verified as equal.
 async fn sync_totals(client: &Client, cluster: &Cluster) -> (u64, bool) {
-    let (mut sync_totals, mut verified) = (0, true);
+    let (mut transferred, mut verified) = (0, true);
     for member in &cluster.info.members {
         let sync = client.status(&member.name).await.unwrap().sync;
-        sync_totals += sync.peers.iter().map(|peer| peer.records_in + peer.records_out).sum::<u64>();
+        transferred += sync.peers.iter().map(|peer| peer.records_in + peer.records_out).sum::<u64>();
         verified &= sync.known == sync.partitions && sync.peers.iter().all(|peer| peer.oldest_ms.is_some());
     }
-    (sync_totals, verified)
+    (transferred, verified)
 }
 
 /// Waits for convergence, and then checks that the owners stay equal and exchange no more records.
@@ -104,14 +104,14 @@ fn same_seed_gives_same_trace() {
 
 /// Deletes all hints on all nodes. Returns whether there were any.
 async fn lose_hints(cluster: &Cluster) -> bool {
-    let mut any = false;
+    let mut had_hints = false;
     for (_, engine) in cluster.engines() {
         let hints = records(&engine, [Bucket::SYSTEM].into_iter()).await;
-        any |= !hints.is_empty();
+        had_hints |= !hints.is_empty();
         let delete = |(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } };
         engine.write(engine.epoch(), hints.into_keys().map(delete).collect()).await.unwrap();
     }
-    any
+    had_hints
 }
 
 /// All hints are lost, so only the hash trees can reveal what the node missed.
@@ -173,8 +173,8 @@ fn scan_returns_record_that_is_corrupt_on_some_replicas() {
         assert_quiescent(&client, &cluster).await;
         let view = ClusterView::new(cluster.info.clone()).unwrap();
         let engines = cluster.engines();
-        let all = records(&engines[&1], view.info().partitions.buckets()).await;
-        let ((bucket, key), record) = all.into_iter().next().unwrap();
+        let stored = records(&engines[&1], view.info().partitions.buckets()).await;
+        let ((bucket, key), record) = stored.into_iter().next().unwrap();
         let storage_key = StorageKey { bucket, key };
         for number in [1, 2] {
             corrupt(&engines[&number], &storage_key, &record).await;
@@ -200,15 +200,15 @@ fn read_triggers_repair_of_corrupt_record() {
         assert_quiescent(&client, &cluster).await;
         let engine = cluster.engines().remove(&1).unwrap();
         let view = ClusterView::new(cluster.info.clone()).unwrap();
-        let all = records(&engine, view.info().partitions.buckets()).await;
-        let ((bucket, key), record) = all.into_iter().next().unwrap();
+        let stored = records(&engine, view.info().partitions.buckets()).await;
+        let ((bucket, key), record) = stored.into_iter().next().unwrap();
         let storage_key = StorageKey { bucket, key: key.clone() };
         corrupt(&engine, &storage_key, &record).await;
         let (_, key) = dynamomini::model::record::split_namespaced_key(&key).unwrap();
         // One of the three replicas fails the read, but a retry may succeed after the repair.
-        let all =
+        let options =
             GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(2)), ..GetOptions::default() };
-        drop(client.get_with(key, all).await);
+        drop(client.get_with(key, options).await);
         converged(&cluster).await;
         assert_eq!(engine.get_many(&[storage_key]).await.unwrap(), [Some(record)]);
     });
@@ -313,19 +313,19 @@ fn hints_are_reported_and_delivered_in_batches() {
         tokio::time::sleep(Duration::from_secs(5)).await;
         let counts = [hints_for(&cluster, &client, 1, "n3").await.0, hints_for(&cluster, &client, 2, "n3").await.0];
         let holder = if counts[0] > 0 { 1 } else { 2 };
-        let copy = cluster.snapshot(holder);
+        let snapshot = cluster.snapshot(holder);
         cluster.crash(holder);
-        cluster.start_node_on(holder, Some(copy)).await;
+        cluster.start_node_on(holder, Some(snapshot)).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         let (count, _, oldest) = hints_for(&cluster, &client, holder, "n3").await;
         assert!(count == 1 && oldest >= Duration::from_secs(10), "{count} {oldest:?}");
     });
 }
 
-/// Encodes a record whose context has too many actors to be merged with a similar record.
-fn unmergeable_record(cluster: &Cluster, storage_key: &StorageKey, from: u64) -> Bytes {
+/// Encodes a record whose context has so many actors that merging it with another such record exceeds the limit.
+fn unmergeable_record(cluster: &Cluster, storage_key: &StorageKey, first_node: u64) -> Bytes {
     let mut context = Context::new();
-    for node in from..from + 300 {
+    for node in first_node..first_node + 300 {
         context.add(Dot { actor: Actor { node: NodeId(node), epoch: Epoch(1) }, counter: 1 });
     }
     let hash = ClusterHash::new(&cluster.info.cluster);
@@ -350,9 +350,9 @@ fn repair_reports_unmergeable_trees() {
                 Mutation::Put { slot: storage_key.clone(), value: unmergeable_record(&cluster, &storage_key, from) };
             engine.write(engine.epoch(), vec![put]).await.unwrap();
             // The restart rebuilds the hash trees, which the direct write bypassed.
-            let copy = cluster.snapshot(number);
+            let snapshot = cluster.snapshot(number);
             cluster.crash(number);
-            cluster.start_node_on(number, Some(copy)).await;
+            cluster.start_node_on(number, Some(snapshot)).await;
         }
         let name = NodeName::new("n1").unwrap();
         tokio::time::sleep(Duration::from_secs(120)).await;
@@ -362,11 +362,11 @@ fn repair_reports_unmergeable_trees() {
         let progress_request = RepairRequest { since_ms: Some(started.since_ms), ..start_request };
         let progress = client.repair(&name, progress_request).await.unwrap();
         let trees = progress.trees.iter();
-        let (all, done, refused) = trees
-            .fold((0, 0, 0), |(all, done, refused), tree| (all + tree.peers, done + tree.done, refused + tree.refused));
+        let (total, done, rejected) = trees
+            .fold((0, 0, 0), |(total, done, rejected), tree| (total + tree.peers, done + tree.done, rejected + tree.refused));
         assert!(
-            refused > 0 && done + refused == all,
-            "of {all} comparisons, {done} completed and {refused} were rejected"
+            rejected > 0 && done + rejected == total,
+            "of {total} comparisons, {done} completed and {rejected} were rejected"
         );
     });
 }

@@ -118,22 +118,22 @@ fn session_reads_succeed_while_one_node_is_isolated() {
         connected.put("key", "second", PutOptions::default()).await.unwrap();
 
         let reader = cluster.client(3).await;
-        let one = || GetOptions { r: Some(Consistency::One), ..GetOptions::default() };
-        let mut seen = 0;
+        let read_one = || GetOptions { r: Some(Consistency::One), ..GetOptions::default() };
+        let mut isolated_reads = 0;
         for _ in 0..20 {
             let session = reader.session();
             for _ in 0..10 {
                 let start = Instant::now();
-                let found = session.get_with("key", one()).await.unwrap();
+                let found = session.get_with("key", read_one()).await.unwrap();
                 assert!(start.elapsed() < MAX_LATENCY, "a read took {:?}", start.elapsed());
-                seen += usize::from(found.siblings.iter().any(|sibling| sibling.value == "cut off"));
+                isolated_reads += usize::from(found.siblings.iter().any(|sibling| sibling.value == "cut off"));
             }
             // No single node has both this write and everything that the session has read.
             session.put("key", "its own", PutOptions::default()).await.unwrap();
-            let found = session.get_with("key", one()).await.unwrap();
+            let found = session.get_with("key", read_one()).await.unwrap();
             assert!(found.siblings.iter().any(|sibling| sibling.value == "its own"), "{found:?}");
         }
-        assert!(seen > 0, "no read returned the value that only the isolated node has");
+        assert!(isolated_reads > 0, "no read returned the value that only the isolated node has");
     });
 }
 

@@ -77,9 +77,9 @@ fn rejected_put_does_not_affect_its_batch() {
         client.set("taken", "w").await.unwrap();
         let in_flight = cluster.in_flight(1).await;
 
-        let absent = PutOptions { condition: Some(Condition::IfAbsent), ..PutOptions::default() };
+        let if_absent = PutOptions { condition: Some(Condition::IfAbsent), ..PutOptions::default() };
         let siblings = (0..40).map(|_| client.put("crowded", "value", PutOptions::default()));
-        let (siblings, conditional) = join(join_all(siblings), client.put("taken", "value", absent)).await;
+        let (siblings, conditional) = join(join_all(siblings), client.put("taken", "value", if_absent)).await;
 
         assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini::common::limits::SIBLINGS_MAX);
         assert!(conditional.is_err());
@@ -88,7 +88,7 @@ fn rejected_put_does_not_affect_its_batch() {
 }
 
 /// Writes keys through n1 with W = all. Each value equals its key.
-async fn with_keys(simulation: Simulation, keys: &[&'static str]) -> (Cluster, Client) {
+async fn start_with_keys(simulation: Simulation, keys: &[&'static str]) -> (Cluster, Client) {
     let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
     let client = cluster.pinned(1, 1).await;
     for key in keys {
@@ -100,7 +100,7 @@ async fn with_keys(simulation: Simulation, keys: &[&'static str]) -> (Cluster, C
 #[test]
 fn only_mismatching_get_in_batch_is_reread() {
     simulate(1, 0.0, |simulation| async move {
-        let (cluster, client) = with_keys(simulation, &["missed"]).await;
+        let (cluster, client) = start_with_keys(simulation, &["missed"]).await;
         let engine = &cluster.engines()[&1];
         let stored = records(engine, cluster.info.partitions.buckets()).await;
         let missed = stored.into_keys().map(|(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } });
@@ -119,7 +119,7 @@ fn only_mismatching_get_in_batch_is_reread() {
 #[test]
 fn batched_get_keeps_its_deadline_and_uses_first_response() {
     simulate(1, 0.0, |simulation| async move {
-        let (cluster, client) = with_keys(simulation, &["short", "long"]).await;
+        let (cluster, client) = start_with_keys(simulation, &["short", "long"]).await;
         for other in [2, 3] {
             cluster.network.set(address(other).ip(), address(1).ip(), |link| link.latency = DELAY);
         }

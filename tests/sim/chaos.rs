@@ -126,7 +126,7 @@ impl FaultInjector {
     }
 
     fn awaits_power_cut(&self, node: usize) -> bool {
-        self.active.iter().any(|(_, undo)| matches!(undo, Undo::CutPower(one) if *one == node))
+        self.active.iter().any(|(_, undo)| matches!(undo, Undo::CutPower(pending) if *pending == node))
     }
 
     fn apply(&mut self, cluster: &mut Cluster, kind: Fault, victim: usize) -> Option<Undo> {
@@ -193,8 +193,8 @@ impl FaultInjector {
         let disk = &cluster.host(victim).disk;
         for storage_key in disk.storage_keys() {
             if self.rng.random_bool(0.3) {
-                let damage = if self.rng.random_bool(0.5) { Corruption::Flipped } else { Corruption::Unreadable };
-                assert!(disk.corrupt(&storage_key, damage));
+                let corruption = if self.rng.random_bool(0.5) { Corruption::Flipped } else { Corruption::Unreadable };
+                assert!(disk.corrupt(&storage_key, corruption));
                 self.corrupted = true;
             }
         }
@@ -202,7 +202,7 @@ impl FaultInjector {
 
     /// Ends the faults that are due by `deadline`.
     async fn end_due_faults(&mut self, cluster: &mut Cluster, deadline: Instant) {
-        let (due, active) = self.active.drain(..).partition(|(at, _)| *at <= deadline);
+        let (due, active) = self.active.drain(..).partition(|(due_at, _)| *due_at <= deadline);
         self.active = active;
         let due: Vec<(Instant, Undo)> = due;
         for (_, undo) in due {
@@ -244,7 +244,7 @@ impl FaultInjector {
 async fn read_all(client: &Client) -> FinalState {
     let mut found = FinalState::new();
     for key in keys() {
-        let mut tries = 0;
+        let mut attempts = 0;
         let read = loop {
             let options = GetOptions {
                 r: Some(Consistency::All),
@@ -253,9 +253,9 @@ async fn read_all(client: &Client) -> FinalState {
             };
             match client.get_with(key.clone(), options).await {
                 Ok(read) => break read,
-                Err(error) => assert!(tries < 30, "failed to read {key} after all faults were healed: {error}"),
+                Err(error) => assert!(attempts < 30, "failed to read {key} after all faults were healed: {error}"),
             }
-            tries += 1;
+            attempts += 1;
             tokio::time::sleep(Duration::from_secs(1)).await;
         };
         let expiry = read.siblings.iter().map(|sibling| sibling.expires_at);
@@ -329,7 +329,7 @@ async fn scenario(simulation: Simulation) -> u64 {
             std::fs::write(log, network.log().join("\n")).unwrap();
         }
         converged(&cluster).await;
-        history.borrow_mut().settle();
+        history.borrow_mut().close_pending_writes();
         let read_start_ms = wall_ms(&simulation);
         let found = read_all(&verifier).await;
         let violations = find_violations(&history.borrow(), &found, read_start_ms);

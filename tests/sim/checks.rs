@@ -41,9 +41,9 @@ fn acknowledged_writes_survive(history: &History, final_state: &FinalState, _: u
     };
     let replaced: BTreeSet<&String> =
         history.writes.iter().flat_map(|write| write.seen.iter().chain(&write.unread_writes)).collect();
-    let kept = history.writes.iter().filter(|write| write.outcome == Outcome::Acknowledged && !write.expires);
-    let kept = kept.filter(|write| !is_overwritten(write));
-    let lost = kept.filter_map(|write| Some((&write.key, write.value.as_ref()?)));
+    let must_survive = history.writes.iter().filter(|write| write.outcome == Outcome::Acknowledged && !write.expires);
+    let must_survive = must_survive.filter(|write| !is_overwritten(write));
+    let lost = must_survive.filter_map(|write| Some((&write.key, write.value.as_ref()?)));
     let lost = lost.filter(|(key, value)| !replaced.contains(value) && !contains(final_state, key, value));
     lost.map(|(_, value)| format!("{value:?} was lost")).collect()
 }
@@ -51,8 +51,8 @@ fn acknowledged_writes_survive(history: &History, final_state: &FinalState, _: u
 /// A value that an acknowledged write replaced must appear neither in the final state nor in that client's later reads.
 fn replaced_values_stay_gone(history: &History, final_state: &FinalState, _: u64) -> Vec<String> {
     let acknowledged = history.writes.iter().filter(|write| write.outcome == Outcome::Acknowledged);
-    let gone = acknowledged.flat_map(|write| write.seen.iter().map(move |value| (&write.key, value)));
-    let in_final_state = gone
+    let replaced = acknowledged.flat_map(|write| write.seen.iter().map(move |value| (&write.key, value)));
+    let in_final_state = replaced
         .filter(|(key, value)| contains(final_state, key, value))
         .map(|(_, value)| format!("{value:?} was resurrected"));
     let returned = history.reads.iter().flat_map(|read| read.siblings.iter().map(move |(_, value)| (read, value)));
@@ -81,9 +81,9 @@ fn rejected_writes_have_no_effect(history: &History, final_state: &FinalState, _
     let rejected: Vec<_> = rejected.filter_map(|write| Some((&write.key, write.value.as_ref()?))).collect();
     let seen: BTreeSet<&String> =
         history.reads.iter().flat_map(|read| read.siblings.iter()).map(|(_, value)| value).collect();
-    let happened =
+    let applied =
         rejected.into_iter().filter(|(key, value)| seen.contains(value) || contains(final_state, key, value));
-    happened.map(|(_, value)| format!("{value:?}")).collect()
+    applied.map(|(_, value)| format!("{value:?}")).collect()
 }
 
 /// The context of each read must cover that client's previous read of the key.
@@ -146,22 +146,22 @@ mod tests {
 
     fn write(value: Option<&str>, seen: &[&str], outcome: Outcome) -> Write {
         let value = value.map(str::to_owned);
-        let (seen, wrote) = (set(seen), set(&[]));
+        let (seen, unread_writes) = (set(seen), set(&[]));
         Write {
             key: "k".to_owned(),
             value,
             expires: false,
             seen,
-            unread_writes: wrote,
+            unread_writes,
             replaces_all: false,
             time: (1, 2),
             outcome,
         }
     }
 
-    fn read(count: u64, values: &[&str], gone: &[&str]) -> Read {
+    fn read(count: u64, values: &[&str], replaced: &[&str]) -> Read {
         let siblings = values.iter().map(|value| (dot(count), (*value).to_owned())).collect();
-        Read { client: 1, key: "k".to_owned(), context: context(count), siblings, replaced: set(gone) }
+        Read { client: 1, key: "k".to_owned(), context: context(count), siblings, replaced: set(replaced) }
     }
 
     fn state_with(values: &[(&str, Option<u64>)]) -> FinalState {
@@ -183,7 +183,7 @@ mod tests {
     fn assert_violates(name: &str, history: &History, final_state: &FinalState) {
         let violations = find_violations(history, final_state, NOW_MS);
         assert!(
-            !violations.is_empty() && violations.iter().all(|violations| violations.starts_with(name)),
+            !violations.is_empty() && violations.iter().all(|violation| violation.starts_with(name)),
             "{name}: {violations:?}"
         );
     }
@@ -202,11 +202,11 @@ mod tests {
 
     #[test]
     fn overwrite_only_covers_writes_started_before_it_ended() {
-        let all = |time| Write { replaces_all: true, time, ..write(None, &[], Outcome::Acknowledged) };
+        let overwrite = |time| Write { replaces_all: true, time, ..write(None, &[], Outcome::Acknowledged) };
         let mut history = history();
-        history.writes.push(all((0, 1)));
+        history.writes.push(overwrite((0, 1)));
         assert_violates("acknowledged writes survive", &history, &state_with(&[]));
-        history.writes.push(all((0, 2)));
+        history.writes.push(overwrite((0, 2)));
         assert_eq!(find_violations(&history, &state_with(&[]), NOW_MS), Vec::<String>::new());
     }
 
@@ -218,13 +218,13 @@ mod tests {
         assert_violates("expired values stay gone", &history(), &state_with(&[("b", None), ("c", Some(NOW_MS))]));
         assert_violates("only written values appear", &history(), &state_with(&[("b", None), ("e", None)]));
         assert_violates("rejected writes have no effect", &history(), &state_with(&[("b", None), ("d", None)]));
-        let with = |read| {
+        let with_read = |read| {
             let mut history = history();
             history.reads.push(read);
             history
         };
-        assert_violates("replaced values stay gone", &with(read(3, &["a"], &["a"])), &valid);
-        assert_violates("contexts are monotonic", &with(read(1, &["a"], &[])), &valid);
-        assert_violates("dots are unique", &with(read(2, &["c"], &[])), &valid);
+        assert_violates("replaced values stay gone", &with_read(read(3, &["a"], &["a"])), &valid);
+        assert_violates("contexts are monotonic", &with_read(read(1, &["a"], &[])), &valid);
+        assert_violates("dots are unique", &with_read(read(2, &["c"], &[])), &valid);
     }
 }

@@ -33,11 +33,11 @@ fn blackhole(cluster: &Cluster, number: usize, blocked: bool) {
     }
 }
 
-fn check(report: &Report, longest: Duration) {
+fn assert_report(report: &Report, max_latency: Duration) {
     assert!(report.errors.is_empty(), "{:?}", report.errors);
     assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
     assert!(
-        report.longest.0 <= longest,
+        report.longest.0 <= max_latency,
         "the slowest request took {:?} and was due at {:?}",
         report.longest.0,
         report.longest.1
@@ -64,7 +64,7 @@ fn unresponsive_node_causes_no_errors_or_long_delays() {
             let load = Load { requests: 1_600, per_second: 200, keys: 200 };
             let (report, ()) = tokio::join!(run(&client, load, "key"), faults);
             println!("seed {seed}: p99 {:?}, longest: {}", report.per_mille(990), report.longest_by_phase(&phases));
-            check(&report, Duration::from_millis(100));
+            assert_report(&report, Duration::from_millis(100));
             let metrics = client.metrics();
             assert!(metrics.failovers > 0 && metrics.suspicions() > 0, "{metrics:?}");
         });
@@ -97,41 +97,41 @@ enum Slowdown {
 }
 
 /// Sets the latency of all links to and from a node.
-fn delay(cluster: &Cluster, number: usize, latency: Duration) {
+fn set_latency(cluster: &Cluster, number: usize, latency: Duration) {
     for other in [1, 2, 3, CLIENT].into_iter().filter(|other| *other != number) {
         cluster.network.set_both(address(number).ip(), address(other).ip(), |link| link.latency = latency);
     }
 }
 
-async fn inject_slowdown(cluster: &Cluster, slow: Slowdown) {
-    if slow == Slowdown::Constant {
-        delay(cluster, 3, CONDITIONS.latency + Duration::from_millis(25));
+async fn inject_slowdown(cluster: &Cluster, slowdown: Slowdown) {
+    if slowdown == Slowdown::Constant {
+        set_latency(cluster, 3, CONDITIONS.latency + Duration::from_millis(25));
         std::future::pending::<()>().await;
     }
     for number in (1..=3).cycle() {
         sleep(Duration::from_millis(230)).await;
-        delay(cluster, number, CONDITIONS.latency + Duration::from_millis(50));
+        set_latency(cluster, number, CONDITIONS.latency + Duration::from_millis(50));
         sleep(Duration::from_millis(20)).await;
-        delay(cluster, number, CONDITIONS.latency);
+        set_latency(cluster, number, CONDITIONS.latency);
     }
 }
 
 /// Runs 4,000 gets while nodes are slow. Returns the median, p99 and maximum latency, and the client's metrics.
-fn measure(seed: u64, slow: Slowdown, r: u8, hedging: Option<Hedging>) -> ([Duration; 3], ClientMetrics) {
+fn measure(seed: u64, slowdown: Slowdown, r: u8, hedging: Option<Hedging>) -> ([Duration; 3], ClientMetrics) {
     simulate(seed, 0.1, move |simulation: Simulation| async move {
         const REQUESTS: u32 = 4_000;
         let cluster = Cluster::start(simulation.clone(), CONDITIONS, 3).await;
         let client = cluster.client_with(1, hedging).await;
         for number in 0..100 {
-            let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-            client.put(format!("read/{number}"), "value", all).await.unwrap();
+            let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+            client.put(format!("read/{number}"), "value", write_all).await.unwrap();
         }
         // Warm up the latency estimates while no node is slow.
         reads(&client, Consistency::Count(r), 500).await;
         let before = client.metrics();
         let measured = async {
             let latencies = reads(&client, Consistency::Count(r), REQUESTS).await;
-            let at = |share: usize| latencies[(latencies.len() - 1) * share / 1_000];
+            let quantile = |per_mille: usize| latencies[(latencies.len() - 1) * per_mille / 1_000];
             let after = client.metrics();
             let metrics = ClientMetrics {
                 hedges: after.hedges - before.hedges,
@@ -139,29 +139,29 @@ fn measure(seed: u64, slow: Slowdown, r: u8, hedging: Option<Hedging>) -> ([Dura
                 attempts: after.attempts - before.attempts,
                 ..after
             };
-            ([at(500), at(990), at(1_000)], metrics)
+            ([quantile(500), quantile(990), quantile(1_000)], metrics)
         };
         tokio::select! {
             biased;
             measured = measured => measured,
-            () = inject_slowdown(&cluster, slow) => unreachable!("the slowdown never ends"),
+            () = inject_slowdown(&cluster, slowdown) => unreachable!("the slowdown never ends"),
         }
     })
 }
 
 /// Runs the scenario with and without hedging, and returns both p99 latencies.
-fn compare_hedging(seed: u64, slow: Slowdown, r: u8) -> [Duration; 2] {
-    let (with, metrics) = measure(seed, slow, r, Some(Hedging::default()));
-    let (without, unhedged_metrics) = measure(seed, slow, r, None);
+fn compare_hedging(seed: u64, slowdown: Slowdown, r: u8) -> [Duration; 2] {
+    let (with, metrics) = measure(seed, slowdown, r, Some(Hedging::default()));
+    let (without, unhedged_metrics) = measure(seed, slowdown, r, None);
     let [p50, p99, longest] = with;
     println!(
-        "seed {seed}, R={r} {slow:?}: p50 {p50:?}, p99 {p99:?}, longest {longest:?}, {} hedges, {} failovers, {} attempts; without hedging {without:?}",
+        "seed {seed}, R={r} {slowdown:?}: p50 {p50:?}, p99 {p99:?}, longest {longest:?}, {} hedges, {} failovers, {} attempts; without hedging {without:?}",
         metrics.hedges, metrics.failovers, metrics.attempts
     );
     let extra = metrics.hedges + metrics.failovers;
     assert_eq!((unhedged_metrics.hedges, unhedged_metrics.failovers), (0, 0));
     assert!(extra <= 450, "hedges exceed the budget of 10% plus the burst: {extra}");
-    assert!(slow != Slowdown::Constant || extra < 100, "{extra}");
+    assert!(slowdown != Slowdown::Constant || extra < 100, "{extra}");
     [p99, without[1]]
 }
 

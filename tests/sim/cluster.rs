@@ -57,9 +57,9 @@ pub(crate) struct Setup {
     /// The size of the value cache of nodes on simulated disks.
     pub(crate) cache_bytes: usize,
     /// Overrides the admission limits of all nodes.
-    pub(crate) bounds: Option<AdmissionLimits>,
+    pub(crate) admission_limits: Option<AdmissionLimits>,
     /// Overrides the admission limits of individual nodes.
-    pub(crate) node_bounds: BTreeMap<usize, AdmissionLimits>,
+    pub(crate) node_admission_limits: BTreeMap<usize, AdmissionLimits>,
     /// Overrides the maximum number of individual hints per target node.
     pub(crate) hints_max: Option<u64>,
     /// Whether a node's memory engine, layout and votes survive a crash.
@@ -233,9 +233,10 @@ impl Cluster {
         self.run_node(number, None, true).await;
     }
 
-    /// Starts a process with the name and certificate of node `of` on another host. Tests refer to it as `number`.
-    pub(crate) async fn start_duplicate(&mut self, of: usize, number: usize) {
-        self.run_as(of, number, None, false).await;
+    /// Starts a process with the name and certificate of node `original` on another host. Tests refer to it as
+    /// `number`.
+    pub(crate) async fn start_duplicate(&mut self, original: usize, number: usize) {
+        self.run_as(original, number, None, false).await;
     }
 
     /// Checks whether a node detects within `timeout` that another process has its name, and decides to exit.
@@ -294,10 +295,10 @@ impl Cluster {
             },
             bounds: self
                 .setup
-                .node_bounds
+                .node_admission_limits
                 .get(&number)
                 .copied()
-                .or(self.setup.bounds)
+                .or(self.setup.admission_limits)
                 .unwrap_or(AdmissionLimits::CLIENTS),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
             clock_drift: Duration::from_secs(60),
@@ -400,8 +401,8 @@ impl Cluster {
         self.request_change(number, ChangeRequest { change, despite: Despite::NoMajority }).await
     }
 
-    async fn request_change(&self, number: usize, order: ChangeRequest) -> Result<Layout, String> {
-        match self.request_as("admin/orders", number, Request::Layout(LayoutRequest::Change(order))).await? {
+    async fn request_change(&self, number: usize, request: ChangeRequest) -> Result<Layout, String> {
+        match self.request_as("admin/orders", number, Request::Layout(LayoutRequest::Change(request))).await? {
             Reply::Layout(LayoutReply::Changed(layout)) => Ok(*layout),
             Reply::Layout(LayoutReply::Impossible(error)) => Err(error.to_string()),
             Reply::Error(error) => Err(error.to_string()),
@@ -431,7 +432,7 @@ impl Cluster {
     /// Returns one of a node's gossip counters.
     pub(crate) async fn gossip_counter(&self, number: usize, name: &str) -> u64 {
         let report = self.running[&number].node.members().await.unwrap();
-        report.counters.iter().find(|(counted, _)| counted == name).unwrap_or_else(|| panic!("no {name}")).1
+        report.counters.iter().find(|(counter, _)| counter == name).unwrap_or_else(|| panic!("no {name}")).1
     }
 
     /// Returns the numbers of the running nodes.

@@ -79,7 +79,7 @@ async fn staggered<T>(action: impl AsyncFn(u64) -> T) -> Vec<T> {
 }
 
 /// Reads a key from all owners, which also repairs it, and returns what a normal read sees afterwards.
-async fn settled_value(cluster: &Cluster, key: u64) -> Reply {
+async fn repaired_value(cluster: &Cluster, key: u64) -> Reply {
     until_definite(&mut connect_with(cluster, 2, "READ all").await, &format!("GET k{key}")).await;
     sleep(millis(500)).await;
     until_definite(&mut cluster.listeners.connection(3), &format!("GET k{key}")).await
@@ -141,7 +141,7 @@ fn paused_increment_does_not_resurrect_deleted_key() {
         tokio::join!(increments, deletes);
 
         // The key is 1 if the increment took effect after the deletion.
-        let values = staggered(async |key| settled_value(cluster, key).await).await;
+        let values = staggered(async |key| repaired_value(cluster, key).await).await;
         let resurrected = values.iter().filter(|value| ![Reply::Nil, Reply::bulk("1")].contains(value));
         assert_eq!(resurrected.map(Reply::to_string).collect::<Vec<_>>(), [""; 0], "deleted keys were resurrected");
     });
@@ -171,7 +171,7 @@ fn stalled_increment_does_not_undo_later_increments() {
             }
             replies.push(stalled.receive().await.unwrap());
             sleep(millis(1_000)).await;
-            (replies, settled_value(cluster, key).await)
+            (replies, repaired_value(cluster, key).await)
         });
 
         for (replies, value) in outcomes.await {
@@ -215,7 +215,7 @@ async fn race_conditional_puts(simulation: Simulation, last_write_wins: bool, if
         sleep(millis(500)).await;
         block(cluster, &[1], &[2, 3], false);
         sleep(millis(1_000)).await;
-        staggered(async |key| settled_value(cluster, key).await).await;
+        staggered(async |key| repaired_value(cluster, key).await).await;
         block(cluster, &[101], &[1], false);
         results
     };
@@ -274,7 +274,7 @@ fn set_survives_concurrent_read_modify_write() {
             let (changes, sets) = tokio::join!(changes, sets);
             assert!(!changes.iter().chain(&sets).any(Reply::is_error), "{changes:?} {sets:?}");
 
-            let values = staggered(async |key| settled_value(cluster, key).await).await;
+            let values = staggered(async |key| repaired_value(cluster, key).await).await;
             for (change, value) in changes.into_iter().zip(values) {
                 let expected = if change == Reply::Integer(101) { "101" } else { "100" };
                 assert_eq!(
@@ -314,7 +314,7 @@ fn retried_mset_is_applied_once() {
             sleep(millis(1_500)).await;
 
             assert!(overwritten.contains(&true), "no {command} became visible");
-            let values = staggered(async |key| settled_value(cluster, key).await).await;
+            let values = staggered(async |key| repaired_value(cluster, key).await).await;
             for (value, _) in values.into_iter().zip(overwritten).filter(|(_, overwritten)| *overwritten) {
                 assert_eq!(value.to_string(), "\"second\"", "{command} was applied again after it was overwritten");
             }
@@ -384,10 +384,10 @@ fn replaced_value_stays_replaced_after_winner_expires() {
             let (lasting, expiring) = tokio::join!(lasting, expiring);
             assert!(lasting.iter().chain(&expiring).all(|reply| *reply == Reply::ok()), "{lasting:?} {expiring:?}");
 
-            let winners = staggered(async |key| settled_value(cluster, key).await).await;
+            let winners = staggered(async |key| repaired_value(cluster, key).await).await;
             assert!(winners.contains(&Reply::bulk("expiring")) && winners.contains(&Reply::bulk("lasting")));
             sleep(millis(6_000)).await;
-            let values = staggered(async |key| settled_value(cluster, key).await).await;
+            let values = staggered(async |key| repaired_value(cluster, key).await).await;
             for (winner, value) in winners.into_iter().zip(values) {
                 let expected = if winner == Reply::bulk("expiring") { Reply::Nil } else { winner.clone() };
                 assert!(value == expected, "the key held {winner}, and holds {value} after the TTL has run out");

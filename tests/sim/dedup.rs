@@ -87,12 +87,12 @@ async fn run_case(case: Case, key: String, size: Size, first: &Client, later: &C
     let Ok(mut written) = written else { return false };
     if case == Case::Expired {
         tokio::time::sleep_until(start + TTL + SLACK).await;
-        let left = values(later, &key).await.unwrap_or_default();
-        assert!(left.is_empty(), "{key} outlived its TTL");
+        let remaining = values(later, &key).await.unwrap_or_default();
+        assert!(remaining.is_empty(), "{key} outlived its TTL");
         return true;
     }
-    for turn in 0..size.later_writes {
-        let Some(next) = put(later, format!("later {turn}"), &written.context).await else { return false };
+    for round in 0..size.later_writes {
+        let Some(next) = put(later, format!("later {round}"), &written.context).await else { return false };
         written = next;
     }
     case != Case::Deleted || later.delete(key.clone(), PutOptions::after(&written.context)).await.is_ok()
@@ -223,8 +223,8 @@ fn duplicate_on_disk_of_down_node_has_no_effect() {
 
         let later = cluster.pinned(2, 1).await;
         for key in &keys {
-            for turn in 0..DEFAULT_SIZE.later_writes {
-                later.set(key.clone(), format!("later {turn}")).await.unwrap();
+            for round in 0..DEFAULT_SIZE.later_writes {
+                later.set(key.clone(), format!("later {round}")).await.unwrap();
             }
             later.delete(key.clone(), PutOptions::default()).await.unwrap();
         }
@@ -363,14 +363,14 @@ fn ttl_includes_connection_setup() {
     simulate(3, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let reader = cluster.client(2).await;
-        let cut = |blocked| cluster.network.set_both(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
-        cut(true);
+        let set_blocked = |blocked| cluster.network.set_both(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+        set_blocked(true);
         let writer = cluster.pinned(1, 2).await;
 
         let start = Instant::now();
         let heal = async {
             tokio::time::sleep(TTL / 8).await;
-            cut(false);
+            set_blocked(false);
         };
         join(writer.set_with("key", "value", SetOptions::default().ttl(TTL)), heal).await.0.unwrap();
         assert_eq!(values(&reader, "key").await.unwrap(), ["value"]);

@@ -16,7 +16,7 @@ use crate::world::{Simulation, simulate};
 /// The one-way latency.
 const LATENCY: Duration = Duration::from_millis(10);
 /// Enough time for a closed connection to drain.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
+const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 struct Pair {
     simulation: Simulation,
@@ -30,8 +30,8 @@ impl Pair {
     }
 
     /// Starts an incarnation of a node without a request handler.
-    fn bind(&self, number: usize, incarnation: u32, at: SocketAddr) -> Process {
-        start_at(&self.simulation, &self.network, (&format!("dynamomini://node/n{number}"), incarnation), at)
+    fn bind(&self, number: usize, incarnation: u32, bind_address: SocketAddr) -> Process {
+        start_at(&self.simulation, &self.network, (&format!("dynamomini://node/n{number}"), incarnation), bind_address)
     }
 
     fn start_echo(&self, number: usize, incarnation: u32) -> Process {
@@ -53,7 +53,7 @@ async fn echo(link: &Link, bytes: usize) -> Result<(), NetError> {
     link.request_bytes(Duration::from_secs(30), body.clone()).await.map(|reply| assert!(reply == body))
 }
 
-/// Replies with this many bytes after a delay.
+/// Replies after a delay, with a body of the given number of bytes.
 #[derive(Clone)]
 struct Slow(usize);
 
@@ -71,7 +71,7 @@ struct Relay(Link);
 impl Handler for Relay {
     async fn handle(&self, request: Incoming) -> Bytes {
         sleep(LATENCY * if request.body == "slow" { 100 } else { 5 }).await;
-        self.0.request_bytes(SETTLE_TIME, request.body).await.unwrap_or_else(|error| error.to_string().into())
+        self.0.request_bytes(DRAIN_TIME, request.body).await.unwrap_or_else(|error| error.to_string().into())
     }
 }
 
@@ -93,7 +93,7 @@ fn simultaneous_connects_settle_on_one_connection() {
 
                 let _links =
                     join(requests(&nodes[0], second, Duration::ZERO), requests(&nodes[1], first, head_start)).await;
-                sleep(SETTLE_TIME).await;
+                sleep(DRAIN_TIME).await;
                 for node in &nodes {
                     assert_eq!(node.endpoint.open_connections(), 1, "n{first} connected {head_start:?} earlier");
                     // There is only one handshake, unless the initial packets crossed.
@@ -118,7 +118,7 @@ fn connection_survives_idling_and_carries_large_replies() {
         sleep(2 * dynamomini::common::limits::IDLE_CONNECTION_TIMEOUT).await;
         assert_eq!([&one, &other].map(|node| node.endpoint.counters().reconnects.get()), [0, 0]);
         for link in &links {
-            assert_eq!(link.request_bytes(SETTLE_TIME, "small".into()).await.unwrap().len(), 200_000);
+            assert_eq!(link.request_bytes(DRAIN_TIME, "small".into()).await.unwrap().len(), 200_000);
         }
     });
 }
@@ -145,7 +145,7 @@ fn link_switches_to_connection_of_restarted_peer() {
             let (node, before) = (pair.start_echo(survivor, 1), pair.start_echo(restarted, 1));
             let to_restarted = link(&node, restarted);
             // No request is sent, so the link has never confirmed that the connection works.
-            sleep(SETTLE_TIME).await;
+            sleep(DRAIN_TIME).await;
 
             crash(&pair.network, before);
             let after = pair.start_echo(restarted, 2);
@@ -165,15 +165,15 @@ fn down_link_adopts_incoming_connection_without_backoff() {
     simulate(1, 0.0, |simulation| async move {
         let pair = Pair::new(simulation);
         let node = pair.start_echo(1, 1);
-        let to_gone = link(&node, 2);
-        to_gone.set_peer_down(true);
-        sleep(12 * SETTLE_TIME).await;
-        assert!(matches!(to_gone.state(), LinkState::Down { .. }));
+        let to_peer = link(&node, 2);
+        to_peer.set_peer_down(true);
+        sleep(12 * DRAIN_TIME).await;
+        assert!(matches!(to_peer.state(), LinkState::Down { .. }));
 
-        let back = pair.start_echo(2, 1);
-        let _back = link(&back, 1);
+        let restarted = pair.start_echo(2, 1);
+        let _back = link(&restarted, 1);
         sleep(5 * LATENCY).await;
-        echo(&to_gone, 1).await.unwrap();
+        echo(&to_peer, 1).await.unwrap();
     });
 }
 
@@ -184,15 +184,15 @@ fn dropped_link_finishes_requests_and_peer_reconnects() {
         let (one, other) = (pair.bind(1, 1, address(1)), pair.start_echo(2, 1));
         one.endpoint.serve(Slow(1));
         let (dropped, survivor) = (link(&one, 2), link(&other, 1));
-        sleep(SETTLE_TIME).await;
+        sleep(DRAIN_TIME).await;
 
         let drops = async {
             sleep(2 * LATENCY).await;
             drop(dropped);
         };
-        join(survivor.request_bytes(SETTLE_TIME, "asked".into()), drops).await.0.unwrap();
-        sleep(SETTLE_TIME).await;
-        survivor.request_bytes(SETTLE_TIME, "again".into()).await.unwrap();
+        join(survivor.request_bytes(DRAIN_TIME, "asked".into()), drops).await.0.unwrap();
+        sleep(DRAIN_TIME).await;
+        survivor.request_bytes(DRAIN_TIME, "again".into()).await.unwrap();
         assert_eq!((one.endpoint.open_connections(), other.endpoint.counters().reconnects.get()), (1, 1));
     });
 }
@@ -208,7 +208,7 @@ fn closing_node_still_sends_while_peer_requests_fail_fast() {
 
         let closes = async {
             sleep(10 * LATENCY).await;
-            closing.endpoint.close(SETTLE_TIME).await
+            closing.endpoint.close(DRAIN_TIME).await
         };
         // Send requests before, during and after the moment when the closing node stops reading.
         let requests = join_all((0..60).map(async |number| {
@@ -218,10 +218,10 @@ fn closing_node_still_sends_while_peer_requests_fail_fast() {
             start.elapsed()
         }));
         let (relayed, dropped, latencies) =
-            join3(from_third.request_bytes(SETTLE_TIME, "slow".into()), closes, requests).await;
+            join3(from_third.request_bytes(DRAIN_TIME, "slow".into()), closes, requests).await;
 
         assert_eq!((relayed.unwrap(), dropped), ("slow".into(), 0));
-        assert!(latencies.iter().all(|latencies| *latencies < 30 * LATENCY), "{latencies:?}");
+        assert!(latencies.iter().all(|latency| *latency < 30 * LATENCY), "{latencies:?}");
         assert_eq!(peer.endpoint.counters().peers_disconnected.get(), 0);
     });
 }

@@ -266,7 +266,7 @@ enum Fault {
     Restart,
     Join,
     Leave,
-    /// The victim's disk is replaced by a copy from the start of the test.
+    /// The victim's disk is rolled back to a snapshot from the start of the test.
     OldDisk,
 }
 
@@ -285,7 +285,8 @@ async fn await_layout(cluster: &Cluster, members: usize) {
 
 /// Injects faults at random points of the garbage collection rounds. Returns the number of replicas purged.
 ///
-/// A run has one ownership change and one old disk. With more, every owner that can prove a removal might be gone.
+/// A run has only one ownership change and one disk rollback. With more, every owner that can prove a removal might be
+/// gone.
 async fn chaos(simulation: Simulation) -> u64 {
     let mut rng = simulation.rng("gc chaos");
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
@@ -295,9 +296,9 @@ async fn chaos(simulation: Simulation) -> u64 {
     let mut keys = Keys::default();
     keys.churn(&client, &mut rng).await;
 
-    // Node 4 may leave, so it is never the one whose disk is copied.
-    let copied = rng.random_range(1..=3);
-    let mut old_disk = Some(cluster.snapshot(copied));
+    // Node 4 may leave, so it is never the node whose disk is rolled back.
+    let rolled_back = rng.random_range(1..=3);
+    let mut old_disk = Some(cluster.snapshot(rolled_back));
     keys.churn(&client, &mut rng).await;
     sleep(REAP_AFTER / 2).await;
 
@@ -318,7 +319,7 @@ async fn chaos(simulation: Simulation) -> u64 {
             Fault::Restart => cluster.crash(victim),
             Fault::Join => cluster.start_joining(5).await,
             Fault::Leave => drop(cluster.change_layout(1, Change::Leave { name: node(4) }).await.unwrap()),
-            Fault::OldDisk => cluster.crash(copied),
+            Fault::OldDisk => cluster.crash(rolled_back),
         }
 
         keys.churn(&client, &mut rng).await;
@@ -334,8 +335,8 @@ async fn chaos(simulation: Simulation) -> u64 {
                 cluster.stop(4).await;
             }
             Fault::OldDisk => {
-                cluster.start_node_on(copied, old_disk.take()).await;
-                caught_up(&cluster, &client, copied).await;
+                cluster.start_node_on(rolled_back, old_disk.take()).await;
+                caught_up(&cluster, &client, rolled_back).await;
             }
         }
 

@@ -23,13 +23,13 @@ const DOWN_NODE: usize = 3;
 
 /// Returns the number of hints and of marked partitions on the nodes other than `DOWN_NODE`.
 async fn hints_and_marks(cluster: &Cluster, client: &Client) -> (u64, u64) {
-    let (mut kept, mut marked) = (0, 0);
+    let (mut hint_count, mut marked) = (0, 0);
     for number in (1..=3).filter(|number| *number != DOWN_NODE) {
         let status = cluster.status(client, number).await;
-        kept += status.hints;
+        hint_count += status.hints;
         marked += status.hints_for.iter().map(|hints| hints.marked).sum::<u64>();
     }
-    (kept, marked)
+    (hint_count, marked)
 }
 
 async fn hint_count(cluster: &Cluster, client: &Client) -> u64 {
@@ -77,9 +77,9 @@ fn fallback_node_hands_off_record_after_losing_hint() {
         let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
         let client = cluster.client(1).await;
         cluster.isolate(DOWN_NODE, true);
-        let everywhere = PutOptions { w: Some(Consistency::All), sloppy: Some(true), ..PutOptions::default() };
+        let write_all = PutOptions { w: Some(Consistency::All), sloppy: Some(true), ..PutOptions::default() };
         for number in 0..KEYS {
-            while client.put(format!("key{number}"), "value", everywhere.clone()).await.is_err() {}
+            while client.put(format!("key{number}"), "value", write_all.clone()).await.is_err() {}
         }
 
         let target_prefix = ClusterHash::node_id(&NodeName::new(format!("n{DOWN_NODE}")).unwrap()).0.to_be_bytes();
@@ -139,10 +139,10 @@ async fn write(clients: &[Client], rng: &mut StdRng, round: u64, acknowledged: &
         let read =
             client.get_with(key.clone(), GetOptions { r: Some(Consistency::One), ..GetOptions::default() }).await;
         let options = read.map_or_else(|_| PutOptions::default(), |read| PutOptions::after(&read.context));
-        let mut tries = 0;
+        let mut attempts = 0;
         while let Err(error) = client.put(key.clone(), value.clone(), options.clone()).await {
-            tries += 1;
-            assert!(tries < 30 && !error.to_string().contains("hint"), "{key}: {error}");
+            attempts += 1;
+            assert!(attempts < 30 && !error.to_string().contains("hint"), "{key}: {error}");
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         acknowledged.insert(key, value);
@@ -248,8 +248,8 @@ fn renewed_hints_do_not_affect_key_count() {
         let client = cluster.pinned(1, 1).await;
         client.set("key 0", "value").await.unwrap();
         cluster.stop(3).await;
-        for turn in 0..50 {
-            client.set(format!("key {}", turn % 5), "value").await.unwrap();
+        for round in 0..50 {
+            client.set(format!("key {}", round % 5), "value").await.unwrap();
         }
 
         let status = cluster.status(&client, 1).await;

@@ -69,7 +69,7 @@ impl History {
     }
 
     /// Records that no request is in flight: writes with an unknown outcome have been applied by now or never will be.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn close_pending_writes(&mut self) {
         let now = self.tick();
         self.writes.iter_mut().for_each(|write| write.time.1 = write.time.1.min(now));
     }
@@ -88,8 +88,8 @@ pub(crate) fn keys() -> impl Iterator<Item = String> {
 
 /// Returns the dot and value of each sibling.
 pub(crate) fn values(found: &Found) -> Vec<(Dot, String)> {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    found.siblings.iter().map(|sibling| (sibling.dot, text(&sibling.value))).collect()
+    let to_string = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    found.siblings.iter().map(|sibling| (sibling.dot, to_string(&sibling.value))).collect()
 }
 
 /// A client that runs random operations in a session.

@@ -12,7 +12,7 @@ use crate::network::Conditions;
 use crate::world::simulate;
 
 async fn values(kv: &Kv, key: &'static str) -> Vec<Bytes> {
-    let mut values: Vec<Bytes> = kv.get(key).await.unwrap().siblings.into_iter().map(|one| one.value).collect();
+    let mut values: Vec<Bytes> = kv.get(key).await.unwrap().siblings.into_iter().map(|sibling| sibling.value).collect();
     values.sort();
     values
 }

@@ -22,7 +22,7 @@ async fn wait_for_state(cluster: &Cluster, name: Option<&str>, state: MemberStat
         for node in cluster.running() {
             let view = cluster.member_states(node).await;
             let agrees = view.len() == members
-                && view.iter().all(|(member, seen)| name.is_some_and(|name| name != member) || *seen == state);
+                && view.iter().all(|(member, actual)| name.is_some_and(|name| name != member) || *actual == state);
             if !agrees {
                 continue 'again;
             }

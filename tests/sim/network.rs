@@ -72,7 +72,7 @@ const BURST: f64 = 32_768.0;
 struct LinkStats {
     /// The bytes that the policer currently allows.
     tokens: f64,
-    at: Instant,
+    refilled_at: Instant,
     sent: u32,
     lost: u32,
     /// The bytes sent, including IP and UDP headers.
@@ -86,11 +86,11 @@ impl LinkStats {
         let bytes = f64::from(u32::try_from(bytes).unwrap_or(u32::MAX));
         let mut lost = already_lost;
         if let Some(rate) = link.rate_limit {
-            self.tokens = (self.tokens + rate * (now - self.at).as_secs_f64()).min(BURST);
+            self.tokens = (self.tokens + rate * (now - self.refilled_at).as_secs_f64()).min(BURST);
             lost |= self.tokens < bytes;
             self.tokens -= if lost { 0.0 } else { bytes };
         }
-        self.at = now;
+        self.refilled_at = now;
         self.sent += 1;
         self.lost += u32::from(lost);
         lost
@@ -113,7 +113,7 @@ struct State {
     links: BTreeMap<(IpAddr, IpAddr), Conditions>,
     stats: BTreeMap<(IpAddr, IpAddr), LinkStats>,
     /// The arrival time of the last in-order packet of each pair.
-    order: BTreeMap<(IpAddr, IpAddr), Instant>,
+    last_arrival: BTreeMap<(IpAddr, IpAddr), Instant>,
     in_flight: BTreeMap<(Instant, u64), Packet>,
     sequence: u64,
     inboxes: BTreeMap<SocketAddr, Inbox>,
@@ -145,7 +145,7 @@ impl Network {
             default,
             links: BTreeMap::new(),
             stats: BTreeMap::new(),
-            order: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             sequence: 0,
             inboxes: BTreeMap::new(),
@@ -309,9 +309,9 @@ impl State {
         let pair = (packet.from.ip(), packet.to.ip());
         let link = self.links.get(&pair).unwrap_or(&self.default).clone();
         let mut chance = || self.rng.random::<f64>();
-        let [loss, duplication, reordering, jitter, late] = std::array::from_fn(|_| chance());
+        let [loss, duplication, reordering, jitter, extra_delay] = std::array::from_fn(|_| chance());
         let now = Instant::now();
-        let fresh = LinkStats { tokens: BURST, at: now, sent: 0, lost: 0, bytes: 0 };
+        let fresh = LinkStats { tokens: BURST, refilled_at: now, sent: 0, lost: 0, bytes: 0 };
         let stats = self.stats.entry(pair).or_insert(fresh);
         let already_lost = link.blocked || loss < link.loss || packet.bytes.len() > PAYLOAD_MAX;
         if stats.count_packet(&link, now, already_lost, packet.bytes.len()) {
@@ -319,13 +319,13 @@ impl State {
         }
         let mut due = now + link.latency + link.jitter.mul_f64(jitter);
         if reordering < link.reordering {
-            due += (link.latency + link.jitter).mul_f64(late);
+            due += (link.latency + link.jitter).mul_f64(extra_delay);
         } else {
-            due = due.max(self.order.get(&pair).copied().unwrap_or(now));
-            self.order.insert(pair, due);
+            due = due.max(self.last_arrival.get(&pair).copied().unwrap_or(now));
+            self.last_arrival.insert(pair, due);
         }
         if duplication < link.duplication {
-            self.enqueue(due + link.latency.mul_f64(late), packet.clone());
+            self.enqueue(due + link.latency.mul_f64(extra_delay), packet.clone());
         }
         self.enqueue(due, packet);
         true
@@ -337,17 +337,17 @@ impl State {
     }
 
     fn record(&mut self, simulation: &Simulation, description: &str, packet: Option<&Packet>) {
-        let at = u64::try_from(simulation.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.trace.write_u64(at);
+        let elapsed_ns = u64::try_from(simulation.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        self.trace.write_u64(elapsed_ns);
         self.trace.write(description.as_bytes());
-        let mut line = format!("{at:>14} {description}");
+        let mut line = format!("{elapsed_ns:>14} {description}");
         if let Some(packet) = packet {
-            let ends = format!(" {} > {}", packet.from, packet.to);
-            self.trace.write(ends.as_bytes());
+            let endpoints = format!(" {} > {}", packet.from, packet.to);
+            self.trace.write(endpoints.as_bytes());
             self.trace.write(&packet.bytes);
             if self.log.is_some() {
                 let hash = SipHasher13::new().hash(&packet.bytes);
-                line += &format!("{ends} {} bytes {hash:016x}", packet.bytes.len());
+                line += &format!("{endpoints} {} bytes {hash:016x}", packet.bytes.len());
             }
         }
         if let Some(log) = &mut self.log {
@@ -448,11 +448,11 @@ impl Datagrams for SimSocket {
 
     /// Simulates the probe for a closed port, which fails if the network drops either the probe or the response.
     fn is_closed(&self, address: SocketAddr, timeout: Duration) -> BoxFuture<'static, bool> {
-        let (network, own) = (self.network.clone(), self.address.ip());
+        let (network, local_ip) = (self.network.clone(), self.address.ip());
         Box::pin(async move {
             let rtt = network
-                .sample_delay(own, address.ip())
-                .zip(network.sample_delay(address.ip(), own))
+                .sample_delay(local_ip, address.ip())
+                .zip(network.sample_delay(address.ip(), local_ip))
                 .map(|(to, back)| to + back);
             tokio::time::sleep(rtt.unwrap_or(timeout).min(timeout)).await;
             rtt.is_some_and(|rtt| rtt < timeout) && !network.lock().inboxes.contains_key(&address)

@@ -14,7 +14,7 @@ use crate::network::Conditions;
 use crate::world::{Simulation, simulate};
 
 /// With a round trip of 40 ms to the replicas, these limits allow 400 gets per second.
-const BOUNDS: AdmissionLimits = AdmissionLimits { work: 16, waiting: 64, bytes: 1 << 20 };
+const LIMITS: AdmissionLimits = AdmissionLimits { work: 16, waiting: 64, bytes: 1 << 20 };
 /// Three times the node's capacity.
 const PER_SECOND: u32 = 1_200;
 const SECONDS: u32 = 3;
@@ -31,11 +31,11 @@ enum Outcome {
 fn overloaded_node_keeps_throughput_and_sheds_excess() {
     simulate(5, 0.1, |simulation: Simulation| async move {
         let near = Conditions { latency: Duration::from_micros(300), ..Conditions::default() };
-        let setup = Setup { nodes: 3, bounds: Some(BOUNDS), ..Setup::default() };
+        let setup = Setup { nodes: 3, admission_limits: Some(LIMITS), ..Setup::default() };
         let cluster = Cluster::start_with(simulation, near, setup).await;
         let client = cluster.pinned(1, 1).await;
-        let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-        client.put("key", "value", all).await.unwrap();
+        let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        client.put("key", "value", write_all).await.unwrap();
         for (one, other) in [(1, 2), (1, 3), (2, 3)] {
             let (one, other) = (address(one).ip(), address(other).ip());
             cluster.network.set_both(one, other, |link| link.latency = Duration::from_millis(20));
@@ -87,7 +87,7 @@ fn client_avoids_overloaded_node() {
     simulate(6, 0.1, |simulation: Simulation| async move {
         // One node admits nothing.
         let node_bounds = [(2, AdmissionLimits { work: 1, waiting: 0, bytes: 0 })].into();
-        let setup = Setup { nodes: 3, node_bounds, ..Setup::default() };
+        let setup = Setup { nodes: 3, node_admission_limits: node_bounds, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let client = cluster.client(1).await;
         for number in 0..200 {

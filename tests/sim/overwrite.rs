@@ -70,10 +70,10 @@ fn sequential_overwrites_leave_one_value_despite_clock_skew() {
         simulate(seed, 0.1, |simulation| async move {
             let mut cluster = Cluster::start(simulation, Conditions::default(), 5).await;
             cluster.skew(2, 50_000);
-            for turn in 0..60_usize {
-                let client = cluster.pinned(1 + turn, 1 + turn % 5).await;
-                client.set("key", format!("{turn}")).await.unwrap();
-                assert_eq!(values(&client, "key").await, [format!("{turn}")]);
+            for round in 0..60_usize {
+                let client = cluster.pinned(1 + round, 1 + round % 5).await;
+                client.set("key", format!("{round}")).await.unwrap();
+                assert_eq!(values(&client, "key").await, [format!("{round}")]);
             }
             0
         });
@@ -153,7 +153,7 @@ fn batch_of_overwrites_keeps_last_value_per_key() {
             client.put("a", "old", PutOptions::default()).await.unwrap();
         }
 
-        let sets = (0..100).flat_map(|turn| [("a", format!("{turn}")), ("b", format!("{turn}"))]);
+        let sets = (0..100).flat_map(|round| [("a", format!("{round}")), ("b", format!("{round}"))]);
         let sets =
             sets.map(BatchSet::from).chain([BatchSet::remove("b"), BatchSet::new("", "a key must not be empty")]);
         let outcomes = client.multi_set(sets).await;
@@ -174,9 +174,9 @@ fn record_and_context_sizes_are_bounded() {
         let mut sizes = Vec::new();
         for writer in 1..=30 {
             let client = cluster.pinned(writer, 1 + writer % 3).await;
-            for turn in 0..20 {
+            for round in 0..20 {
                 let found = client.get("key").await.unwrap();
-                client.put("key", format!("{turn:02}"), PutOptions::after(&found.context)).await.unwrap();
+                client.put("key", format!("{round:02}"), PutOptions::after(&found.context)).await.unwrap();
             }
             let context = client.get("key").await.unwrap().context.to_string().len();
             converged(&cluster).await;

@@ -67,12 +67,12 @@ fn check_error(error: &ClientError) {
 
 /// Injects a random sequence of partitions and crashes. At most one node, which is fewer than W, loses its data.
 async fn faults(cluster: &mut Cluster, mut rng: StdRng) {
-    let mut lost = false;
+    let mut has_lost_disk = false;
     for _ in 0..4 {
         tokio::time::sleep(Duration::from_millis(rng.random_range(500..2_000))).await;
         let victim = rng.random_range(1..=cluster.info.members.len());
-        if !lost && rng.random_bool(0.3) {
-            lost = true;
+        if !has_lost_disk && rng.random_bool(0.3) {
+            has_lost_disk = true;
             cluster.network.event(&format!("crash n{victim}"));
             cluster.crash(victim);
             tokio::time::sleep(Duration::from_millis(rng.random_range(100..3_000))).await;
@@ -122,10 +122,10 @@ async fn scenario(simulation: Simulation) -> u64 {
 }
 
 async fn verify(client: &Client, models: &[Model]) {
-    let all = GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(30)), ..GetOptions::default() };
+    let read_all = GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(30)), ..GetOptions::default() };
     for number in 0..5 {
         let key = format!("key{number}");
-        let found = client.get_with(key.clone(), all.clone()).await.unwrap();
+        let found = client.get_with(key.clone(), read_all.clone()).await.unwrap();
         let values: Vec<String> =
             found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect();
         let unique: BTreeSet<&String> = values.iter().collect();

@@ -94,20 +94,20 @@ pub(crate) async fn caught_up(cluster: &Cluster, client: &Client, number: usize)
 }
 
 /// Deletes the running nodes' records of their peers' progress and of collected tombstones.
-async fn forget_all(cluster: &mut Cluster) {
+async fn forget_peer_progress(cluster: &mut Cluster) {
     for number in cluster.running() {
-        let copy = cluster.snapshot(number);
+        let snapshot = cluster.snapshot(number);
         cluster.crash(number);
-        cluster.start_node_on(number, Some(copy)).await;
+        cluster.start_node_on(number, Some(snapshot)).await;
     }
     for (number, engine) in cluster.engines() {
         let page = engine.scan(Bucket::SYSTEM, &key_prefix(number), None, 1_000, usize::MAX).await.unwrap();
-        let known = page
+        let progress_records = page
             .items
             .into_iter()
             .filter(|(key, _)| [&b"seen"[..], b"frontier"].iter().any(|kind| key[8..].starts_with(kind)));
-        let forget = known.map(|(key, _)| Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key } });
-        engine.write(engine.epoch(), forget.collect()).await.unwrap();
+        let deletes = progress_records.map(|(key, _)| Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key } });
+        engine.write(engine.epoch(), deletes.collect()).await.unwrap();
     }
 }
 
@@ -146,7 +146,7 @@ async fn read_one(
             };
             let Ok(found) = pinned.get_with(key.clone(), options).await else { continue };
             let values: Vec<String> =
-                found.siblings.iter().map(|one| String::from_utf8(one.value.to_vec()).unwrap()).collect();
+                found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect();
             if values != value.iter().cloned().collect::<Vec<_>>() {
                 violations.push(format!("a single replica shows {values:?} of {key}"));
             }
@@ -160,14 +160,14 @@ async fn read_one(
 async fn roll_back(
     cluster: &mut Cluster,
     rng: &mut StdRng,
-    (victim, copy): (usize, MemorySnapshot),
+    (victim, snapshot): (usize, MemorySnapshot),
     node_state: NodeState,
     sabotage: Sabotage,
 ) {
     match node_state {
         NodeState::Running => {
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..5_000))).await;
-            cluster.roll_back(victim, copy);
+            cluster.roll_back(victim, snapshot);
         }
         NodeState::Down => {
             if rng.random_bool(0.5) {
@@ -176,10 +176,10 @@ async fn roll_back(
                 cluster.crash(victim);
             }
             if sabotage == Sabotage::PeersForget {
-                forget_all(cluster).await;
+                forget_peer_progress(cluster).await;
             }
             tokio::time::sleep(Duration::from_secs(rng.random_range(1..20))).await;
-            cluster.start_node_on(victim, Some(copy)).await;
+            cluster.start_node_on(victim, Some(snapshot)).await;
         }
     }
 }
@@ -205,7 +205,7 @@ async fn rollback_scenario(simulation: Simulation, node_state: NodeState, sabota
     let victim = rng.random_range(1..=nodes);
     // Take the snapshot at a random time, before or after the first checkpoint.
     tokio::time::sleep(Duration::from_secs(rng.random_range(1..200))).await;
-    let copy = cluster.snapshot(victim);
+    let snapshot = cluster.snapshot(victim);
     for number in (0..KEYS).filter(|number| number % 3 != 0) {
         let (_, context) = read_all(&client, &key(number), &mut dots).await;
         delete(&client, &key(number), &context).await;
@@ -220,7 +220,7 @@ async fn rollback_scenario(simulation: Simulation, node_state: NodeState, sabota
     let recreated = key(1);
     put(&client, &recreated, "third", &CausalContext::default()).await;
     expected.insert(recreated, Some("third".to_owned()));
-    roll_back(&mut cluster, &mut rng, (victim, copy), node_state, sabotage).await;
+    roll_back(&mut cluster, &mut rng, (victim, snapshot), node_state, sabotage).await;
     let pinned = cluster.pinned(2, victim).await;
     let (mut violations, mut catch_up_seen) = read_one(&cluster, (&client, &pinned), victim, &expected).await;
     catch_up_seen |= caught_up(&cluster, &client, victim).await;
@@ -283,17 +283,17 @@ fn rollback_to_recent_snapshot_is_detected() {
             }
             let victim = rng.random_range(1..=3);
             tokio::time::sleep(Duration::from_secs(rng.random_range(0..55))).await;
-            let copy = cluster.snapshot(victim);
+            let snapshot = cluster.snapshot(victim);
             // Write either through the victim or through any node.
             let writer = if rng.random_bool(0.5) { cluster.pinned(2, victim).await } else { client.clone() };
             for number in 0..rng.random_range(1..=KEYS) {
                 let (_, context) = read_all(&client, &key(number), &mut dots).await;
-                let all = PutOptions { w: Some(Consistency::All), ..PutOptions::after(&context) };
-                writer.put(key(number), "second", all).await.unwrap();
+                let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::after(&context) };
+                writer.put(key(number), "second", write_all).await.unwrap();
                 expected.insert(key(number), Some("second".to_owned()));
             }
             cluster.crash(victim);
-            cluster.start_node_on(victim, Some(copy)).await;
+            cluster.start_node_on(victim, Some(snapshot)).await;
             let pinned = cluster.pinned(3, victim).await;
             let (violations, catch_up_seen) = read_one(&cluster, (&client, &pinned), victim, &expected).await;
             assert_eq!(violations, Vec::<String>::new());
@@ -319,12 +319,12 @@ async fn recent_snapshot_scenario(simulation: Simulation, restart_twice: bool) {
     let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
     let client = cluster.pinned(1, 3).await;
     put(&client, "earlier", "value", &CausalContext::default()).await;
-    let copy = cluster.host(3).disk.snapshot();
+    let snapshot = cluster.host(3).disk.snapshot();
     put(&client, "key", "first", &CausalContext::default()).await;
     client.close().await;
 
     (1..=3).for_each(|number| cluster.crash(number));
-    cluster.host(3).disk.restore(copy);
+    cluster.host(3).disk.restore(snapshot);
     if restart_twice {
         cluster.start_node(3).await;
         cluster.stop(3).await;
@@ -349,13 +349,13 @@ fn killed_node_with_intact_storage_keeps_its_epoch() {
             for number in 0..KEYS {
                 put(&client, &key(number), &format!("before n{victim}"), &CausalContext::default()).await;
             }
-            let (copy, epoch) = (cluster.snapshot(victim), cluster.engines()[&victim].epoch());
+            let (snapshot, epoch) = (cluster.snapshot(victim), cluster.engines()[&victim].epoch());
             cluster.crash(victim);
             // Missing these writes is no reason to catch up either.
             for number in 0..KEYS {
                 put(&client, &key(number), "while it is away", &CausalContext::default()).await;
             }
-            cluster.start_node_on(victim, Some(copy)).await;
+            cluster.start_node_on(victim, Some(snapshot)).await;
             assert!(!caught_up(&cluster, &client, victim).await, "n{victim}");
             assert_eq!(cluster.engines()[&victim].epoch(), epoch, "n{victim}");
         }
@@ -386,7 +386,7 @@ fn write_held_only_by_snapshot_survives() {
         for number in 0..8 {
             pinned.put(format!("alone{number}"), "kept", alone.clone()).await.unwrap();
         }
-        let copy = cluster.snapshot(1);
+        let snapshot = cluster.snapshot(1);
         // The snapshot lacks these writes, which the peers observe before the node stops.
         for number in 0..8 {
             pinned.put(format!("later{number}"), "lost with its only disk", alone.clone()).await.unwrap();
@@ -394,7 +394,7 @@ fn write_held_only_by_snapshot_survives() {
         cluster.isolate(1, false);
         tokio::time::sleep(Duration::from_millis(100)).await;
         cluster.stop(1).await;
-        cluster.start_node_on(1, Some(copy)).await;
+        cluster.start_node_on(1, Some(snapshot)).await;
         assert!(caught_up(&cluster, &client, 1).await, "the node did not detect the rollback");
         for number in 0..8 {
             let (values, _) = read_all(&client, &format!("alone{number}"), &mut dots).await;
@@ -412,8 +412,8 @@ fn node_with_new_disk_serves_no_reads_until_refilled() {
             let mut cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
             let client = cluster.client(1).await;
             for number in 0..KEYS {
-                let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-                client.put(key(number), "value", all).await.unwrap();
+                let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+                client.put(key(number), "value", write_all).await.unwrap();
             }
             cluster.crash(3);
             tokio::time::sleep(Duration::from_secs(5)).await;
@@ -447,8 +447,8 @@ fn node_that_loses_disk_after_first_start_catches_up() {
             let mut rng = simulation.rng("first second");
             let mut cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
             let client = cluster.client(1).await;
-            let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-            client.put(key(0), "value", all).await.unwrap();
+            let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+            client.put(key(0), "value", write_all).await.unwrap();
             let victim = rng.random_range(1..=3);
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..300))).await;
             assert!(cluster.status(&client, victim).await.uptime_s < 2, "the node has been running for too long");
@@ -473,8 +473,8 @@ fn full_cluster_restart_is_fast() {
         let snapshots: Vec<_> = (1..=3).map(|number| cluster.snapshot(number)).collect();
         (1..=3).for_each(|number| cluster.crash(number));
         client.close().await;
-        for (number, copy) in (1..=3).zip(snapshots) {
-            cluster.start_node_on(number, Some(copy)).await;
+        for (number, snapshot) in (1..=3).zip(snapshots) {
+            cluster.start_node_on(number, Some(snapshot)).await;
         }
         let start = simulation.elapsed();
         let client = cluster.client(2).await;
@@ -502,13 +502,13 @@ fn node_without_peers_starts_new_epoch_and_serves() {
         let mut cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
         let client = cluster.client(1).await;
         for number in 0..KEYS {
-            let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-            client.put(key(number), "value", all).await.unwrap();
+            let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+            client.put(key(number), "value", write_all).await.unwrap();
         }
-        let (copy, before) = (cluster.snapshot(1), cluster.engines()[&1].epoch());
+        let (snapshot, before) = (cluster.snapshot(1), cluster.engines()[&1].epoch());
         (1..=3).for_each(|number| cluster.crash(number));
         client.close().await;
-        cluster.start_node_on(1, Some(copy)).await;
+        cluster.start_node_on(1, Some(snapshot)).await;
         let client = cluster.client(2).await;
         let one =
             GetOptions { r: Some(Consistency::One), timeout: Some(Duration::from_secs(8)), ..GetOptions::default() };
@@ -517,15 +517,15 @@ fn node_without_peers_starts_new_epoch_and_serves() {
     });
 }
 
-// Every node is full and has gossiped so. The deletes run concurrently with puts, which share the replicas' batches.
+/// Every node is full and has gossiped that. The deletes run concurrently with puts, which share the replicas' batches.
 #[test]
 fn full_cluster_accepts_deletes_and_recovers() {
     simulate(2_960, 0.1, |simulation| async move {
         let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
         let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
         let client = cluster.client(1).await;
-        let everywhere = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-        let put = |key: String| client.put(key, vec![7; 4_000], everywhere.clone());
+        let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        let put = |key: String| client.put(key, vec![7; 4_000], write_all.clone());
         let mut written = Vec::new();
         for number in 0..40 {
             written.push(put(format!("old{number}")).await.unwrap().context);
@@ -543,7 +543,7 @@ fn full_cluster_accepts_deletes_and_recovers() {
         for (number, context) in written.iter().enumerate() {
             let options = PutOptions { w: Some(Consistency::All), ..PutOptions::after(context) };
             // The value is small, because a node that recovers early accepts it.
-            let other = client.put(format!("new{number}"), "x", everywhere.clone());
+            let other = client.put(format!("new{number}"), "x", write_all.clone());
             let (deleted, _) = tokio::join!(client.delete(format!("old{number}"), options), other);
             deleted.unwrap();
         }
@@ -564,8 +564,8 @@ fn node_started_on_full_disk_serves_reads_and_recovers() {
         let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
         let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
         let client = cluster.client(1).await;
-        let everywhere = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-        client.put("key", "value", everywhere.clone()).await.unwrap();
+        let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        client.put("key", "value", write_all.clone()).await.unwrap();
         cluster.stop(3).await;
         cluster.host(3).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
         cluster.restart_node(3).await;
@@ -578,13 +578,13 @@ fn node_started_on_full_disk_serves_reads_and_recovers() {
         assert_eq!(pinned.get_with("key", one).await.unwrap().single().unwrap(), "value");
         cluster.partition(&[3], &[1, 2], false);
         assert!(
-            client.put("key", "refused", everywhere.clone()).await.is_err(),
+            client.put("key", "refused", write_all.clone()).await.is_err(),
             "a write with W = all succeeded although one node is full"
         );
 
         cluster.host(3).disk.set_faults(DiskFaults::default());
         let deadline = simulation.elapsed() + CATCH_UP_TIMEOUT;
-        while client.put("key", "taken", everywhere.clone()).await.is_err() {
+        while client.put("key", "taken", write_all.clone()).await.is_err() {
             assert!(simulation.elapsed() < deadline, "the node rejects writes although it has free space");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

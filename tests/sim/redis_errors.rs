@@ -14,12 +14,12 @@ use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
 
 /// The time that nodes need to connect to each other, or to notice a crash.
-const SETTLE: Duration = Duration::from_secs(10);
+const DETECTION_TIME: Duration = Duration::from_secs(10);
 
 async fn start(simulation: Simulation, nodes: usize) -> Cluster {
     let setup = Setup { nodes, strict: true, ..Setup::default() };
     let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
-    sleep(SETTLE).await;
+    sleep(DETECTION_TIME).await;
     cluster
 }
 
@@ -83,7 +83,7 @@ fn partial_outage_is_uncertain() {
         let mut cluster = start(simulation, 5).await;
         cluster.crash(4);
         cluster.crash(5);
-        sleep(SETTLE).await;
+        sleep(DETECTION_TIME).await;
 
         let mut client = cluster.listeners.connection(1);
         let keys: Vec<String> = (0..30).map(|number| format!("k{number}")).collect();
@@ -104,7 +104,7 @@ fn only_lone_command_gets_tryagain() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, 3).await;
         cluster.crash(3);
-        sleep(SETTLE).await;
+        sleep(DETECTION_TIME).await;
         let mut client = cluster.listeners.connection(1);
         assert!(!client.call("CONSISTENCY READ all").await.is_error());
 

@@ -13,7 +13,7 @@ use dynamomini::types::{Bucket, NodeId, NodeName};
 use crate::cluster::Cluster;
 
 /// The time within which replicas must converge after all faults are healed. A failed comparison is retried within 30
-/// s, and a successful one is repeated within the anti-entropy interval plus its jitter.
+/// seconds, and a successful one is repeated within the anti-entropy interval plus its jitter.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) type Records = BTreeMap<(Bucket, Bytes), Bytes>;
@@ -40,8 +40,8 @@ pub(crate) async fn difference_for_view(cluster: &Cluster, view: &ClusterView) -
     let mut by_node = BTreeMap::new();
     for (number, engine) in cluster.engines() {
         let id = ClusterHash::node_id(&NodeName::new(format!("n{number}")).unwrap());
-        let all = view.info().partitions.buckets().chain([Bucket::SYSTEM]);
-        let mut records = records(&engine, all).await;
+        let buckets = view.info().partitions.buckets().chain([Bucket::SYSTEM]);
+        let mut records = records(&engine, buckets).await;
         // Ignore the node's own metadata, such as its storage probe, and hints for non-members, which are
         // undeliverable.
         let target = |key: &Bytes| NodeId(u64::from_be_bytes(key[..8].try_into().unwrap()));

@@ -67,7 +67,7 @@ pub(crate) async fn read(client: &Client, key: &str, r: Consistency) -> (Vec<Str
     for _ in 0..60 {
         let options = GetOptions { r: Some(r), timeout: Some(Duration::from_secs(10)), ..GetOptions::default() };
         if let Ok(found) = client.get_with(key.to_owned(), options).await {
-            let values = found.siblings.iter().map(|one| String::from_utf8(one.value.to_vec()).unwrap()).collect();
+            let values = found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect();
             return (values, found.context);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -130,11 +130,11 @@ async fn find_mismatch(client: &Client, model: &Model, r: Consistency) -> Option
 pub(crate) async fn wait_until_collected(cluster: &Cluster) {
     let deadline = cluster.simulation.elapsed() + COLLECTION_TIMEOUT;
     loop {
-        let left = tombstone_counts(cluster).await;
-        if left.values().all(|dead| *dead == 0) {
+        let remaining = tombstone_counts(cluster).await;
+        if remaining.values().all(|dead| *dead == 0) {
             return;
         }
-        assert!(cluster.simulation.elapsed() < deadline, "tombstones remain after {COLLECTION_TIMEOUT:?}: {left:?}");
+        assert!(cluster.simulation.elapsed() < deadline, "tombstones remain after {COLLECTION_TIMEOUT:?}: {remaining:?}");
         tokio::time::sleep(Duration::from_secs(20)).await;
     }
 }
@@ -157,7 +157,7 @@ async fn scenario(simulation: Simulation) -> u64 {
         } else {
             cluster.isolate(victim, true);
         }
-        deletes(&client, &mut rng, &mut model).await;
+        delete_random_keys(&client, &mut rng, &mut model).await;
         tokio::time::sleep(GRACE_PERIOD * rng.random_range(0..4)).await;
         let before = tombstone_counts(&cluster).await.values().sum::<usize>();
         tokio::time::sleep(GRACE_PERIOD).await;
@@ -178,7 +178,7 @@ async fn scenario(simulation: Simulation) -> u64 {
 }
 
 /// Deletes random keys. A quorum of two tolerates one node that is down.
-async fn deletes(client: &Client, rng: &mut StdRng, model: &mut Model) {
+async fn delete_random_keys(client: &Client, rng: &mut StdRng, model: &mut Model) {
     for number in 0..KEYS {
         if rng.random_bool(0.5) || number == 0 {
             overwrite(client, &key(number), None, model).await;
@@ -206,7 +206,7 @@ fn check_detects_collection_by_age_alone() {
             overwrite(&client, &key(number), Some("value"), &mut model).await;
         }
         cluster.isolate(3, true);
-        deletes(&client, &mut rng, &mut model).await;
+        delete_random_keys(&client, &mut rng, &mut model).await;
         tokio::time::sleep(GRACE_PERIOD).await;
         // The two connected nodes agree with the model until their tombstones are removed.
         assert_eq!(find_mismatch(&cluster.client(2).await, &model, Consistency::Quorum).await, None);
@@ -304,7 +304,8 @@ fn clock_skew_causes_no_resurrection() {
     }
 }
 
-/// Encodes a record, optionally with a value, whose context has too many actors to be merged with a similar record.
+/// Encodes a record, optionally with a value, whose context has so many actors that merging it with another such record
+/// exceeds the limit.
 fn unmergeable_record(
     cluster: &Cluster,
     storage_key: &StorageKey,
@@ -348,15 +349,15 @@ fn nothing_is_collected_while_owners_differ() {
             };
             engine.write(engine.epoch(), vec![put]).await.unwrap();
             // The restart rebuilds the hash trees, which the direct write bypassed.
-            let copy = cluster.snapshot(number);
+            let snapshot = cluster.snapshot(number);
             cluster.crash(number);
-            cluster.start_node_on(number, Some(copy)).await;
+            cluster.start_node_on(number, Some(snapshot)).await;
         }
         let (client, mut model) = (cluster.client(1).await, Model::default());
         let mut names = (0..).map(key);
         let same_partition = names.find(|key| storage_key_of(key).bucket == divergent.bucket).unwrap();
         let other_partition = names.find(|key| storage_key_of(key).bucket != divergent.bucket).unwrap();
-        let copy = cluster.snapshot(1);
+        let snapshot = cluster.snapshot(1);
         for key in [&same_partition, &other_partition] {
             overwrite(&client, key, Some("value"), &mut model).await;
             overwrite(&client, key, None, &mut model).await;
@@ -365,11 +366,11 @@ fn nothing_is_collected_while_owners_differ() {
         let deadline = simulation.elapsed() + COLLECTION_TIMEOUT;
         loop {
             tokio::time::sleep(GRACE_PERIOD).await;
-            let mut left = Vec::new();
+            let mut remaining = Vec::new();
             for engine in cluster.engines().into_values() {
-                left.extend(engine.get_many(&[same_partition.clone(), other_partition.clone()]).await.unwrap());
+                remaining.extend(engine.get_many(&[same_partition.clone(), other_partition.clone()]).await.unwrap());
             }
-            let present: Vec<bool> = left.iter().map(Option::is_some).collect();
+            let present: Vec<bool> = remaining.iter().map(Option::is_some).collect();
             assert!(
                 present.iter().step_by(2).all(|present| *present),
                 "a tombstone was removed although the owners differ"
@@ -380,7 +381,7 @@ fn nothing_is_collected_while_owners_differ() {
             assert!(simulation.elapsed() < deadline, "no tombstone was removed from the other partition");
         }
         cluster.crash(1);
-        cluster.start_node_on(1, Some(copy)).await;
+        cluster.start_node_on(1, Some(snapshot)).await;
         assert!(caught_up(&cluster, &client, 1).await, "the node did not detect the rollback");
         let pinned = cluster.pinned(2, 1).await;
         assert_eq!(read(&pinned, "odd", Consistency::One).await.0, ["kept"]);

@@ -99,14 +99,14 @@ fn batched_records_keep_their_request_ids() {
         let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.client(1).await;
-        let puts = (0..20).map(|at| client.put(format!("key {at}"), "value", PutOptions::default()));
+        let puts = (0..20).map(|number| client.put(format!("key {span_path}"), "value", PutOptions::default()));
         join_all(puts).await.into_iter().for_each(|put| drop(put.unwrap()));
 
         let spans = spans.0.lock().unwrap().clone();
         let has_field =
             |fields: &Fields, name: &str, value: &str| fields.0.get(name).is_some_and(|actual| actual == value);
         let request_ids = |path: &str, name: &str, value: &str| -> BTreeSet<String> {
-            let found = spans.iter().filter(|(at, fields)| at == path && has_field(fields, name, value));
+            let found = spans.iter().filter(|(span_path, fields)| span_path == path && has_field(fields, name, value));
             found.map(|(_, fields)| fields.0["request"].clone()).collect()
         };
         let requested = request_ids("/operation", "verb", "put");

@@ -37,10 +37,10 @@ pub(crate) struct Process {
 
 /// Starts an incarnation of the client or of the echo server, depending on `uri`.
 fn start(simulation: &Simulation, network: &Network, uri: &str, incarnation: u32) -> Process {
-    let node = uri.starts_with("dynamomini://node");
-    let address = if node { "10.0.0.1:1" } else { "10.0.0.2:1" }.parse().unwrap();
+    let is_node = uri.starts_with("dynamomini://node");
+    let address = if is_node { "10.0.0.1:1" } else { "10.0.0.2:1" }.parse().unwrap();
     let process = start_at(simulation, network, (uri, incarnation), address);
-    if node {
+    if is_node {
         process.endpoint.serve(Echo);
     }
     process
@@ -80,7 +80,7 @@ struct Outcome {
 
 /// Sends 100 requests over a faulty network. The server is killed and restarted halfway.
 async fn scenario(simulation: Simulation) -> Outcome {
-    let bad = Conditions {
+    let faulty = Conditions {
         latency: Duration::from_millis(10),
         jitter: Duration::from_millis(5),
         loss: 0.05,
@@ -88,7 +88,7 @@ async fn scenario(simulation: Simulation) -> Outcome {
         reordering: 0.02,
         ..Conditions::default()
     };
-    let network = Network::new(&simulation, bad);
+    let network = Network::new(&simulation, faulty);
     network.enable_log();
     let server = start(&simulation, &network, "dynamomini://node/n1", 1);
     let client = start(&simulation, &network, "dynamomini://client/c", 1);
@@ -171,7 +171,7 @@ fn same_seed_gives_same_trace() {
 fn restart_fails_few_requests_on_lossy_network() {
     for seed in 1..=5 {
         let outcome = simulate(seed, 0.0, scenario);
-        assert!(outcome.succeeded >= 90 && outcome.failed >= 1, "seed {seed}: {} answered", outcome.succeeded);
+        assert!(outcome.succeeded >= 90 && outcome.failed >= 1, "seed {seed}: {} requests succeeded", outcome.succeeded);
     }
 }
 
@@ -207,8 +207,8 @@ fn dead_connection_times_out_despite_short_requests() {
 
         crash(&network, server);
         request().await.unwrap_err();
-        let lost = tokio::time::timeout(2 * TransportSettings::default().idle_timeout, connection.closed()).await;
-        assert!(lost.unwrap().to_string().contains("no packets received for"));
+        let close_reason = tokio::time::timeout(2 * TransportSettings::default().idle_timeout, connection.closed()).await;
+        assert!(close_reason.unwrap().to_string().contains("no packets received for"));
     });
 }
 
@@ -280,8 +280,8 @@ fn transfer(path: Conditions, megabytes: u32) -> (Duration, f64) {
 #[test]
 fn sender_backs_off_for_policer_but_not_random_loss() {
     let far = Conditions { latency: Duration::from_millis(10), ..Conditions::default() };
-    let (elapsed, lost) = transfer(Conditions { rate_limit: Some(1e6), ..far.clone() }, 5);
-    assert!(lost < 0.06 && elapsed < Duration::from_secs(12), "10 MB at 1 MB/s took {elapsed:?}, and {lost} was lost");
+    let (elapsed, loss_rate) = transfer(Conditions { rate_limit: Some(1e6), ..far.clone() }, 5);
+    assert!(loss_rate < 0.06 && elapsed < Duration::from_secs(12), "10 MB at 1 MB/s took {elapsed:?}, and {loss_rate} was lost");
 
     let (elapsed, _) = transfer(Conditions { loss: 0.03, ..far }, 5);
     assert!(elapsed < Duration::from_millis(1_500), "10 MB with random losses took {elapsed:?}");
@@ -301,8 +301,8 @@ fn measure_throughput() {
     ] {
         for ms in [10, 50] {
             let path = Conditions { latency: Duration::from_millis(ms), loss, rate_limit, ..Conditions::default() };
-            let (elapsed, lost) = transfer(path, 20);
-            println!("{name}, {ms} ms each way: {:.2} MB/s, {:.1} % lost", 20.0 / elapsed.as_secs_f64(), lost * 100.0);
+            let (elapsed, loss_rate) = transfer(path, 20);
+            println!("{name}, {ms} ms each way: {:.2} MB/s, {:.1} % lost", 20.0 / elapsed.as_secs_f64(), loss_rate * 100.0);
         }
     }
 }

@@ -121,7 +121,7 @@ pub(crate) async fn run_until(client: &Client, load: Load, prefix: &str, end: im
                 report.longest = report.longest.max((latency, due - start));
                 match outcome {
                     Ok(None) => {}
-                    Ok(Some(mismatches)) => report.mismatches.push(mismatches),
+                    Ok(Some(mismatch)) => report.mismatches.push(mismatch),
                     Err(error) => report.errors.push(ClientError::to_string(&error)),
                 }
                 free.push_back(key);

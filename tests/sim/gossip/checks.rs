@@ -26,12 +26,12 @@ pub(crate) fn within(
     }
 }
 
-/// Asserts that no healthy member marked another healthy member as down.
+/// Asserts that no healthy member declared another healthy member dead.
 pub(crate) fn no_false_death(net: &Net, scenario: &str) {
     if !net.false_deaths.is_empty() {
         let first: Vec<_> = net.false_deaths.iter().take(5).collect();
         let description = format!(
-            "{} healthy members were marked as down, first (time, observer, subject): {first:?}",
+            "{} healthy members were declared dead, first (time, observer, subject): {first:?}",
             net.false_deaths.len()
         );
         fail(net, scenario, "no_false_death", &description);
@@ -46,9 +46,9 @@ pub(crate) fn datagrams_fit(net: &Net, scenario: &str) {
     }
 }
 
-/// Asserts an upper bound on a figure.
-pub(crate) fn at_most(net: &Net, scenario: &str, description: &str, figure: f64, limit: f64) {
-    if figure > limit {
-        fail(net, scenario, "at_most", &format!("{description}: {figure}, more than {limit}"));
+/// Asserts an upper bound on a measured value.
+pub(crate) fn at_most(net: &Net, scenario: &str, description: &str, value: f64, limit: f64) {
+    if value > limit {
+        fail(net, scenario, "at_most", &format!("{description}: {value}, more than {limit}"));
     }
 }

@@ -13,7 +13,7 @@ use super::{checks, seeds};
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn assert_detected_within(scenario: &str, seed: u64, members: usize, power_off: bool, limit: Duration) {
-    let mut net = Net::settled(seed, members);
+    let mut net = Net::converged(seed, members);
     net.run_for(Duration::from_millis(1_500 + seed * 37 % 997));
     let _disk = if power_off { net.power_off(0) } else { net.kill(0) };
     let elapsed = net.wait_until(MINUTE, |net| net.all_see(0, Liveness::Dead));
@@ -36,7 +36,7 @@ fn killed_process_is_detected_within_3_s() {
 fn killed_process_is_detected_on_overloaded_machine() {
     let scenario = "faults::killed_process_is_detected_on_overloaded_machine";
     for seed in seeds(6) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut resumes = [net.now; 16];
         let killed_at = net.now + Duration::from_secs(20);
@@ -52,8 +52,8 @@ fn killed_process_is_detected_on_overloaded_machine() {
             if net.now >= killed_at && net.hosts[0].swim.is_some() {
                 net.kill(0);
             }
-            let seen = net.hosts[0].swim.is_none() && net.all_see(0, Liveness::Dead);
-            elapsed = seen.then(|| net.now - killed_at);
+            let member = net.hosts[0].swim.is_none() && net.all_see(0, Liveness::Dead);
+            elapsed = member.then(|| net.now - killed_at);
         }
         checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
         checks::no_false_death(&net, scenario);
@@ -74,15 +74,15 @@ fn powered_off_host_is_detected_within_5_s() {
 fn powered_off_neighbours_are_detected_within_12_s() {
     let scenario = "faults::powered_off_neighbours_are_detected_within_12_s";
     for seed in seeds(4) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.run_for(Duration::from_secs(2));
         let mut order: Vec<usize> = (0..16).collect();
         order.sort_by_key(|index| net.hosts[*index].id);
         let (first, second) = (order[3], order[4]);
         net.power_off(first);
         net.power_off(second);
-        let both_down = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
-        let elapsed = net.wait_until(MINUTE, both_down);
+        let both_dead = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
+        let elapsed = net.wait_until(MINUTE, both_dead);
         checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
         checks::no_false_death(&net, scenario);
     }
@@ -92,7 +92,7 @@ fn powered_off_neighbours_are_detected_within_12_s() {
 fn no_false_deaths_with_40_percent_loss() {
     let scenario = "faults::no_false_deaths_with_40_percent_loss";
     for seed in seeds(1) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.conditions.loss = 0.4;
         net.run_for(5 * MINUTE);
         checks::no_false_death(&net, scenario);
@@ -119,26 +119,26 @@ fn check_detects_too_short_suspicion_timeout() {
 fn repeatedly_paused_members_do_not_flap() {
     let scenario = "faults::repeatedly_paused_members_do_not_flap";
     for seed in seeds(2) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         let unstable = [1, 5, 9, 13];
         unstable.iter().for_each(|index| net.hosts[*index].faulty = true);
         net.run_for(Duration::from_secs(3));
         let end = net.now + 2 * MINUTE;
         while net.now < end {
-            let stopped = net.now + Duration::from_secs(8);
-            unstable.iter().for_each(|index| net.pause(*index, stopped));
-            net.run_until(stopped + Duration::from_millis(50));
+            let resume_at = net.now + Duration::from_secs(8);
+            unstable.iter().for_each(|index| net.pause(*index, resume_at));
+            net.run_until(resume_at + Duration::from_millis(50));
         }
         checks::no_false_death(&net, scenario);
         let healthy: Vec<usize> = net.healthy().collect();
         for observer in healthy {
-            let failures =
+            let deaths =
                 net.hosts[observer].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
             checks::at_most(
                 &net,
                 scenario,
                 "deaths that one member saw among four unstable members",
-                failures as f64,
+                deaths as f64,
                 16.0,
             );
         }
@@ -156,7 +156,7 @@ fn one_way_partition_causes_no_deaths() {
     let scenario = "faults::one_way_partition_causes_no_deaths";
     for seed in seeds(4) {
         for members in [3, 16] {
-            let mut net = Net::settled(seed, members);
+            let mut net = Net::converged(seed, members);
             net.blocked.insert((0, 1));
             net.run_for(2 * MINUTE);
             checks::no_false_death(&net, scenario);
@@ -168,12 +168,12 @@ fn one_way_partition_causes_no_deaths() {
 fn member_that_receives_nothing_harms_no_others() {
     let scenario = "faults::member_that_receives_nothing_harms_no_others";
     for seed in seeds(3) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.hosts[3].faulty = true;
         net.run_for(Duration::from_secs(2));
         net.inbound_loss.insert(3, 1.0);
         let elapsed = net.wait_until(MINUTE, |net| net.all_see(3, Liveness::Dead));
-        checks::within(&net, scenario, "detecting the deaf member", elapsed, Duration::from_secs(5));
+        checks::within(&net, scenario, "detecting the member that receives nothing", elapsed, Duration::from_secs(5));
         net.run_for(MINUTE);
         checks::no_false_death(&net, scenario);
         net.inbound_loss.clear();
@@ -187,7 +187,7 @@ fn member_that_receives_nothing_harms_no_others() {
 fn partly_reachable_member_harms_no_others() {
     let scenario = "faults::partly_reachable_member_harms_no_others";
     for seed in seeds(3) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.hosts[0].faulty = true;
         net.partition(&[0], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
         net.run_for(2 * MINUTE);
@@ -199,7 +199,7 @@ fn partly_reachable_member_harms_no_others() {
 fn forged_port_unreachable_is_ignored() {
     let scenario = "faults::forged_port_unreachable_is_ignored";
     for seed in seeds(4) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.run_for(Duration::from_secs(1));
         let address = net.hosts[0].address;
         for _ in 0..100 {
@@ -217,13 +217,13 @@ fn forged_port_unreachable_is_ignored() {
 #[test]
 fn member_with_wrong_address_is_reported() {
     for seed in seeds(2) {
-        let mut net = Net::settled(seed, 5);
+        let mut net = Net::converged(seed, 5);
         let wrong = net.closed_port(0);
         net.with_member(0, |swim, now| swim.update(now, |record| record.gossip = wrong).unwrap());
         net.run_for(MINUTE);
         for observer in 1..5 {
             let events =
-                |is: fn(&Event) -> bool| net.hosts[observer].events.iter().filter(|(_, event)| is(event)).count();
+                |matches_kind: fn(&Event) -> bool| net.hosts[observer].events.iter().filter(|(_, event)| matches_kind(event)).count();
             assert!(
                 events(|event| matches!(event, Event::WrongGossipAddress(_))) >= 1,
                 "seed {seed}: {observer} did not report the wrong address"

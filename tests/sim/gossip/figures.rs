@@ -19,7 +19,7 @@ fn summarize(mut times: Vec<Duration>) -> String {
 }
 
 fn detection_time(seed: u64, members: usize, power_off: bool) -> Duration {
-    let mut net = Net::settled(seed, members);
+    let mut net = Net::converged(seed, members);
     // Vary the phase of the probe cycle.
     net.run_for(Duration::from_millis(2_000 + seed * 1_237 % 7_919));
     if power_off {
@@ -47,9 +47,9 @@ fn detection() {
 fn loss() {
     for (members, runs) in [(16, 10), (32, 5), (128, 1)] {
         for loss in [0.1, 0.2, 0.3, 0.4] {
-            let (mut deaths, mut bytes, mut accusations, mut factor, mut syncs, mut refuted) = (0, 0, 0, 0, 0, 0);
+            let (mut deaths, mut bytes, mut accusations, mut factor, mut syncs, mut refutations) = (0, 0, 0, 0, 0, 0);
             for seed in 1..=runs {
-                let mut net = Net::settled(seed, members);
+                let mut net = Net::converged(seed, members);
                 net.conditions.loss = loss;
                 net.run_for(Duration::from_secs(300));
                 deaths += net.false_deaths.len();
@@ -58,18 +58,18 @@ fn loss() {
                     bytes += host.bytes_out;
                     accusations += swim.counters().accusations;
                     syncs += swim.counters().syncs;
-                    refuted += swim.counters().refutations;
+                    refutations += swim.counters().refutations;
                     factor += u64::from(swim.health_factor());
                 }
             }
-            let all = u64::try_from(members).unwrap() * runs;
+            let member_runs = u64::try_from(members).unwrap() * runs;
             println!(
                 "{members:4} members, loss {loss}: {deaths} false deaths in {runs} runs of 300 s; {} B/s, {:.2} accusations/s, {:.2} refutations/s, {:.2} syncs/s a member, health factor {:.1}",
-                bytes / all / 300,
-                accusations as f64 / all as f64 / 300.0,
-                refuted as f64 / all as f64 / 300.0,
-                syncs as f64 / all as f64 / 300.0,
-                factor as f64 / all as f64,
+                bytes / member_runs / 300,
+                accusations as f64 / member_runs as f64 / 300.0,
+                refutations as f64 / member_runs as f64 / 300.0,
+                syncs as f64 / member_runs as f64 / 300.0,
+                factor as f64 / member_runs as f64,
             );
         }
     }
@@ -79,7 +79,7 @@ fn loss() {
 #[ignore = "prints figures"]
 fn idle() {
     for members in [3, 16, 128, 1000] {
-        let mut net = Net::settled(1, members);
+        let mut net = Net::converged(1, members);
         net.run_for(Duration::from_secs(20));
         let before: u64 = net.hosts.iter().map(|host| host.bytes_out).sum();
         net.run_for(Duration::from_secs(60));

@@ -108,24 +108,24 @@ impl Mutator {
 #[test]
 fn outsider_datagrams_are_rejected() {
     let is_expired = time_budget();
-    let (_, plain) = capture_traffic(1);
+    let (_, plaintexts) = capture_traffic(1);
     let (cluster, other): (ClusterName, ClusterName) = ("fuzz".parse().unwrap(), "other".parse().unwrap());
-    let mut ring = Keyring::default();
-    ring.add(Key::new([7; 32]), 1).unwrap();
+    let mut keyring = Keyring::default();
+    keyring.add(Key::new([7; 32]), 1).unwrap();
     let (sender, receiver) = (NodeId(11), NodeId(12));
     let mut sealer = Sealer::new(&cluster, sender, ProcessId(5));
     let mut foreign = Sealer::new(&other, sender, ProcessId(5));
     let mut opener = Opener::new(&cluster, receiver);
-    sealer.select_key(&ring, Duration::ZERO);
-    foreign.select_key(&ring, Duration::ZERO);
-    let genuine: BTreeSet<Vec<u8>> = plain.iter().take(200).map(|message| sealer.seal(message).unwrap()).collect();
+    sealer.select_key(&keyring, Duration::ZERO);
+    foreign.select_key(&keyring, Duration::ZERO);
+    let genuine: BTreeSet<Vec<u8>> = plaintexts.iter().take(200).map(|message| sealer.seal(message).unwrap()).collect();
     let mut corpus: Vec<Vec<u8>> = genuine.iter().cloned().collect();
-    corpus.extend(plain.iter().take(50).map(|message| foreign.seal(message).unwrap()));
+    corpus.extend(plaintexts.iter().take(50).map(|message| foreign.seal(message).unwrap()));
     let mut mutator = Mutator::new(2, corpus, &[sender, receiver]);
     let (mut opened, mut rejected, mut now) = (BTreeSet::new(), 0_u64, Duration::from_secs(1));
     while !is_expired() {
         let datagram = mutator.message();
-        match opener.open(&datagram, &ring, now) {
+        match opener.open(&datagram, &keyring, now) {
             Ok(found) => {
                 assert!(genuine.contains(&datagram), "a modified datagram was opened: {datagram:?}");
                 assert!(opened.insert(datagram), "a datagram was opened twice");
@@ -136,7 +136,7 @@ fn outsider_datagrams_are_rejected() {
         now += Duration::from_micros(mutator.rng.random_range(0..2_000));
         if rejected.is_multiple_of(1_000) {
             let fresh = sealer.seal(b"fresh").unwrap();
-            assert!(opener.open(&fresh, &ring, now).is_ok_and(|found| found.message == b"fresh"));
+            assert!(opener.open(&fresh, &keyring, now).is_ok_and(|found| found.message == b"fresh"));
             assert_eq!(opener.senders(), 1, "forged senders consume memory");
             rejected += 1;
         }
@@ -147,8 +147,8 @@ fn outsider_datagrams_are_rejected() {
 
 /// Returns the actual incarnation and process ID of each running member.
 fn actual_incarnations(net: &Net) -> BTreeMap<u64, (u64, u64)> {
-    let own = |swim: &Swim| (swim.me().0, (swim.own().record().incarnation, swim.own().record().process_id));
-    net.hosts.iter().filter_map(|host| host.swim.as_ref().map(own)).collect()
+    let entry = |swim: &Swim| (swim.me().0, (swim.own().record().incarnation, swim.own().record().process_id));
+    net.hosts.iter().filter_map(|host| host.swim.as_ref().map(entry)).collect()
 }
 
 /// Delivers a message to a member through the input channel that `channel` selects.
@@ -167,17 +167,17 @@ fn inject(net: &mut Net, to: usize, from: usize, channel: u8, bytes: &[u8]) {
 }
 
 fn assert_no_forged_records(net: &Net, before: &BTreeMap<u64, (u64, u64)>) {
-    let now = actual_incarnations(net);
+    let current = actual_incarnations(net);
     for swim in net.hosts.iter().filter_map(|host| host.swim.as_ref()) {
         assert!(swim.members().count() < net.hosts.len(), "a member was invented");
-        for seen in swim.members() {
+        for member in swim.members() {
             // Only a member itself raises its incarnation.
-            let max_incarnation = now[&seen.node.0].0.max(before[&seen.node.0].0);
+            let max_incarnation = current[&member.node.0].0.max(before[&member.node.0].0);
             assert!(
-                seen.record.incarnation <= max_incarnation,
+                member.record.incarnation <= max_incarnation,
                 "{} is listed with incarnation {}",
-                seen.record.name,
-                seen.record.incarnation
+                member.record.name,
+                member.record.incarnation
             );
         }
     }
@@ -218,11 +218,11 @@ fn insider_garbage_causes_no_lasting_damage() {
 #[test]
 fn corrupt_keyrings_merge_atomically() {
     let is_expired = time_budget();
-    let mut ring = Keyring::default();
-    let ids: Vec<_> = (1..6_u8).map(|number| ring.add(Key::new([number; 32]), u64::from(number)).unwrap()).collect();
-    ring.use_key(ids[2]).unwrap();
-    ring.remove(ids[0]).unwrap();
-    let encoded = postcard::to_stdvec(&ring).unwrap();
+    let mut keyring = Keyring::default();
+    let ids: Vec<_> = (1..6_u8).map(|number| keyring.add(Key::new([number; 32]), u64::from(number)).unwrap()).collect();
+    keyring.use_key(ids[2]).unwrap();
+    keyring.remove(ids[0]).unwrap();
+    let encoded = postcard::to_stdvec(&keyring).unwrap();
     let mut mutator = Mutator::new(3, vec![encoded, postcard::to_stdvec(&Keyring::default()).unwrap()], &[NodeId(1)]);
     let (mut decoded, mut undecodable) = (0_u64, 0_u64);
     while !is_expired() {
@@ -232,7 +232,7 @@ fn corrupt_keyrings_merge_atomically() {
             continue;
         };
         decoded += 1;
-        let mut merged = ring.clone();
+        let mut merged = keyring.clone();
         let before = merged.digest();
         match merged.merge(&other) {
             Ok(_) => assert!(merged.entries().count() <= limits::KEYS_MAX, "the keyring exceeds its limit"),

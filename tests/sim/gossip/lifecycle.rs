@@ -43,7 +43,7 @@ fn members_join_with_20_percent_loss() {
 fn member_rejoins_after_restart_wipe_or_move() {
     let scenario = "lifecycle::member_rejoins_after_restart_wipe_or_move";
     for seed in seeds(4) {
-        for (wiped, moved, down) in [
+        for (wiped, moved, down_ms) in [
             (false, false, 300),
             (false, false, 9_000),
             (true, false, 300),
@@ -51,7 +51,7 @@ fn member_rejoins_after_restart_wipe_or_move() {
             (true, true, 500),
             (false, true, 9_000),
         ] {
-            let mut net = Net::settled(seed, 16);
+            let mut net = Net::converged(seed, 16);
             net.run_for(Duration::from_secs(2));
             // Update the record many times, so that the peers know a high incarnation.
             for weight in 0..50 {
@@ -59,13 +59,13 @@ fn member_rejoins_after_restart_wipe_or_move() {
                 net.run_for(Duration::from_millis(20));
             }
             let disk = net.kill(0);
-            net.run_for(Duration::from_millis(down));
+            net.run_for(Duration::from_millis(down_ms));
             if moved {
                 net.move_to(0, 7999);
             }
             net.start(0, 0, if wiped { Vec::new() } else { disk }, &[3, 4]);
             let elapsed = net.wait_until(MINUTE, Net::has_converged);
-            let description = format!("return (wiped {wiped}, moved {moved}, down {down} ms)");
+            let description = format!("return (wiped {wiped}, moved {moved}, down {down_ms} ms)");
             checks::within(&net, scenario, &description, elapsed, CONVERGENCE_LIMIT);
             checks::no_false_death(&net, scenario);
             let conflicts = net.hosts.iter().flat_map(|host| &host.events);
@@ -79,7 +79,7 @@ fn member_rejoins_after_restart_wipe_or_move() {
 fn repeated_restarts_are_not_dampened() {
     let scenario = "lifecycle::repeated_restarts_are_not_dampened";
     for seed in seeds(3) {
-        let mut net = Net::settled(seed, 8);
+        let mut net = Net::converged(seed, 8);
         net.run_for(Duration::from_secs(2));
         for round in 0..6 {
             let restored = net.kill(3);
@@ -98,7 +98,7 @@ fn full_restart_without_seeds_converges_within_10_s() {
     let scenario = "lifecycle::full_restart_without_seeds_converges_within_10_s";
     for seed in seeds(3) {
         for members in [3, 16, 48] {
-            let mut net = Net::settled(seed, members);
+            let mut net = Net::converged(seed, members);
             net.run_for(Duration::from_secs(2));
             let disks: Vec<_> = (0..members).map(|index| net.kill(index)).collect();
             net.run_for(Duration::from_secs(30));
@@ -119,7 +119,7 @@ fn full_restart_without_seeds_converges_within_10_s() {
 fn ten_minute_partition_heals() {
     let scenario = "lifecycle::ten_minute_partition_heals";
     for seed in seeds(2) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.run_for(Duration::from_secs(2));
         let (one, other): (Vec<usize>, Vec<usize>) = ((0..8).collect(), (8..16).collect());
         (0..16).for_each(|index| net.hosts[index].faulty = true);
@@ -138,7 +138,7 @@ fn ten_minute_partition_heals() {
 fn paused_member_rejoins_quickly() {
     let scenario = "lifecycle::paused_member_rejoins_quickly";
     for seed in seeds(4) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.run_for(Duration::from_secs(2));
         let until = net.now + Duration::from_secs(10);
         net.pause(0, until);
@@ -155,7 +155,7 @@ fn paused_member_rejoins_quickly() {
 fn departure_is_not_a_death_and_member_can_rejoin() {
     let scenario = "lifecycle::departure_is_not_a_death_and_member_can_rejoin";
     for seed in seeds(4) {
-        let mut net = Net::settled(seed, 16);
+        let mut net = Net::converged(seed, 16);
         net.run_for(Duration::from_secs(2));
         let end = net.with_member(0, |swim, now| swim.leave(now)).unwrap();
         let elapsed =
@@ -165,8 +165,8 @@ fn departure_is_not_a_death_and_member_can_rejoin() {
         net.kill(0);
         net.run_for(Duration::from_secs(10));
         for observer in 1..16 {
-            let failed = net.hosts[observer].events.iter().any(|(_, event)| matches!(event, Event::Dead(_)));
-            assert!(!failed, "seed {seed}: a departure was mistaken for a crash");
+            let saw_death = net.hosts[observer].events.iter().any(|(_, event)| matches!(event, Event::Dead(_)));
+            assert!(!saw_death, "seed {seed}: a departure was mistaken for a crash");
         }
         net.start(0, 0, Vec::new(), &[1]);
         let elapsed = net.wait_until(MINUTE, Net::has_converged);
@@ -177,7 +177,7 @@ fn departure_is_not_a_death_and_member_can_rejoin() {
 #[test]
 fn later_process_with_duplicate_name_yields() {
     for seed in seeds(4) {
-        let mut net = Net::settled(seed, 8);
+        let mut net = Net::converged(seed, 8);
         net.run_for(Duration::from_secs(2));
         let duplicate = net.add();
         net.hosts[duplicate].faulty = true;
@@ -207,17 +207,17 @@ fn later_process_with_duplicate_name_yields() {
 fn storage_health_spreads_within_1_s() {
     let scenario = "lifecycle::storage_health_spreads_within_1_s";
     for seed in seeds(4) {
-        let mut net = Net::settled(seed, 64);
+        let mut net = Net::converged(seed, 64);
         net.run_for(Duration::from_secs(2));
         net.with_member(0, |swim, now| swim.update(now, |record| record.storage = StorageHealth::ReadOnly).unwrap());
         let id = net.hosts[0].id;
-        let known = |net: &Net| {
+        let has_spread = |net: &Net| {
             (1..64).all(|observer| {
-                let seen = net.hosts[observer].swim.as_ref().and_then(|swim| swim.member(id));
-                seen.is_some_and(|seen| seen.record.storage == StorageHealth::ReadOnly)
+                let member = net.hosts[observer].swim.as_ref().and_then(|swim| swim.member(id));
+                member.is_some_and(|member| member.record.storage == StorageHealth::ReadOnly)
             })
         };
-        let elapsed = net.wait_until(MINUTE, known);
+        let elapsed = net.wait_until(MINUTE, has_spread);
         checks::within(&net, scenario, "dissemination", elapsed, Duration::from_secs(1));
     }
 }

@@ -13,12 +13,12 @@ use super::seeds;
 
 /// Returns the ID, process ID, incarnation and state of every member that `swim` knows.
 fn member_table(swim: &Swim) -> Vec<(u64, u64, u64, Liveness)> {
-    let entry = |seen: dynamomini::membership::swim::MemberSnapshot| {
-        (seen.node.0, seen.record.process_id, seen.record.incarnation, seen.liveness)
+    let entry = |member: dynamomini::membership::swim::MemberSnapshot| {
+        (member.node.0, member.record.process_id, member.record.incarnation, member.liveness)
     };
-    let mut all: Vec<_> = swim.members().map(entry).collect();
-    all.push((swim.me().0, swim.own().record().process_id, swim.own().record().incarnation, Liveness::Alive));
-    all
+    let mut table: Vec<_> = swim.members().map(entry).collect();
+    table.push((swim.me().0, swim.own().record().process_id, swim.own().record().incarnation, Liveness::Alive));
+    table
 }
 
 fn rejection_count(swim: &Swim) -> u64 {
@@ -28,7 +28,7 @@ fn rejection_count(swim: &Swim) -> u64 {
 
 /// Captures messages of all kinds from a cluster under faults.
 pub(crate) fn capture_traffic(seed: u64) -> (Net, Vec<Vec<u8>>) {
-    let mut net = Net::settled(seed, 6);
+    let mut net = Net::converged(seed, 6);
     net.captured = Some(Vec::new());
     net.conditions.loss = 0.3;
     net.run_for(Duration::from_secs(3));
@@ -37,8 +37,8 @@ pub(crate) fn capture_traffic(seed: u64) -> (Net, Vec<Vec<u8>>) {
     net.run_for(Duration::from_secs(5));
     net.start(5, 0, Vec::new(), &[0, 1]);
     net.run_for(Duration::from_secs(5));
-    let all = net.captured.take().unwrap();
-    (net, all)
+    let messages = net.captured.take().unwrap();
+    (net, messages)
 }
 
 proptest! {
@@ -46,7 +46,7 @@ proptest! {
 
     #[test]
     fn junk_changes_nothing(junk in proptest::collection::vec(any::<u8>(), 0..2_000), seed in 0u64..4) {
-        let mut net = Net::settled(seed, 3);
+        let mut net = Net::converged(seed, 3);
         let from = net.hosts[1].address;
         let (before, rejections_before) = net.hosts[0].swim.as_ref().map(|swim| (member_table(swim), rejection_count(swim))).unwrap();
         let now = net.now;
@@ -62,10 +62,10 @@ proptest! {
 #[test]
 fn corrupted_datagrams_cannot_raise_incarnations() {
     for seed in seeds(1) {
-        let (mut net, all) = capture_traffic(seed);
-        assert!(all.len() > 20, "seed {seed}: only {} datagrams were captured", all.len());
+        let (mut net, messages) = capture_traffic(seed);
+        assert!(messages.len() > 20, "seed {seed}: only {} datagrams were captured", messages.len());
         let mut rng = StdRng::seed_from_u64(seed);
-        let (from, peer, own) = (net.hosts[2].address, net.hosts[2].id, net.hosts[0].id.0);
+        let (from, peer, receiver_id) = (net.hosts[2].address, net.hosts[2].id, net.hosts[0].id.0);
         let now = net.now;
         let actual =
             |index: usize| net.hosts[index].swim.as_ref().map(|swim| (swim.me().0, swim.own().record().incarnation));
@@ -73,7 +73,7 @@ fn corrupted_datagrams_cannot_raise_incarnations() {
         let swim = net.hosts[0].swim.as_mut().unwrap();
         let (mut rejected, mut accepted) = (0, 0);
         for _ in 0..if cfg!(debug_assertions) { 4_000 } else { 100_000 } {
-            let bytes = mutated(&mut rng, &all);
+            let bytes = mutated(&mut rng, &messages);
             let (before, rejections_before) = (member_table(swim), rejection_count(swim));
             let reply = swim.handle_ping(now, &bytes);
             if rejection_count(swim) > rejections_before {
@@ -90,7 +90,7 @@ fn corrupted_datagrams_cannot_raise_incarnations() {
             assert_eq!(before.len(), after.len(), "seed {seed}: the number of members changed");
             for (one, other) in before.iter().zip(&after) {
                 // Only a member can sign its own incarnations. The receiver may have refuted once per message.
-                let max_incarnation = if one.0 == own { one.2 + 4 } else { actual[&one.0] };
+                let max_incarnation = if one.0 == receiver_id { one.2 + 4 } else { actual[&one.0] };
                 assert!(one.0 == other.0 && other.2 <= max_incarnation, "seed {seed}: from {one:?} to {other:?}");
             }
             swim.take_effects();
@@ -101,8 +101,8 @@ fn corrupted_datagrams_cannot_raise_incarnations() {
 }
 
 /// Returns a random message with up to three mutations.
-fn mutated(rng: &mut StdRng, all: &[Vec<u8>]) -> Vec<u8> {
-    let mut bytes = all[rng.random_range(0..all.len())].clone();
+fn mutated(rng: &mut StdRng, messages: &[Vec<u8>]) -> Vec<u8> {
+    let mut bytes = messages[rng.random_range(0..messages.len())].clone();
     for _ in 0..rng.random_range(1..4) {
         let index = rng.random_range(0..bytes.len());
         match rng.random_range(0..4) {
@@ -118,7 +118,7 @@ fn mutated(rng: &mut StdRng, all: &[Vec<u8>]) -> Vec<u8> {
 #[test]
 fn same_seed_gives_same_run() {
     let run = |seed| {
-        let mut net = Net::settled(seed, 8);
+        let mut net = Net::converged(seed, 8);
         net.captured = Some(Vec::new());
         net.conditions.loss = 0.3;
         net.run_for(Duration::from_secs(10));

@@ -84,7 +84,7 @@ pub(crate) struct Host {
     /// Whether the machine is off, so that it does not even send port-unreachable messages.
     pub(crate) power_off: bool,
     backlog: Vec<(SocketAddr, Vec<u8>)>,
-    /// Whether the host is affected by a fault, so that marking it as down is not a false positive.
+    /// Whether the host is affected by a fault, so that declaring it dead is not a false positive.
     pub(crate) faulty: bool,
     pub(crate) events: Vec<(Duration, Event)>,
     pub(crate) bytes_out: u64,
@@ -105,7 +105,7 @@ pub(crate) struct Net {
     /// The additional loss rate of traffic to each host.
     pub(crate) inbound_loss: BTreeMap<usize, f64>,
     pub(crate) config: Config,
-    /// Healthy members that were marked as down, as (time, observer, subject).
+    /// Healthy members that were declared dead, as (time, observer, subject).
     pub(crate) false_deaths: Vec<(Duration, usize, usize)>,
     /// All messages sent, if capturing is enabled.
     pub(crate) captured: Option<Vec<Vec<u8>>>,
@@ -141,12 +141,12 @@ impl Net {
     }
 
     /// Creates a cluster whose members already know each other.
-    pub(crate) fn settled(seed: u64, members: usize) -> Self {
-        Self::settled_with(seed, members, |_| {})
+    pub(crate) fn converged(seed: u64, members: usize) -> Self {
+        Self::converged_with(seed, members, |_| {})
     }
 
-    /// Like [`Self::settled`], but calls `configure` before any member starts.
-    pub(crate) fn settled_with(seed: u64, members: usize, configure: impl FnOnce(&mut Self)) -> Self {
+    /// Like [`Self::converged`], but calls `configure` before any member starts.
+    pub(crate) fn converged_with(seed: u64, members: usize, configure: impl FnOnce(&mut Self)) -> Self {
         let mut net = Self::new(seed);
         configure(&mut net);
         net.add_many(members);
@@ -353,8 +353,8 @@ impl Net {
                     self.hosts[index].swim.as_ref().and_then(|swim| Some(swim.member(peer)?.record.gossip));
                 let advertised = advertised.filter(|address| self.closed.contains_key(address));
                 let to = advertised.unwrap_or(self.hosts[self.by_id[&peer]].address);
-                for late in 0..PORT_PROBES {
-                    self.schedule(self.now + PORT_PROBE_INTERVAL * late, SimEvent::ProbePort { from: index, to });
+                for probe in 0..PORT_PROBES {
+                    self.schedule(self.now + PORT_PROBE_INTERVAL * probe, SimEvent::ProbePort { from: index, to });
                 }
             }
             Effect::StreamPing { peer, token, bytes } => self.stream(index, peer, StreamKind::Ping(token), bytes),
@@ -367,15 +367,15 @@ impl Net {
         let copies = if self.rng.random_bool(self.conditions.duplicated) { 2 } else { 1 };
         for _ in 0..copies {
             // Always draw the same amount of randomness, so that one fault does not change all later decisions.
-            let (loss_draw, jitter, late) =
+            let (loss_draw, jitter, reorder_draw) =
                 (self.rng.random::<f64>(), self.rng.random::<f64>(), self.rng.random::<f64>());
             let Some(target) = self.by_address.get(&to).or_else(|| self.closed.get(&to)).copied() else { continue };
             if loss_draw < self.loss(from, target) {
                 continue;
             }
             let mut delay = self.conditions.latency + self.conditions.jitter.mul_f64(jitter);
-            if late < self.conditions.reordered {
-                delay += Duration::from_millis(20).mul_f64(late / self.conditions.reordered);
+            if reorder_draw < self.conditions.reordered {
+                delay += Duration::from_millis(20).mul_f64(reorder_draw / self.conditions.reordered);
             }
             self.schedule(self.now + delay, SimEvent::Deliver { from: source, to, bytes: bytes.clone() });
         }
@@ -389,15 +389,15 @@ impl Net {
     }
 
     /// Samples the one-way delay of a stream, which retransmits with exponential backoff. Returns `None` on timeout.
-    fn one_way(&mut self, from: usize, to: usize, first: Duration) -> Option<Duration> {
+    fn stream_delay(&mut self, from: usize, to: usize, initial_timeout: Duration) -> Option<Duration> {
         let loss = self.loss(from, to);
-        let (mut delay, mut wait) = (Duration::ZERO, first);
+        let (mut delay, mut timeout) = (Duration::ZERO, initial_timeout);
         while delay < STREAM_TIMEOUT {
             if self.rng.random::<f64>() >= loss {
                 return Some(delay + self.conditions.latency + self.conditions.jitter);
             }
-            delay += wait;
-            wait *= 2;
+            delay += timeout;
+            timeout *= 2;
         }
         None
     }
@@ -407,13 +407,13 @@ impl Net {
         let stream = Stream { host, generation: self.hosts[host].generation, peer, kind, bytes, start: self.now };
         // Half of the exchanges need a new connection, whose handshake has a long initial retransmission timeout.
         let handshake = if self.rng.random_bool(0.5) {
-            let outbound = self.one_way(host, peer, Duration::from_secs(1));
-            let back = self.one_way(peer, host, Duration::from_secs(1));
+            let outbound = self.stream_delay(host, peer, Duration::from_secs(1));
+            let back = self.stream_delay(peer, host, Duration::from_secs(1));
             outbound.zip(back).map(|(outbound, back)| outbound + back)
         } else {
             Some(Duration::ZERO)
         };
-        let outbound = self.one_way(host, peer, Duration::from_millis(40));
+        let outbound = self.stream_delay(host, peer, Duration::from_millis(40));
         match handshake.zip(outbound).map(|(handshake, outbound)| handshake + outbound) {
             Some(delay) if delay < STREAM_TIMEOUT => {
                 self.schedule(self.now + delay, SimEvent::StreamArrives { stream })
@@ -433,7 +433,7 @@ impl Net {
         } else {
             None
         };
-        let back = self.one_way(stream.peer, stream.host, Duration::from_millis(40));
+        let back = self.stream_delay(stream.peer, stream.host, Duration::from_millis(40));
         let spent = self.now - stream.start;
         match reply.zip(back) {
             Some((reply, back)) if spent + back < STREAM_TIMEOUT => {

@@ -13,18 +13,18 @@ const WAN_ROUND_TRIP: Duration = Duration::from_millis(150);
 const WAN_LOSS: f64 = 0.01;
 
 fn with_preset(config: Config) -> impl Fn(u64, usize) -> Net {
-    move |seed, members| Net::settled_with(seed, members, |net| net.config = config.clone())
+    move |seed, members| Net::converged_with(seed, members, |net| net.config = config.clone())
 }
 
 fn wan_cluster(seed: u64, members: usize) -> Net {
-    Net::settled_with(seed, members, |net| {
+    Net::converged_with(seed, members, |net| {
         net.config = Config::wan();
         (net.conditions.latency, net.conditions.jitter) = (WAN_ROUND_TRIP / 2, Duration::from_millis(10));
         net.conditions.loss = WAN_LOSS;
     })
 }
 
-/// Kills or powers off a member, and returns the time until all others see it as down.
+/// Kills or powers off a member, and returns the time until all others have declared it dead.
 fn detection_time(net: &mut Net, power_off: bool) -> Option<Duration> {
     net.run_for(Duration::from_millis(4_000 + net.seed * 1_237 % 12_007));
     let _disk = if power_off { net.power_off(0) } else { net.kill(0) };
@@ -47,7 +47,7 @@ fn wan_preset_suspects_no_healthy_member() {
     }
 }
 
-/// The round trip is shorter than the timeout of a first probe, but longer than that of a probe of a suspect.
+/// The round trip is shorter than the timeout for probing an alive member, but longer than the timeout for a suspect.
 #[test]
 fn lan_preset_rarely_suspects_over_satellite_link() {
     let scenario = "presets::lan_preset_rarely_suspects_over_satellite_link";

@@ -18,7 +18,7 @@ fn bytes(net: &Net) -> u64 {
 fn thousand_members_stay_within_bounds() {
     let scenario = "scale::thousand_members_stay_within_bounds";
     for seed in seeds(1) {
-        let mut net = Net::settled(seed, MEMBERS);
+        let mut net = Net::converged(seed, MEMBERS);
         net.run_for(Duration::from_secs(8));
         let before = bytes(&net);
         net.run_for(Duration::from_secs(10));
@@ -58,7 +58,7 @@ fn hundred_members_have_no_false_deaths_with_40_percent_loss() {
     let scenario = "scale::hundred_members_have_no_false_deaths_with_40_percent_loss";
     let time = Duration::from_secs(if cfg!(debug_assertions) { 20 } else { 300 });
     for seed in seeds(1) {
-        let mut net = Net::settled(seed, 100);
+        let mut net = Net::converged(seed, 100);
         net.conditions.loss = 0.4;
         net.run_for(time);
         checks::no_false_death(&net, scenario);
@@ -86,7 +86,7 @@ fn large_partition_heals_within_10_s() {
     let scenario = "scale::large_partition_heals_within_10_s";
     let members: usize = if cfg!(debug_assertions) { 48 } else { 128 };
     for seed in seeds(1) {
-        let mut net = Net::settled(seed, members);
+        let mut net = Net::converged(seed, members);
         let (one, other): (Vec<usize>, Vec<usize>) = (0..members).partition(|index| index % 2 == 0);
         (0..members).for_each(|index| net.hosts[index].faulty = true);
         net.partition(&one, &other);

@@ -12,7 +12,7 @@ impl Net {
 
     /// Returns the state of `subject` in the view of `observer`.
     pub(crate) fn state_of(&self, observer: usize, subject: usize) -> Option<Liveness> {
-        self.hosts[observer].swim.as_ref()?.member(self.hosts[subject].id).map(|seen| seen.liveness)
+        self.hosts[observer].swim.as_ref()?.member(self.hosts[subject].id).map(|member| member.liveness)
     }
 
     /// Checks whether all other healthy hosts see `subject` in this state.
@@ -33,8 +33,8 @@ impl Net {
             let swim = self.hosts[*observer].swim.as_ref().expect("healthy hosts are running");
             processes.iter().all(|(id, process_id)| {
                 *id == swim.me()
-                    || swim.member(*id).is_some_and(|seen| {
-                        seen.liveness == Liveness::Alive && Some(seen.record.process_id) == *process_id
+                    || swim.member(*id).is_some_and(|member| {
+                        member.liveness == Liveness::Alive && Some(member.record.process_id) == *process_id
                     })
             })
         })

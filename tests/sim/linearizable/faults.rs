@@ -94,7 +94,7 @@ impl Fault {
 }
 
 /// The action that ends a fault.
-enum Repair {
+enum Undo {
     /// Restores these directed links between hosts.
     Links(Vec<(usize, usize)>),
     Unstall,
@@ -109,7 +109,7 @@ struct Active {
     fault: Fault,
     node: usize,
     until: Instant,
-    repair: Repair,
+    undo: Undo,
 }
 
 /// The node that most recently lost data. No other node may lose data until this one has caught up.
@@ -142,7 +142,7 @@ impl Injector {
         Self { rng, faults, conditions, active, loss: None, clock_offset_ms: 0, log, injected }
     }
 
-    pub(super) fn note(&mut self, cluster: &Cluster, event: &str) {
+    pub(super) fn log_event(&mut self, cluster: &Cluster, event: &str) {
         cluster.network.event(event);
         self.log.push(format!("{:9.3}  {event}", cluster.simulation.elapsed().as_secs_f64()));
     }
@@ -152,11 +152,11 @@ impl Injector {
         let now = Instant::now();
         let due: Vec<Active> = self.active.extract_if(.., |active| active.until <= now).collect();
         for active in due {
-            self.repair(cluster, active).await;
+            self.end_fault(cluster, active).await;
         }
 
         let has_recovered = |loss: &DataLoss| {
-            loss.restarted.is_some_and(|at| at.elapsed() >= RECOVERY_CHECK) && cluster.is_ready(loss.node)
+            loss.restarted.is_some_and(|restarted_at| restarted_at.elapsed() >= RECOVERY_CHECK) && cluster.is_ready(loss.node)
         };
         self.loss.take_if(|loss| has_recovered(loss));
 
@@ -169,15 +169,15 @@ impl Injector {
             return;
         }
 
-        self.note(cluster, &format!("{fault:?} at n{node}"));
+        self.log_event(cluster, &format!("{fault:?} at n{node}"));
         self.injected.push(fault);
         if fault.loses_data() {
             self.loss = Some(DataLoss { node, fault, restarted: None });
         }
-        let longest = if self.rng.random_bool(0.5) { 700 } else { 2_600 };
-        let until = now + Duration::from_millis(self.rng.random_range(50..longest));
-        let repair = self.inject(cluster, fault, node);
-        self.active.extend(repair.map(|repair| Active { fault, node, until, repair }));
+        let max_duration_ms = if self.rng.random_bool(0.5) { 700 } else { 2_600 };
+        let until = now + Duration::from_millis(self.rng.random_range(50..max_duration_ms));
+        let undo = self.inject(cluster, fault, node);
+        self.active.extend(undo.map(|undo| Active { fault, node, until, undo }));
     }
 
     fn allows(&self, fault: Fault, node: usize) -> bool {
@@ -190,7 +190,7 @@ impl Injector {
         }
     }
 
-    fn inject(&mut self, cluster: &mut Cluster, fault: Fault, node: usize) -> Option<Repair> {
+    fn inject(&mut self, cluster: &mut Cluster, fault: Fault, node: usize) -> Option<Undo> {
         let disk = cluster.host(node).disk.clone();
         let mut faults = DiskFaults::default();
         match fault {
@@ -205,7 +205,7 @@ impl Injector {
                     cluster.lose_directory(node);
                 }
             }
-            Fault::RollBack => return Some(Repair::RestartFrom(disk.snapshot())),
+            Fault::RollBack => return Some(Undo::RestartFrom(disk.snapshot())),
             Fault::Corrupt => {
                 for storage_key in disk.storage_keys() {
                     if self.rng.random_bool(0.3) {
@@ -219,28 +219,28 @@ impl Injector {
             Fault::ClockJump => {
                 let jump =
                     [20, 500, 5_000, 60_000, 3_600_000].choose(&mut self.rng)? * [1, -1].choose(&mut self.rng)?;
-                self.note(cluster, &format!("  the clock is off by {jump} ms"));
+                self.log_event(cluster, &format!("  the clock is off by {jump} ms"));
                 cluster.skew(node, self.clock_offset_ms + jump);
             }
             Fault::SlowDisk => {
-                let longest = Duration::from_millis(self.rng.random_range(20..2_000));
-                faults.slow = Some((longest / 10, longest));
+                let max_delay = Duration::from_millis(self.rng.random_range(20..2_000));
+                faults.slow = Some((max_delay / 10, max_delay));
             }
             Fault::FullDisk => faults.full = true,
             Fault::FailingWrites => faults.failing_writes = self.rng.random_range(0.05..0.6),
             Fault::FailingReads => faults.failing_reads = self.rng.random_range(0.05..0.6),
             Fault::LyingSyncs => faults.lying_syncs = true,
-            _ => return Some(Repair::Links(self.degrade_links(cluster, fault, node))),
+            _ => return Some(Undo::Links(self.degrade_links(cluster, fault, node))),
         }
         disk.set_faults(faults);
 
         match fault {
             Fault::Corrupt | Fault::ClockJump => None,
-            Fault::Stall => Some(Repair::Unstall),
-            Fault::Pause => Some(Repair::Resume),
-            Fault::Kill | Fault::PowerCut | Fault::LoseDisk => Some(Repair::Restart),
-            Fault::LyingSyncs => Some(Repair::CutPower),
-            _ => Some(Repair::Disk),
+            Fault::Stall => Some(Undo::Unstall),
+            Fault::Pause => Some(Undo::Resume),
+            Fault::Kill | Fault::PowerCut | Fault::LoseDisk => Some(Undo::Restart),
+            Fault::LyingSyncs => Some(Undo::CutPower),
+            _ => Some(Undo::Disk),
         }
     }
 
@@ -248,8 +248,8 @@ impl Injector {
     fn degrade_links(&mut self, cluster: &Cluster, fault: Fault, node: usize) -> Vec<(usize, usize)> {
         let running: Vec<usize> = cluster.running().into_iter().filter(|other| *other != node).collect();
         let peer = *running.choose(&mut self.rng).unwrap();
-        let all: Vec<usize> = (1..=NODES_MAX).filter(|other| *other != node).collect();
-        let some = if self.rng.random_bool(0.6) { all.clone() } else { vec![peer] };
+        let others: Vec<usize> = (1..=NODES_MAX).filter(|other| *other != node).collect();
+        let targets = if self.rng.random_bool(0.6) { others.clone() } else { vec![peer] };
         let links = |from: &[usize], to: &[usize]| -> Vec<(usize, usize)> {
             from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))).collect()
         };
@@ -257,18 +257,18 @@ impl Injector {
 
         let affected = match fault {
             Fault::Partition => {
-                both(&[node, peer], &all.iter().copied().filter(|one| *one != peer).collect::<Vec<_>>())
+                both(&[node, peer], &others.iter().copied().filter(|one| *one != peer).collect::<Vec<_>>())
             }
             Fault::CutLink => both(&[node], &[peer]),
-            Fault::CutOutbound => links(&[node], &some),
-            Fault::CutInbound => links(&some, &[node]),
+            Fault::CutOutbound => links(&[node], &targets),
+            Fault::CutInbound => links(&targets, &[node]),
             Fault::CutClients => links(&[node], &CLIENT_HOSTS),
-            _ => both(&[node], &all),
+            _ => both(&[node], &others),
         };
         if matches!(fault, Fault::Partition | Fault::CutLink) {
-            self.note(cluster, &format!("  with n{peer}"));
-        } else if matches!(fault, Fault::CutOutbound | Fault::CutInbound) && some == [peer] {
-            self.note(cluster, &format!("  only with n{peer}"));
+            self.log_event(cluster, &format!("  with n{peer}"));
+        } else if matches!(fault, Fault::CutOutbound | Fault::CutInbound) && targets == [peer] {
+            self.log_event(cluster, &format!("  only with n{peer}"));
         }
 
         for (from, to) in &affected {
@@ -281,22 +281,22 @@ impl Injector {
         affected
     }
 
-    async fn repair(&mut self, cluster: &mut Cluster, Active { fault, node, repair, .. }: Active) {
-        self.note(cluster, &format!("end of {fault:?} at n{node}"));
-        match repair {
-            Repair::Links(links) => {
+    async fn end_fault(&mut self, cluster: &mut Cluster, Active { fault, node, undo, .. }: Active) {
+        self.log_event(cluster, &format!("end of {fault:?} at n{node}"));
+        match undo {
+            Undo::Links(links) => {
                 for (from, to) in links {
                     cluster.network.set(address(from).ip(), address(to).ip(), |link| *link = self.conditions.clone());
                 }
             }
-            Repair::Unstall => cluster.network.set_paused(address(node).ip(), false),
-            Repair::Resume => cluster.resume(node),
-            Repair::Disk | Repair::Restart => {}
-            Repair::RestartFrom(copy) => {
+            Undo::Unstall => cluster.network.set_paused(address(node).ip(), false),
+            Undo::Resume => cluster.resume(node),
+            Undo::Disk | Undo::Restart => {}
+            Undo::RestartFrom(snapshot) => {
                 cluster.crash(node);
-                cluster.host(node).disk.restore(copy);
+                cluster.host(node).disk.restore(snapshot);
             }
-            Repair::CutPower => drop(cluster.power_cut(node)),
+            Undo::CutPower => drop(cluster.power_cut(node)),
         }
 
         cluster.host(node).disk.set_faults(DiskFaults::default());
@@ -311,12 +311,12 @@ impl Injector {
     /// Ends all faults, and sets every clock to the true time plus `clock_offset_ms`.
     pub(super) async fn heal(&mut self, cluster: &mut Cluster, clock_offset_ms: i64) {
         for active in std::mem::take(&mut self.active) {
-            self.repair(cluster, active).await;
+            self.end_fault(cluster, active).await;
         }
         self.clock_offset_ms = clock_offset_ms;
         for node in cluster.running() {
             cluster.skew(node, clock_offset_ms);
         }
-        self.note(cluster, &format!("all faults are healed and all clocks are off by {clock_offset_ms} ms"));
+        self.log_event(cluster, &format!("all faults are healed and all clocks are off by {clock_offset_ms} ms"));
     }
 }

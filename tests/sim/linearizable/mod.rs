@@ -141,7 +141,7 @@ impl Plan {
         }
     }
 
-    /// Returns the ownership change that an administrator orders.
+    /// Returns the ownership change that an administrator requests.
     fn change(&self) -> Option<Change> {
         let name = node(LEAVING_NODE);
         let added = self.nodes + 1;
@@ -210,10 +210,10 @@ impl Run<'_> {
         let bursts = &Bursts { start: Instant::now(), width, finished: Cell::new(false) };
 
         let redis =
-            redis.iter_mut().zip(0..).map(|(one, at)| bursts.drive(rng("redis", at), async || one.step().await));
+            redis.iter_mut().zip(0..).map(|(client, index)| bursts.drive(rng("redis", index), async || client.step().await));
         let native =
-            native.iter_mut().zip(0..).map(|(one, at)| bursts.drive(rng("native", at), async || one.step().await));
-        let order = async {
+            native.iter_mut().zip(0..).map(|(client, index)| bursts.drive(rng("native", index), async || client.step().await));
+        let request_change = async {
             let Some(change) = plan.change() else { return };
             let mut rng = rng("order", 0);
             sleep(BURST_PERIOD * rng.random_range(0..count / 3)).await;
@@ -237,14 +237,14 @@ impl Run<'_> {
                 bursts.next(&mut rng).await;
                 sleep(width.mul_f64(rng.random()) / 2 + Duration::from_millis(1)).await;
                 if burst == HEALTHY_BURSTS && plan.event.loses_node() {
-                    injector.note(cluster, &format!("n{LEAVING_NODE} is lost permanently"));
+                    injector.log_event(cluster, &format!("n{LEAVING_NODE} is lost permanently"));
                     cluster.crash(LEAVING_NODE);
                 } else if burst >= HEALTHY_BURSTS {
                     injector.step(cluster).await;
                 }
                 let latest = describe_layout(cluster);
                 if plan.changes_owners() && latest != layout {
-                    injector.note(cluster, &latest);
+                    injector.log_event(cluster, &latest);
                     layout = latest;
                 }
                 if burst >= count && (!plan.changes_owners() || has_new_owners(cluster)) {
@@ -254,7 +254,7 @@ impl Run<'_> {
             bursts.finished.set(true);
             injector.heal(cluster, 0).await;
         };
-        tokio::join!(join_all(redis), join_all(native), order, faults);
+        tokio::join!(join_all(redis), join_all(native), request_change, faults);
     }
 
     /// Deletes the hot keys, ages their tombstones, and waits until just before the nodes try to remove them.

@@ -18,7 +18,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 const TOLERANCE: f64 = 1.05;
 
 /// Describes why the change is unfinished. Returns `None` if all nodes have confirmed the same stable layout.
-fn unsettled(cluster: &Cluster, without: &[usize]) -> Option<String> {
+fn instability(cluster: &Cluster, without: &[usize]) -> Option<String> {
     let running: Vec<usize> = cluster.running().into_iter().filter(|number| !without.contains(number)).collect();
     let first = cluster.layout_of(running[0]);
     for number in running {
@@ -32,16 +32,16 @@ fn unsettled(cluster: &Cluster, without: &[usize]) -> Option<String> {
     None
 }
 
-/// Waits until the change has finished.
-pub(super) async fn settled(cluster: &Cluster) {
-    settled_without(cluster, &[]).await;
+/// Waits until the change has finished and all nodes have confirmed the same layout.
+pub(super) async fn wait_until_stable(cluster: &Cluster) {
+    wait_until_stable_without(cluster, &[]).await;
 }
 
-/// Like [`settled`], but ignores the nodes in `without`.
-pub(super) async fn settled_without(cluster: &Cluster, without: &[usize]) {
+/// Like [`wait_until_stable`], but ignores the nodes in `without`.
+pub(super) async fn wait_until_stable_without(cluster: &Cluster, without: &[usize]) {
     let start = Instant::now();
-    while let Some(reason) = unsettled(cluster, without) {
-        assert!(start.elapsed() < CHANGE_TIMEOUT, "not settled after {CHANGE_TIMEOUT:?}: {reason}");
+    while let Some(reason) = instability(cluster, without) {
+        assert!(start.elapsed() < CHANGE_TIMEOUT, "the layout is not stable after {CHANGE_TIMEOUT:?}: {reason}");
         sleep(Duration::from_millis(100)).await;
     }
 }

@@ -5,7 +5,7 @@ use dynamomini::placement::layout::Change;
 use dynamomini::types::Namespace;
 
 use crate::cluster::{Setup, second_namespace};
-use crate::ownership::checks::{converged, settled};
+use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::history::History;
 use crate::ownership::{
     KEYS, Scenario, commit_change, durable_setup, incomplete_replicas, run_scenario, start_cluster_with,
@@ -74,7 +74,7 @@ fn replication_factor_grows_and_shrinks_under_load() {
         let events = async {
             for n in [3, 2, 5, 1] {
                 commit_change(&cluster, 1, set_copies(n)).await;
-                settled(&cluster).await;
+                wait_until_stable(&cluster).await;
                 converged(&cluster).await;
             }
             history.stop();

@@ -174,12 +174,12 @@ impl History {
     }
 
     /// Writes random keys until the load is stopped.
-    pub(crate) async fn writer(&self, client: &Client, mut rng: StdRng, keys: Range<usize>, pause: Range<u64>) {
+    pub(crate) async fn writer(&self, client: &Client, mut rng: StdRng, keys: Range<usize>, pause_ms: Range<u64>) {
         let mut contexts: BTreeMap<usize, CausalContext> = BTreeMap::new();
         while !self.stopped.get() {
             let key = rng.random_range(keys.clone());
             self.write(client, key, contexts.entry(key).or_default()).await;
-            sleep(Duration::from_millis(rng.random_range(pause.clone()))).await;
+            sleep(Duration::from_millis(rng.random_range(pause_ms.clone()))).await;
         }
     }
 
@@ -192,7 +192,7 @@ impl History {
     }
 
     /// Reads random keys until the load is stopped.
-    pub(crate) async fn reader(&self, client: &Client, mut rng: StdRng, keys: Range<usize>, pause: Range<u64>) {
+    pub(crate) async fn reader(&self, client: &Client, mut rng: StdRng, keys: Range<usize>, pause_ms: Range<u64>) {
         while !self.stopped.get() {
             let (key, start) = (rng.random_range(keys.clone()), Instant::now());
             while let Err(error) = self.read(client, "a reader", key, GetOptions::default()).await {
@@ -202,7 +202,7 @@ impl History {
                 }
                 sleep(RETRY_DELAY).await;
             }
-            sleep(Duration::from_millis(rng.random_range(pause.clone()))).await;
+            sleep(Duration::from_millis(rng.random_range(pause_ms.clone()))).await;
         }
     }
 
@@ -212,23 +212,23 @@ impl History {
         simulation: &Simulation,
         (writer, reader): (&Client, &Client),
         keys: Range<usize>,
-        pause: Range<u64>,
+        pause_ms: Range<u64>,
     ) {
         tokio::join!(
-            self.writer(writer, simulation.rng("writer"), keys.clone(), pause.clone()),
-            self.reader(reader, simulation.rng("reader"), keys, pause),
+            self.writer(writer, simulation.rng("writer"), keys.clone(), pause_ms.clone()),
+            self.reader(reader, simulation.rng("reader"), keys, pause_ms),
         );
     }
 
-    /// Reads random keys and writes the key `own` through a node that may be isolated. Errors are allowed, but stale
-    /// reads are not.
+    /// Reads random keys and writes `own_key` through a node that may be isolated. Errors are allowed, but stale reads
+    /// are not.
     pub(crate) async fn probe(
         &self,
         client: &Client,
         mut rng: StdRng,
         keys: Range<usize>,
-        own: usize,
-        pause: Range<u64>,
+        own_key: usize,
+        pause_ms: Range<u64>,
     ) {
         let mut context = CausalContext::default();
         let timeout = Some(PROBE_TIMEOUT);
@@ -236,17 +236,17 @@ impl History {
             for _ in 0..8 {
                 let key = rng.random_range(keys.clone());
                 drop(self.read(client, "a probe", key, GetOptions { timeout, ..GetOptions::default() }).await);
-                sleep(Duration::from_millis(rng.random_range(pause.clone()))).await;
+                sleep(Duration::from_millis(rng.random_range(pause_ms.clone()))).await;
             }
-            if let Ok(found) = self.read(client, "a probe", own, GetOptions { timeout, ..GetOptions::default() }).await
+            if let Ok(found) = self.read(client, "a probe", own_key, GetOptions { timeout, ..GetOptions::default() }).await
             {
                 context = found.context;
             }
-            let number = self.attempt(own);
+            let number = self.attempt(own_key);
             let options = PutOptions { timeout, ..PutOptions::after(&context) };
-            if let Ok(written) = client.put(key_name(own), number.to_string(), options).await {
+            if let Ok(written) = client.put(key_name(own_key), number.to_string(), options).await {
                 context = written.context;
-                self.acknowledge(own, number);
+                self.acknowledge(own_key, number);
             }
         }
     }
@@ -289,8 +289,8 @@ impl History {
         let keys: Vec<usize> = self.keys.borrow().keys().copied().collect();
         for key in keys {
             let start = Instant::now();
-            let all = || GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
-            while let Err(error) = self.read(client, FINAL_READER, key, all()).await {
+            let read_all = || GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
+            while let Err(error) = self.read(client, FINAL_READER, key, read_all()).await {
                 self.record_failure("final get", key, start, &error);
                 if self.is_overdue(start) {
                     break;

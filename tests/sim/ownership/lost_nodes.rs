@@ -8,13 +8,13 @@ use dynamomini::placement::layout::{Change, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
-use crate::ownership::checks::{converged, settled};
+use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::history::History;
 use crate::ownership::{KEYS, STAGE_TIMEOUT, commit_change, conditions, node, start_cluster, wait_for_stage};
 use crate::world::{Simulation, simulate};
 
 /// Enough time to detect the death and to finish a change that is not blocked.
-const DETECTION: Duration = Duration::from_secs(20);
+const DETECTION_TIME: Duration = Duration::from_secs(20);
 /// A node that takes no part in the change until it replaces another.
 const SPARE: usize = 7;
 
@@ -58,8 +58,8 @@ impl Victim {
 
 /// Returns the obstacles that the leader of the change reports.
 fn obstacles(cluster: &Cluster) -> String {
-    let all = cluster.running().into_iter().flat_map(|number| cluster.layout_of(number).obstacles);
-    all.map(|obstacle| obstacle.to_string()).collect::<Vec<_>>().join("\n")
+    let obstacles = cluster.running().into_iter().flat_map(|number| cluster.layout_of(number).obstacles);
+    obstacles.map(|obstacle| obstacle.to_string()).collect::<Vec<_>>().join("\n")
 }
 
 fn is_finished(cluster: &Cluster) -> bool {
@@ -103,7 +103,7 @@ async fn death_scenario(simulation: Simulation, role: Victim, stage: Stage, reme
         wait_for_stage(&cluster, stage).await;
         cluster.crash(victim);
         let start = Instant::now();
-        while !is_finished(&cluster) && start.elapsed() < DETECTION {
+        while !is_finished(&cluster) && start.elapsed() < DETECTION_TIME {
             sleep(Duration::from_millis(200)).await;
         }
         let was_blocked = !is_finished(&cluster);
@@ -115,11 +115,11 @@ async fn death_scenario(simulation: Simulation, role: Victim, stage: Stage, reme
             );
             apply_remedy(&mut cluster, remedy, victim).await;
         }
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         // If the victim is still a member, remove it like any other member that is down.
         if cluster.layout_of(1).layout.current.has(&node(victim)) {
             commit_change(&cluster, 1, Change::Remove { name: node(victim) }).await;
-            settled(&cluster).await;
+            wait_until_stable(&cluster).await;
         }
         history.stop();
         was_blocked
@@ -189,7 +189,7 @@ async fn quorum_of_one_scenario(simulation: Simulation, role: Victim, stage: Sta
     role.begin(&mut cluster).await;
     wait_for_stage(&cluster, stage).await;
     cluster.crash(role.victim());
-    sleep(DETECTION).await;
+    sleep(DETECTION_TIME).await;
     let reported = obstacles(&cluster);
     assert!(
         !is_finished(&cluster),
@@ -201,7 +201,7 @@ async fn quorum_of_one_scenario(simulation: Simulation, role: Victim, stage: Sta
         assert!(start.elapsed() < STAGE_TIMEOUT, "{role:?} {stage:?}: {error}");
         sleep(Duration::from_secs(1)).await;
     }
-    settled(&cluster).await;
+    wait_until_stable(&cluster).await;
     converged(&cluster).await;
     assert!(!cluster.layout_of(1).layout.current.has(&node(role.victim())));
     history.verify(&client).await;
@@ -227,7 +227,7 @@ fn unsafe_change_is_rejected_unless_forced() {
         assert!(error.contains("n3 answers"), "{error}");
         assert_eq!(cluster.layout_of(1).layout.version, 0);
         cluster.change_layout(1, leave).await.unwrap();
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         assert_eq!(cluster.layout_of(1).layout.current.roles.len(), 2);
     });
 }

@@ -7,7 +7,7 @@ use dynamomini::placement::layout::{Change, Layout, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};
-use crate::ownership::checks::{converged, settled, settled_without};
+use crate::ownership::checks::{converged, wait_until_stable, wait_until_stable_without};
 use crate::ownership::history::History;
 use crate::ownership::{KEYS, durable_setup, node, start_cluster, start_cluster_with, wait_for_stage};
 use crate::world::{Simulation, seeds, simulate};
@@ -21,6 +21,7 @@ fn remove(number: usize) -> Change {
     Change::Remove { name: node(number) }
 }
 
+/// Checks whether a node is a member that the layout does not yet list as permanently lost.
 fn is_expected(layout: &Layout, number: usize) -> bool {
     layout.members().contains_key(&node(number)) && !layout.is_dead(&node(number))
 }
@@ -30,9 +31,9 @@ async fn remove_majority(cluster: &Cluster) {
     let start = Instant::now();
     loop {
         let layout = cluster.layout_of(1).layout;
-        let left = MAJORITY.into_iter().find(|number| layout.members().contains_key(&node(*number)));
-        let Some(left) = left else { break };
-        assert!(start.elapsed() < TIMEOUT, "n{left} is still a member: {:?}", cluster.layout_of(1));
+        let remaining = MAJORITY.into_iter().find(|number| layout.members().contains_key(&node(*number)));
+        let Some(remaining) = remaining else { break };
+        assert!(start.elapsed() < TIMEOUT, "n{remaining} is still a member: {:?}", cluster.layout_of(1));
         let expected = MAJORITY.into_iter().find(|number| is_expected(&layout, *number));
         if let Some(expected) = expected
             && cluster.change_layout_without_majority(1, remove(expected)).await.is_err()
@@ -51,7 +52,7 @@ async fn add_node(cluster: &mut Cluster, number: usize) {
         assert!(start.elapsed() < TIMEOUT, "n{number} cannot join: {:?}", cluster.layout_of(1));
         sleep(Duration::from_secs(1)).await;
     }
-    settled(cluster).await;
+    wait_until_stable(cluster).await;
 }
 
 /// The majority dies, optionally while a sixth node joins. The survivors recover and accept new nodes.
@@ -75,7 +76,7 @@ async fn majority_dies(simulation: Simulation, during: Option<Stage>) {
     let error = cluster.change_layout(1, remove(3)).await.unwrap_err();
     assert!(error.contains("no majority of the 5 members") && error.contains("--without-majority"), "{error}");
     remove_majority(&cluster).await;
-    settled(&cluster).await;
+    wait_until_stable(&cluster).await;
     if during.is_none() {
         add_node(&mut cluster, 6).await;
     }
@@ -115,10 +116,10 @@ async fn majority_is_partitioned(simulation: Simulation) {
         let error = cluster.change_layout_without_majority(4, remove(1)).await.unwrap_err();
         assert!(error.contains("3 of 5 members are responding"), "{error}");
         remove_majority(&cluster).await;
-        settled_without(&cluster, &MAJORITY).await;
+        wait_until_stable_without(&cluster, &MAJORITY).await;
         sleep(Duration::from_secs(5)).await;
         cluster.partition(&[1, 2], &MAJORITY, false);
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         sleep(Duration::from_secs(3)).await;
         history.stop();
     };
@@ -145,7 +146,7 @@ fn idle_partitioned_majority_learns_of_its_removal() {
             cluster.partition(&[1, 2], &MAJORITY, true);
             sleep(Duration::from_secs(20)).await;
             remove_majority(&cluster).await;
-            settled_without(&cluster, &MAJORITY).await;
+            wait_until_stable_without(&cluster, &MAJORITY).await;
             sleep(Duration::from_secs(60)).await;
 
             cluster.partition(&[1, 2], &MAJORITY, false);

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
-use crate::ownership::checks::{converged, settled, settled_without};
+use crate::ownership::checks::{converged, wait_until_stable, wait_until_stable_without};
 use crate::ownership::copies::{SecondaryLoad, set_copies};
 use crate::ownership::history::History;
 use crate::replicas::records;
@@ -215,8 +215,8 @@ impl Scenario {
                 tokio::join!(commit_change(cluster, 1, set_copies(to)), commit_change(cluster, 2, split::split()));
             }
             ChangeKind::LeaveThree => {
-                for leaves in 4..=6 {
-                    commit_change(cluster, 1, Change::Leave { name: node(leaves) }).await;
+                for leaving in 4..=6 {
+                    commit_change(cluster, 1, Change::Leave { name: node(leaving) }).await;
                 }
             }
             ChangeKind::Replace => {
@@ -368,7 +368,7 @@ async fn run(simulation: Simulation, scenario: Scenario) -> (u64, (u64, u64)) {
         wait_for_stage(&cluster, scenario.stage).await;
         sleep(scenario.delay).await;
         let committed = scenario.inject_fault(&mut cluster, &mut rng).await;
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         sleep(Duration::from_secs(3)).await;
         history.stop();
         secondary.history.stop();
@@ -422,11 +422,11 @@ fn cluster_grows_and_shrinks_under_load() {
                 assert!(start.elapsed() < STAGE_TIMEOUT, "the nodes did not join: {:?}", cluster.layout_of(1));
                 sleep(Duration::from_millis(100)).await;
             }
-            settled(&cluster).await;
+            wait_until_stable(&cluster).await;
             converged(&cluster).await;
-            for (via, leaves) in [(1, 2), (3, 5)] {
-                commit_change(&cluster, via, Change::Leave { name: node(leaves) }).await;
-                settled(&cluster).await;
+            for (via, leaving) in [(1, 2), (3, 5)] {
+                commit_change(&cluster, via, Change::Leave { name: node(leaving) }).await;
+                wait_until_stable(&cluster).await;
                 converged(&cluster).await;
             }
             history.stop();
@@ -461,7 +461,7 @@ async fn isolated_coordinator(simulation: Simulation, leaves_too: bool) {
     };
     let events = async {
         cluster.isolate(4, true);
-        // Wait until n4 is marked as down.
+        // Wait until n4 is declared dead.
         sleep(Duration::from_secs(15)).await;
         if leaves_too {
             commit_change(&cluster, 1, Change::Leave { name: node(4) }).await;
@@ -470,16 +470,16 @@ async fn isolated_coordinator(simulation: Simulation, leaves_too: bool) {
                 .await;
             cluster.start_node(7).await;
         }
-        for leaves in 5..=6 {
-            commit_change(&cluster, 1, Change::Leave { name: node(leaves) }).await;
+        for leaving in 5..=6 {
+            commit_change(&cluster, 1, Change::Leave { name: node(leaving) }).await;
         }
-        settled_without(&cluster, &[4]).await;
+        wait_until_stable_without(&cluster, &[4]).await;
         // Wait until the former owners have dropped their data.
         sleep(Duration::from_secs(30)).await;
         let stale = cluster.layout_of(4).layout;
         assert_eq!(stale.version, 0, "the isolated node learned of the change");
         cluster.isolate(4, false);
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         sleep(Duration::from_secs(3)).await;
         history.stop();
     };
@@ -522,13 +522,13 @@ fn storage_lost_after_copying_is_refilled_before_reads() {
         let copied = records(&engines[&4], owned.iter().copied()).await;
         assert!(!copied.is_empty());
         for number in 1..=3 {
-            let theirs = records(&engines[&number], owned.iter().copied()).await;
+            let owner_records = records(&engines[&number], owned.iter().copied()).await;
             assert!(
-                theirs.keys().all(|key| copied.contains_key(key)),
+                owner_records.keys().all(|key| copied.contains_key(key)),
                 "n4 serves reads but lacks records of n{number}"
             );
         }
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         converged(&cluster).await;
     });
 }
@@ -555,8 +555,8 @@ async fn incomplete_replicas(simulation: Simulation, to_one: bool) {
         cluster.crash(number);
     }
     for (number, engine) in engines {
-        let all = records(&engine, cluster.info.partitions.buckets()).await;
-        let missed = all
+        let stored = records(&engine, cluster.info.partitions.buckets()).await;
+        let missed = stored
             .into_keys()
             .filter(|(_, key)| key.iter().map(|byte| usize::from(*byte)).sum::<usize>() % 3 + 1 == number);
         let delete = |(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } };
@@ -572,7 +572,7 @@ async fn incomplete_replicas(simulation: Simulation, to_one: bool) {
     };
     let reader = |label: &str| history.reader(&client, simulation.rng(label), 0..4 * KEYS, 5..15);
     tokio::join!(reading, reader("1"), reader("2"), reader("3"));
-    settled(&cluster).await;
+    wait_until_stable(&cluster).await;
     converged(&cluster).await;
     history.verify(&client).await;
 }

@@ -8,7 +8,7 @@ use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Copies, PartitionId};
 
 use crate::cluster::Cluster;
-use crate::ownership::checks::{converged, settled};
+use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::history::History;
 use crate::ownership::{KEYS, commit_change, node, start_cluster};
 use crate::world::{Simulation, simulate};
@@ -35,12 +35,12 @@ fn zone_and_weight_changes_move_replicas() {
             for (via, number) in [(1, 5), (2, 6)] {
                 commit_change(&cluster, via, Change::Zone { name: node(number), zone: "other".parse().unwrap() }).await;
             }
-            settled(&cluster).await;
+            wait_until_stable(&cluster).await;
             assert_eq!(owned(&cluster, &[5, 6]), everything, "some partition has all copies in one zone");
             converged(&cluster).await;
             let before = owned(&cluster, &[5]).len();
             commit_change(&cluster, 3, Change::Weight { name: node(5), weight: 50 }).await;
-            settled(&cluster).await;
+            wait_until_stable(&cluster).await;
             let after = owned(&cluster, &[5]).len();
             assert!(after < before, "n5 owns {after} partitions instead of {before}");
             assert_eq!(owned(&cluster, &[5, 6]), everything, "some partition has all copies in one zone");
@@ -61,13 +61,13 @@ fn node_recovers_lost_layout_from_peers() {
         let history = History::default();
         history.fill(&client, 0..KEYS).await;
         commit_change(&cluster, 1, Change::Weight { name: node(3), weight: 50 }).await;
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         let layout = cluster.layout_of(1).layout;
         cluster.crash(2);
         cluster.lose_directory(2);
         cluster.restart_node(2).await;
         assert_ne!(cluster.layout_of(2).layout, layout, "the node still has its layout");
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         assert_eq!(cluster.layout_of(2).layout, layout);
         converged(&cluster).await;
         history.verify(&client).await;

@@ -8,7 +8,7 @@ use dynamomini::types::Partitions;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::ownership::checks::{converged, settled};
+use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::history::History;
 use crate::ownership::{
     ChangeKind, Fault, KEYS, Scenario, commit_change, node, run_scenario, start_cluster, wait_for_stage,
@@ -56,15 +56,15 @@ fn scan_and_load_continue_through_two_splits() {
         let events = async {
             let run_split = async || {
                 commit_change(&cluster, 1, split()).await;
-                settled(&cluster).await;
+                wait_until_stable(&cluster).await;
             };
             let keys = scan_keys(&cluster, "key", run_split).await;
-            let mut all: Vec<String> = (0..4 * KEYS).map(|key| format!("key{key}")).collect();
-            all.sort();
-            assert_eq!(keys, all, "the scan must return each key once");
+            let mut expected: Vec<String> = (0..4 * KEYS).map(|key| format!("key{key}")).collect();
+            expected.sort();
+            assert_eq!(keys, expected, "the scan must return each key once");
             commit_change(&cluster, 2, Change::Split { partitions: Partitions::new(4 * INITIAL_PARTITIONS).unwrap() })
                 .await;
-            settled(&cluster).await;
+            wait_until_stable(&cluster).await;
             history.stop();
         };
         tokio::join!(load, events);
@@ -93,13 +93,13 @@ fn cancelled_split_changes_nothing() {
         commit_change(&cluster, 1, split()).await;
         wait_for_stage(&cluster, Stage::Copying).await;
         cluster.change_layout(2, Change::Cancel).await.unwrap();
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         let after = cluster.layout_of(1).layout;
         assert_eq!((after.partitions().count(), &after.current), (INITIAL_PARTITIONS, &before));
         converged(&cluster).await;
         history.verify(&client).await;
         commit_change(&cluster, 1, split()).await;
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         converged(&cluster).await;
         history.verify(&client).await;
         assert!(cluster.layout_of(2).layout.current.has(&node(6)));

@@ -18,7 +18,7 @@ use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
-use crate::ownership::checks::{converged, settled};
+use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::history::History;
 use crate::ownership::{KEYS, STAGE_TIMEOUT, commit_change, join, node, start_cluster};
 use crate::replicas::records;
@@ -47,7 +47,7 @@ async fn stale_coordinator(simulation: Simulation) {
                 commit_change(&cluster, 1, Change::Leave { name: node(leaves) }).await;
             }
         };
-        // The node is not marked as down, because the peer that it reaches answers indirect probes.
+        // The node is not declared dead, because the peer that it reaches responds to indirect probes.
         let monitor = async {
             let start = Instant::now();
             while cluster.layout_of(3).layout.version == 0 && start.elapsed() < Duration::from_secs(8) {
@@ -63,7 +63,7 @@ async fn stale_coordinator(simulation: Simulation) {
         };
         tokio::join!(leaves, monitor);
         cluster.partition(&[3], &others, false);
-        settled(&cluster).await;
+        wait_until_stable(&cluster).await;
         sleep(Duration::from_secs(3)).await;
         history.stop();
     };
@@ -100,13 +100,13 @@ async fn removed_and_back(simulation: Simulation) {
         engine.write(engine.epoch(), unique.iter().cloned().map(delete).collect()).await.unwrap();
         cluster.restart_node(number).await;
     }
-    // Wait until n4 is marked as down.
+    // Wait until n4 is declared dead.
     sleep(Duration::from_secs(20)).await;
     commit_change(&cluster, 1, Change::Remove { name: node(4) }).await;
-    settled(&cluster).await;
+    wait_until_stable(&cluster).await;
     sleep(Duration::from_secs(5)).await;
     cluster.restart_node(4).await;
-    settled(&cluster).await;
+    wait_until_stable(&cluster).await;
     converged(&cluster).await;
     history.verify(&client).await;
 }
@@ -131,13 +131,13 @@ async fn owners_lose_data(simulation: Simulation) {
         history.fill(&client, key..key + 1).await;
     }
     commit_change(&cluster, 1, Change::Leave { name: node(4) }).await;
-    settled(&cluster).await;
+    wait_until_stable(&cluster).await;
     for number in 1..=3 {
         let Engine::Memory(memory) = &engines[&number] else { panic!("simulated nodes keep their records in memory") };
         memory.wipe();
     }
-    let left = records(&engines[&4], cluster.info.partitions.buckets()).await;
-    assert_eq!(left.len(), former.len(), "n4 has already dropped records, so the test would prove nothing");
+    let remaining = records(&engines[&4], cluster.info.partitions.buckets()).await;
+    assert_eq!(remaining.len(), former.len(), "n4 has already dropped records, so the test would prove nothing");
     converged(&cluster).await;
     history.verify(&client).await;
 }
@@ -154,8 +154,8 @@ async fn duplicate_of_replaced_write(simulation: Simulation) {
     let client = cluster.client(1).await;
     cluster.start_node(4).await;
     // n5 is not running, so the change cannot finish.
-    for joins in [5, 4] {
-        commit_change(&cluster, 1, join(joins)).await;
+    for joining in [5, 4] {
+        commit_change(&cluster, 1, join(joining)).await;
     }
     let copying = async {
         loop {
@@ -193,18 +193,18 @@ async fn duplicate_of_replaced_write(simulation: Simulation) {
     sleep(Duration::from_secs(10)).await;
 
     let dot = Dot { actor: Actor { node: ClusterHash::node_id(&node(3)), epoch: Epoch(1) }, counter: 1 };
-    let mut seen = Context::new();
-    seen.add(dot);
-    let duplicate = Siblings::from_parts(seen, vec![Version { dot, ..replaced }]).unwrap();
+    let mut context = Context::new();
+    context.add(dot);
+    let duplicate = Siblings::from_parts(context, vec![Version { dot, ..replaced }]).unwrap();
     let duplicate = record::encode(view.hash(), &storage_key.key, &duplicate);
-    for (number, left) in [(1, 2), (4, 1)] {
+    for (number, expected_versions) in [(1, 2), (4, 1)] {
         let storage_key = StorageKeyRef { bucket, key: Blob(storage_key.key.clone()) };
         let write =
             ReplicaWrite { slot: storage_key, record: Blob(duplicate.clone()), hints: Vec::new(), reservation: None };
         let reply = cluster.request_as("node/n2", number, Request::Apply(vec![write])).await.unwrap();
         assert_eq!(reply, Reply::Apply(vec![Ok(())]));
         sleep(Duration::from_millis(500)).await;
-        assert_eq!(stored_record(&cluster, 1).await.versions().len(), left, "after n{number} received the duplicate");
+        assert_eq!(stored_record(&cluster, 1).await.versions().len(), expected_versions, "after n{number} received the duplicate");
     }
 }
 

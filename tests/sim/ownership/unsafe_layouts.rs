@@ -33,11 +33,11 @@ fn placement_with(partitions: u32, numbers: &[usize], weight: impl Fn(usize) -> 
 
 /// Returns a layout that moves everything from n1..n3 to n4..n6.
 fn move_everything(stage: Option<Stage>) -> Layout {
-    let (now, next) = (placement(&[1, 2, 3], |_| 100), placement(&[4, 5, 6], |_| 100));
+    let (current, next) = (placement(&[1, 2, 3], |_| 100), placement(&[4, 5, 6], |_| 100));
     match stage {
         Some(stage) => Layout {
             version: 1,
-            current: now,
+            current,
             next: Some(Next { since: 1, placement: next, stage, dead: Default::default() }),
         },
         None => Layout { version: 1, current: next, next: None },
@@ -78,10 +78,10 @@ fn detects_reads_moved_before_copying() {
 /// A namespace with one replica is read as if it had three.
 #[test]
 fn detects_reads_before_new_replicas_exist() {
-    let (mut now, next) = (placement(&[1, 2, 3], |_| 100), placement(&[1, 2, 3], |_| 100));
-    now.copies = [(Namespace::default(), 1)].into();
+    let (mut current, next) = (placement(&[1, 2, 3], |_| 100), placement(&[1, 2, 3], |_| 100));
+    current.copies = [(Namespace::default(), 1)].into();
     let next = Some(Next { since: 1, placement: next, stage: Stage::Reading, dead: Default::default() });
-    let layout = Layout { version: 1, current: now, next };
+    let layout = Layout { version: 1, current, next };
     let violations = simulate(4, 0.0, |simulation| violations_after(simulation, 3, layout));
     assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
@@ -100,7 +100,8 @@ fn detects_split_without_stages() {
     assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
-/// Compared with a layout that is not in use, some nodes hold foreign records and others lack their own.
+/// Compared with a layout that is not in use, some nodes hold records that they do not own, and others lack records
+/// that they do own.
 #[test]
 fn detects_missing_records() {
     simulate(3, 0.0, |simulation| async move {

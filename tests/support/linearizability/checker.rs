@@ -45,7 +45,7 @@ impl Outcome {
     /// Checks whether the operation may have produced this reply.
     pub(crate) fn allows(&self, reply: &Reply) -> bool {
         match self {
-            Self::Reply(seen) => seen == reply,
+            Self::Reply(actual) => actual == reply,
             Self::Applied | Self::Indeterminate(_) => true,
             Self::NotApplied(_) => false,
         }
@@ -80,7 +80,7 @@ impl Operation {
         matches!(self.outcome, Outcome::Indeterminate(_)) && !self.command.is_read()
     }
 
-    /// Checks whether the operation leaves every state unchanged in which it can produce its reply.
+    /// Checks whether the operation is read-only: it changes no state in which it can produce its reply.
     fn is_pure(&self) -> bool {
         match (&self.command, &self.outcome) {
             (Command::Get { context }, _) => context.is_none(),
@@ -139,12 +139,12 @@ impl Search<'_> {
     /// Tries to complete the linearization. `required[..from]` is linearized, and `used` is a bit set over `optional`.
     fn extend(&mut self, from: usize, used: u64, state: &State) -> bool {
         let (operations, required) = (self.operations, self.required);
-        let Some(first) = (from..required.len()).find(|at| self.linearized[required[*at]] == 0) else { return true };
+        let Some(first) = (from..required.len()).find(|position| self.linearized[required[*position]] == 0) else { return true };
         if !self.visit(used, state) {
             return false;
         }
         let oldest = &operations[required[first]];
-        self.note_progress(first, oldest, state);
+        self.record_progress(first, oldest, state);
 
         // An operation can be next only if it was invoked before every remaining operation completed.
         let is_ready = |index: &usize| {
@@ -200,7 +200,7 @@ impl Search<'_> {
         true
     }
 
-    fn note_progress(&mut self, prefix: usize, next: &Operation, state: &State) {
+    fn record_progress(&mut self, prefix: usize, next: &Operation, state: &State) {
         if prefix > self.furthest {
             self.furthest = prefix;
             self.expected.clear();

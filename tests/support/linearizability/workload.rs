@@ -207,7 +207,7 @@ impl Workload {
         let is_full = {
             let history = self.history();
             let operations = history.operations(key);
-            let ended = operations.iter().filter(|one| one.is_indeterminate_write() && one.completed > one.invoked);
+            let ended = operations.iter().filter(|operation| operation.is_indeterminate_write() && operation.completed > operation.invoked);
             operations.len() >= KEY_OPERATIONS_MAX || ended.count() >= KEY_INDETERMINATE_MAX
         };
         if !is_full {
@@ -232,7 +232,7 @@ impl Workload {
     }
 
     fn accepts_write(&self, key: usize) -> bool {
-        self.history().operations(key).iter().filter(|one| one.is_indeterminate_write()).count() < KEY_UNRESOLVED_MAX
+        self.history().operations(key).iter().filter(|operation| operation.is_indeterminate_write()).count() < KEY_UNRESOLVED_MAX
     }
 
     fn allows(&self, template: &str) -> bool {
@@ -240,10 +240,11 @@ impl Workload {
     }
 
     fn random_template(&self, key: usize, rng: &mut StdRng) -> &'static str {
-        // Without this, a key that holds another type than its family's would mostly produce errors.
+        // If the key holds a different type than its family expects, most commands would fail, so it is sometimes
+        // deleted.
         let wrong_type = Outcome::Reply(Reply::Error(WRONG_TYPE.to_owned()));
         let errors =
-            self.history().operations(key).iter().rev().take(6).filter(|one| one.outcome == wrong_type).count();
+            self.history().operations(key).iter().rev().take(6).filter(|operation| operation.outcome == wrong_type).count();
         if errors >= 2 && rng.random_bool(0.5) {
             return "DEL $k";
         }
@@ -421,7 +422,7 @@ impl<'a, S: Servers> RedisClient<'a, S> {
         for request in pipeline {
             let reply = match failure {
                 Some(kind) => Err(kind.into()),
-                None => timeout_at(deadline, connection.receive()).await.unwrap_or_else(|late| Err(late.into())),
+                None => timeout_at(deadline, connection.receive()).await.unwrap_or_else(|elapsed| Err(elapsed.into())),
             };
             failure = reply.as_ref().err().map(io::Error::kind);
             all_definite &= self.workload.complete(request, &reply);
