@@ -148,12 +148,12 @@ async fn metrics_and_health_endpoints_reflect_node_state() {
 async fn alerts_and_dashboard_use_existing_metrics() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
     let families = metrics(cluster.field(0, "admin")).await;
-    let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_metric = |word: &&str| word.starts_with("dynamomini_") || word.starts_with("process_");
     for (file, text) in [("alerts.yml", ALERTS), ("grafana.json", DASHBOARD)] {
-        let named: Vec<&str> = text.split(|c| !is_part(c)).filter(is_metric).collect();
-        assert!(named.len() >= 6, "{file}: {named:?}");
-        for metric in named {
+        let metric_names: Vec<&str> = text.split(|c| !is_name_char(c)).filter(is_metric).collect();
+        assert!(metric_names.len() >= 6, "{file}: {metric_names:?}");
+        for metric in metric_names {
             assert!(
                 families.contains_key(metric.trim_end_matches("_bucket")),
                 "{file} uses the unknown metric {metric}"

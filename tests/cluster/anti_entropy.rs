@@ -97,15 +97,15 @@ pub(crate) async fn converged(client: &Client, cluster: &Cluster, label: &str) {
 
 /// Checks whether all comparisons have completed since the first call, and all hash trees are built.
 async fn all_compared(client: &Client, cluster: &Cluster, since: &mut BTreeMap<usize, u64>) -> bool {
-    let mut all = true;
+    let mut all_done = true;
     for node in 0..cluster.size() {
         let request = RepairRequest { partition: None, since_ms: since.get(&node).copied() };
         let Ok(progress) = client.repair(&cluster.name(node), request).await else { return false };
         since.insert(node, progress.since_ms);
         let compared = progress.trees.iter().all(|tree| tree.done == tree.peers);
-        all &= compared && !progress.trees.is_empty() && progress.sync.known == progress.sync.partitions;
+        all_done &= compared && !progress.trees.is_empty() && progress.sync.known == progress.sync.partitions;
     }
-    all
+    all_done
 }
 
 /// Kills all other nodes and verifies the whole data set on `node`.
@@ -134,7 +134,7 @@ async fn down_node_catches_up(storage: &str) {
     fill(&client).await;
     cluster.launch(2);
     cluster.wait_until_connected().await;
-    converged(&client, &cluster, &format!("{storage}, away")).await;
+    converged(&client, &cluster, &format!("{storage}, node was down")).await;
     assert_has_all_keys(&mut cluster, 2).await;
 }
 
@@ -215,9 +215,9 @@ async fn repair_waits_and_reports_progress() {
     let client = cluster.client().await;
     client.put("a", "b", PutOptions::default()).await.unwrap();
     let config = cluster.client_config();
-    let run = async |more: &[&str]| {
+    let run = async |extra_arguments: &[&str]| {
         let mut arguments = vec!["repair", "--json", "--config", &config];
-        arguments.extend(more);
+        arguments.extend(extra_arguments);
         crate::processes::output(program(&arguments)).await
     };
     let output = run(&["--wait", "--within", "50s"]).await;

@@ -32,9 +32,9 @@ async fn try_cli(cluster: &Cluster, arguments: &[&str]) -> Output {
 
 /// Runs a subcommand that must succeed, and parses the last line of its output as JSON.
 async fn cli(cluster: &Cluster, arguments: &[&str]) -> Value {
-    let cli = try_cli(cluster, &[arguments, &["--json"]].concat()).await;
-    assert!(cli.status.success(), "{arguments:?}: {}", stderr(&cli));
-    let text = String::from_utf8(cli.stdout).unwrap();
+    let result = try_cli(cluster, &[arguments, &["--json"]].concat()).await;
+    assert!(result.status.success(), "{arguments:?}: {}", stderr(&result));
+    let text = String::from_utf8(result.stdout).unwrap();
     serde_json::from_str(text.lines().last().unwrap()).unwrap()
 }
 
@@ -42,7 +42,7 @@ async fn cli(cluster: &Cluster, arguments: &[&str]) -> Value {
 async fn contents(client: &Client) -> Contents {
     let (mut scan, mut contents) = (client.scan("", ScanOptions::default()), Contents::new());
     while let Some((key, found)) = scan.next().await.unwrap() {
-        let mut values: Vec<_> = found.siblings.into_iter().map(|one| (one.value, one.expires_at)).collect();
+        let mut values: Vec<_> = found.siblings.into_iter().map(|sibling| (sibling.value, sibling.expires_at)).collect();
         values.sort();
         contents.insert(key, values);
     }
@@ -55,8 +55,8 @@ fn value(key: usize) -> String {
 }
 
 async fn fill(client: &Client) {
-    let all = (0..KEYS).map(|key| (format!("k{key}"), value(key)));
-    assert!(client.multi_set(all).await.iter().all(Result::is_ok));
+    let pairs = (0..KEYS).map(|key| (format!("k{key}"), value(key)));
+    assert!(client.multi_set(pairs).await.iter().all(Result::is_ok));
     for key in 0..20 {
         client.put(format!("k{key}"), "beside it", PutOptions::default()).await.unwrap();
         client.remove(format!("k{}", 100 + key)).await.unwrap();
@@ -69,7 +69,7 @@ async fn fill(client: &Client) {
 fn files(dir: &Path, run: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir.join(run)).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<PathBuf> =
-        entries.filter(|path| path.extension().is_some_and(|ending| ending == "dmb")).collect();
+        entries.filter(|path| path.extension().is_some_and(|extension| extension == "dmb")).collect();
     files.sort();
     files
 }
@@ -110,8 +110,8 @@ async fn backup_under_load_restores_without_overwriting_newer_data() {
     // Take the first backup under load.
     let create = ["backup", "create", location];
     let load = async {
-        for turn in 0.. {
-            client.set(format!("load{}", turn % 50), "x").await.unwrap();
+        for round in 0.. {
+            client.set(format!("load{}", round % 50), "x").await.unwrap();
         }
     };
     let first = tokio::select! {
@@ -140,22 +140,22 @@ async fn backup_under_load_restores_without_overwriting_newer_data() {
     other_client.set("only there", "its own").await.unwrap();
 
     restore_in_two_parts(&other, &other_client, &dir).await;
-    let mut all = expected.clone();
-    all.insert("only there".into(), vec![("its own".into(), None)]);
-    let siblings = all.get_mut(&b"k1"[..]).unwrap();
+    let mut merged = expected.clone();
+    merged.insert("only there".into(), vec![("its own".into(), None)]);
+    let siblings = merged.get_mut(&b"k1"[..]).unwrap();
     siblings.push(("its own".into(), None));
     siblings.sort();
-    assert_same(&contents(&other_client).await, &all);
+    assert_same(&contents(&other_client).await, &merged);
 
     // Restoring into the original cluster does not undo later deletes and writes.
     client.remove("k5").await.unwrap();
     client.set("k6", "newer").await.unwrap();
     let again = cli(&source, &["backup", "restore", location]).await;
     assert!(again["keys"].as_u64().unwrap() >= KEYS as u64, "{again}");
-    let mut all = expected;
-    all.remove(&b"k5"[..]);
-    all.insert("k6".into(), vec![("newer".into(), None)]);
-    assert_same(&contents(&client).await, &all);
+    let mut merged = expected;
+    merged.remove(&b"k5"[..]);
+    merged.insert("k6".into(), vec![("newer".into(), None)]);
+    assert_same(&contents(&client).await, &merged);
 
     // Export and import bring the old values back deliberately.
     let export_path = source.dir().join("back.jsonl");

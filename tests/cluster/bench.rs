@@ -7,9 +7,9 @@ use crate::processes::{Cluster, run, stderr};
 /// Runs `bench` on a small data set, and returns its exit code and JSON report.
 async fn bench(cluster: &Cluster, arguments: &str) -> (Option<i32>, Value) {
     let config = cluster.client_config();
-    let mut all: Vec<&str> = arguments.split(' ').collect();
-    all.extend(["--config", &config, "--keys", "300", "--value-size", "uniform:24..900", "--json"]);
-    let result = run(&all).await;
+    let mut command_line: Vec<&str> = arguments.split(' ').collect();
+    command_line.extend(["--config", &config, "--keys", "300", "--value-size", "uniform:24..900", "--json"]);
+    let result = run(&command_line).await;
     let report = serde_json::from_slice(&result.stdout);
     (result.status.code(), report.unwrap_or_else(|error| panic!("{arguments}: {error}: {}", stderr(&result))))
 }

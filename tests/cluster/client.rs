@@ -112,8 +112,8 @@ async fn delete_keeps_concurrent_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn last_write_wins_namespace_has_no_siblings() {
-    let last = NamespacePolicy { conflict: ConflictPolicy::LastWriteWins, ..NamespacePolicy::default() };
-    let namespaces = vec![("default", NamespacePolicy::default()), ("last", last)];
+    let last_write_wins = NamespacePolicy { conflict: ConflictPolicy::LastWriteWins, ..NamespacePolicy::default() };
+    let namespaces = vec![("default", NamespacePolicy::default()), ("last", last_write_wins)];
     let cluster = Cluster::start(Setup { namespaces, ..Setup::default() }).await;
     let clients: Vec<Client> =
         cluster.pinned_each().await.iter().map(|client| client.in_namespace(namespace("last"))).collect();
@@ -358,16 +358,16 @@ async fn cancelled_request_does_not_affect_others() {
 async fn nodes_follow_membership_changes() {
     let mut cluster = Cluster::start(Setup { nodes: 2, ..Setup::default() }).await;
     cluster.add().await;
-    let all = PutOptions { w: Some(Consistency::All), sloppy: Some(false), ..PutOptions::default() };
+    let write_all = PutOptions { w: Some(Consistency::All), sloppy: Some(false), ..PutOptions::default() };
     let client = cluster.pinned(0).await;
-    assert_eq!(client.put("k", "with three", all.clone()).await.unwrap().acks, 3);
+    assert_eq!(client.put("k", "with three", write_all.clone()).await.unwrap().acks, 3);
     client.close().await;
     cluster.remove_last().await;
     let client = cluster.pinned(0).await;
     assert_eq!(client.view().members().len(), 2);
     assert_eq!(client.get("k").await.unwrap().single(), Some(&bytes("with three")));
     assert_eq!(client.put("l", "with two", PutOptions::default()).await.unwrap().acks, 2);
-    let rejected = client.put("l", "with three", all).await.unwrap_err();
+    let rejected = client.put("l", "with three", write_all).await.unwrap_err();
     assert!(rejected.to_string().contains("W requires 3 replicas, but the cluster has 2 nodes"), "{rejected}");
     assert!(!rejected.may_have_applied() && !rejected.is_retryable(), "{rejected:?}");
 }

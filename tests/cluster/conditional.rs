@@ -58,16 +58,16 @@ async fn increment(client: &Client) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compare_and_set_counter_is_exact() {
-    const TIMES: usize = 10;
+    const INCREMENTS: usize = 10;
     let cluster = Cluster::start(Setup::default()).await;
     let clients = cluster.pinned_each().await;
     let counting = clients.iter().map(async |client| {
-        for _ in 0..TIMES {
+        for _ in 0..INCREMENTS {
             increment(client).await;
         }
     });
     join_all(counting).await;
-    let total = (clients.len() * TIMES).to_string();
+    let total = (clients.len() * INCREMENTS).to_string();
     assert_eq!(clients[0].get("n").await.unwrap().single(), Some(&Bytes::from(total)));
 }
 
@@ -91,12 +91,12 @@ async fn conditional_write_needs_majority_of_owners() {
     let mut cluster = Cluster::start(Setup { storage: Storage::Embedded, ..Setup::default() }).await;
     let client = cluster.pinned(0).await;
     cluster.stop(2).await;
-    let wait_for_peers_up = async |cluster: &Cluster, others: usize| {
+    let wait_for_peers_up = async |cluster: &Cluster, peer_count: usize| {
         eventually("n1 sees that the peer is down", async || {
             let Ok(status) = client.status(&cluster.name(0)).await else { return false };
             let count_in = |state: &str| status.peers.iter().filter(|peer| peer.state == state).count();
             // A write would wait for peers that are still connecting.
-            count_in("up") == others && count_in("connecting") == 0
+            count_in("up") == peer_count && count_in("connecting") == 0
         })
         .await;
     };

@@ -15,13 +15,13 @@ use crate::processes::{Cluster, counter, eventually, run, stderr};
 const VICTIM: usize = 1;
 
 /// Returns the victim's log files.
-fn files(cluster: &Cluster) -> Vec<PathBuf> {
+fn log_files(cluster: &Cluster) -> Vec<PathBuf> {
     let dir = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log");
     std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 /// Starts a cluster and fills it. Large values are written last, so the test data is not at the tail of the log.
-async fn with_data() -> (Cluster, Client) {
+async fn start_filled() -> (Cluster, Client) {
     let cluster = Cluster::start(&[]).await;
     let client = cluster.client().await;
     fill(&client).await;
@@ -29,14 +29,14 @@ async fn with_data() -> (Cluster, Client) {
         let large = Bytes::from(vec![7; 256 * 1024]);
         client.put(format!("large/{number}"), large, PutOptions::default()).await.unwrap();
     }
-    converged(&client, &cluster, "before damage").await;
+    converged(&client, &cluster, "before corruption").await;
     (cluster, client)
 }
 
 /// Kills the victim, modifies each of its log files, and restarts it.
 async fn corrupt_log(cluster: &mut Cluster, change: impl Fn(&mut Vec<u8>)) {
     cluster.kill(VICTIM).await;
-    for path in files(cluster) {
+    for path in log_files(cluster) {
         let mut bytes = std::fs::read(&path).unwrap();
         change(&mut bytes);
         std::fs::write(&path, bytes).unwrap();
@@ -46,7 +46,7 @@ async fn corrupt_log(cluster: &mut Cluster, change: impl Fn(&mut Vec<u8>)) {
 
 #[tokio::test]
 async fn corrupt_record_is_reported_and_repaired() {
-    let (mut cluster, client) = with_data().await;
+    let (mut cluster, client) = start_filled().await;
     let marked = value(sizes().0 - 100);
     corrupt_log(&mut cluster, |bytes| {
         let offsets = bytes.windows(marked.len()).enumerate().filter(|(_, window)| *window == marked.as_bytes());
@@ -55,7 +55,7 @@ async fn corrupt_record_is_reported_and_repaired() {
     })
     .await;
     cluster.wait_until_connected().await;
-    converged(&client, &cluster, "after damage").await;
+    converged(&client, &cluster, "after corruption").await;
     assert!(
         counter(&statuses(&client, &cluster).await[VICTIM], "records_damaged") > 0,
         "the corruption was not reported"
@@ -65,7 +65,7 @@ async fn corrupt_record_is_reported_and_repaired() {
 
 #[tokio::test]
 async fn lost_log_region_starts_new_epoch_and_is_refilled() {
-    let (mut cluster, client) = with_data().await;
+    let (mut cluster, client) = start_filled().await;
     let epoch = statuses(&client, &cluster).await[VICTIM].epoch;
     corrupt_log(&mut cluster, |bytes| {
         // Zero the first frames and their metadata.
@@ -74,7 +74,7 @@ async fn lost_log_region_starts_new_epoch_and_is_refilled() {
     })
     .await;
     cluster.wait_until_connected().await;
-    converged(&client, &cluster, "after damage").await;
+    converged(&client, &cluster, "after corruption").await;
     assert!(statuses(&client, &cluster).await[VICTIM].epoch != epoch, "the node kept its epoch");
     eventually("the node is healthy", async || statuses(&client, &cluster).await[VICTIM].health == "ok").await;
     assert_has_all_keys(&mut cluster, VICTIM).await;
@@ -82,7 +82,7 @@ async fn lost_log_region_starts_new_epoch_and_is_refilled() {
 
 #[tokio::test]
 async fn unopenable_storage_prints_recovery_command() {
-    let (mut cluster, client) = with_data().await;
+    let (mut cluster, client) = start_filled().await;
     corrupt_log(&mut cluster, |bytes| bytes.fill(b'x')).await;
     let log = PathBuf::from(cluster.field(VICTIM, "dir")).join("node.log");
     let mut suggested = None;
@@ -97,7 +97,7 @@ async fn unopenable_storage_prints_recovery_command() {
     assert!(std::process::Command::new("sh").args(["-c", &suggested]).status().unwrap().success(), "{suggested}");
     cluster.launch(VICTIM);
     cluster.wait_until_connected().await;
-    converged(&client, &cluster, "moved away").await;
+    converged(&client, &cluster, "after the corrupt files were moved aside").await;
     let dir = PathBuf::from(cluster.field(VICTIM, "dir")).join("data/store/log.damaged");
     assert!(dir.is_dir(), "the corrupt files were not kept");
     assert_has_all_keys(&mut cluster, VICTIM).await;

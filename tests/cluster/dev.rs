@@ -67,7 +67,7 @@ async fn text_output_shows_ready_and_next_steps() {
     eventually("the instructions are complete", async || printed().contains("restarts it with its data")).await;
     let text = printed();
     // The commands use the path that the program was started with, so that a shell can find it.
-    let commands = ["set", "get", "node"].map(|verb| format!("{PROGRAM} {verb} --config"));
+    let commands = ["set", "get", "node"].map(|subcommand| format!("{PROGRAM} {subcommand} --config"));
     for part in commands.iter().map(String::as_str).chain(["kill -9", "Ctrl-C stops"]) {
         assert!(text.contains(part), "{part}: {text}");
     }
@@ -256,9 +256,9 @@ async fn invalid_arguments_are_rejected() {
 async fn missing_temp_dir_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (inner, missing) = (dir.path().join("c"), dir.path().join("missing"));
-    for more in [&[][..], &["--base-port", "7600"]] {
+    for extra_arguments in [&[][..], &["--base-port", "7600"]] {
         let mut command = program(&["dev", "--dir"]);
-        command.arg(&inner).args(more).env("TMPDIR", &missing);
+        command.arg(&inner).args(extra_arguments).env("TMPDIR", &missing);
         let output = output(command).await;
         let text = stderr(&output);
         assert_eq!(output.status.code(), Some(1), "{text}");
@@ -271,9 +271,9 @@ async fn missing_temp_dir_is_reported() {
 async fn full_temp_dir_is_reported() {
     let [dir, full] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mount = "mount -t tmpfs -o nr_inodes=1 none \"$0\"";
-    let Some(mut inside) = unshared('m', mount, "exec \"$@\"", full.path()) else { return };
-    inside.args([PROGRAM, "dev", "--dir"]).arg(dir.path().join("c")).env("TMPDIR", full.path());
-    let text = stderr(&output(inside).await);
+    let Some(mut command) = unshared('m', mount, "exec \"$@\"", full.path()) else { return };
+    command.args([PROGRAM, "dev", "--dir"]).arg(dir.path().join("c")).env("TMPDIR", full.path());
+    let text = stderr(&output(command).await);
     assert!(text.contains("No space left") && text.contains("free some space, or set TMPDIR"), "{text}");
 }
 

@@ -37,15 +37,15 @@ async fn check_status_page(address: &str) {
         assert!(head.to_lowercase().contains(header), "{header}: {head}");
     }
     // The node polls its peers periodically, and may last have done so before they were up.
-    let mut seen = Value::Null;
+    let mut page_data = Value::Null;
     eventually("the page shows all members", async || {
-        seen = serde_json::from_str(&get(address, "/cluster").await.1).unwrap();
-        seen["members"].as_array().is_some_and(|members| members.len() == 3)
+        page_data = serde_json::from_str(&get(address, "/cluster").await.1).unwrap();
+        page_data["members"].as_array().is_some_and(|members| members.len() == 3)
     })
     .await;
-    assert_eq!((&seen["node"], &seen["tasks"], findings(&seen)), (&json!("n1"), &json!([]), vec![]));
-    assert!(seen["hour"].is_array());
-    for member in seen["members"].as_array().unwrap() {
+    assert_eq!((&page_data["node"], &page_data["tasks"], findings(&page_data)), (&json!("n1"), &json!([]), vec![]));
+    assert!(page_data["hour"].is_array());
+    for member in page_data["members"].as_array().unwrap() {
         assert_eq!(
             (&member["state"], &member["health"], &member["ready"]),
             (&json!("alive"), &json!("ok"), &json!(true))

@@ -21,7 +21,7 @@ use crate::inprocess::{ADMIN, Cluster, Setup, Storage, bytes, material};
 use crate::processes::{Cluster as Processes, eventually, send_signal};
 use crate::steady::{Load, Phases, Report, run};
 
-fn check(report: &Report, requests: usize) {
+fn assert_no_errors(report: &Report, requests: usize) {
     assert_eq!(report.latencies.len(), requests);
     assert!(report.errors.is_empty(), "{:?}", report.errors);
     assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
@@ -50,7 +50,7 @@ async fn killed_and_muted_nodes_cause_no_errors() {
         cluster.mute(2, false);
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
-    check(&report, LOAD.requests);
+    assert_no_errors(&report, LOAD.requests);
     eprintln!("longest: {}", report.longest_by_phase(&phases));
     assert!(client.metrics().failovers > 0, "{:?}", client.metrics());
 }
@@ -86,7 +86,7 @@ async fn killed_and_paused_processes_cause_no_errors() {
         send_signal(cluster.pid(1, "pid"), Signal::CONT);
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
-    check(&report, LOAD.requests);
+    assert_no_errors(&report, LOAD.requests);
     eprintln!("longest: {}", report.longest_by_phase(&phases));
     assert!(client.metrics().failovers > 0, "no request was affected by the faults: {:?}", client.metrics());
     client.close().await;
@@ -117,7 +117,7 @@ async fn address_changes_cause_no_errors() {
         endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
-    check(&report, LOAD.requests);
+    assert_no_errors(&report, LOAD.requests);
     assert!(client.status(&name).await.is_ok(), "the node is unreachable at its new address");
     assert_eq!(client.metrics().connections, 3, "one connection to each node");
 }
@@ -171,8 +171,8 @@ async fn ten_thousand_concurrent_requests_share_packets() {
         condition: None,
     };
     let long_timeout = Some(Duration::from_secs(120));
-    let all = PutOptions { w: Some(Consistency::All), timeout: long_timeout, ..PutOptions::default() };
-    let written = client.multi_put((0..10_000).map(put).collect(), all).await;
+    let write_all = PutOptions { w: Some(Consistency::All), timeout: long_timeout, ..PutOptions::default() };
+    let written = client.multi_put((0..10_000).map(put).collect(), write_all).await;
     written.into_iter().for_each(|written| drop(written.unwrap()));
     let before = client.metrics();
     let options = || GetOptions { timeout: long_timeout, r: Some(Consistency::One), ..GetOptions::default() };
@@ -257,19 +257,19 @@ async fn resolver_merges_siblings_in_gets_batches_and_scans() {
         client.put("cart", value, PutOptions::default()).await.unwrap();
     }
     let union = client.with_resolver(UnionOfSets::default());
-    let all = bytes("apples\nmilk\npears");
+    let merged = bytes("apples\nmilk\npears");
     assert_eq!(client.get("cart").await.unwrap().siblings.len(), 2);
     let found = union.get("cart").await.unwrap();
-    assert_eq!(found.single(), Some(&all));
+    assert_eq!(found.single(), Some(&merged));
     let batch = union.multi_get(&[bytes("cart")], GetOptions::default()).await;
-    assert_eq!(batch[0].as_ref().unwrap().single(), Some(&all));
+    assert_eq!(batch[0].as_ref().unwrap().single(), Some(&merged));
     let scanned: Vec<_> = union.scan("", ScanOptions::default()).into_stream().collect().await;
-    assert_eq!(scanned[0].as_ref().unwrap().1.single(), Some(&all));
+    assert_eq!(scanned[0].as_ref().unwrap().1.single(), Some(&merged));
     let last = client.with_resolver(LastWriteWins).get("cart").await.unwrap();
     assert!(last.single().is_some());
     // The context covers all siblings, so the union replaces them.
-    union.put("cart", all.clone(), PutOptions::after(&found.context)).await.unwrap();
-    assert_eq!(client.get("cart").await.unwrap().single(), Some(&all));
+    union.put("cart", merged.clone(), PutOptions::after(&found.context)).await.unwrap();
+    assert_eq!(client.get("cart").await.unwrap().single(), Some(&merged));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -232,7 +232,7 @@ impl Cluster {
             settings: TransportSettings::default(),
         };
         let gossip_material = material(&issued, &self.authority.root);
-        // The WAN timeouts keep a slow node on a busy machine from being marked as down.
+        // The WAN timeouts keep a slow node on a busy machine from being declared dead.
         let mut gossip = gossip::on_loopback(swim::Config::wan(), &member.info(), gossip_material);
         if let Some(address) = self.gossip {
             gossip.gossip = address.to_owned();
@@ -241,7 +241,7 @@ impl Cluster {
             cluster: ClusterInfo { node: name, ..self.info.clone() }.with_initial_layout(),
             engine,
             endpoint: Endpoint::bind(bind, &env).unwrap(),
-            links: links(),
+            links: link_settings(),
             timeouts: Timeouts { reap_after: self.reap_after, replica: self.replica_timeout, ..Timeouts::default() },
             bounds: AdmissionLimits::CLIENTS,
             hints_max: limits::HINTS_PER_TARGET_MAX,
@@ -381,7 +381,7 @@ impl Cluster {
     /// Returns a builder for a client that knows all nodes and has these URIs in its certificate.
     pub(crate) fn builder(&self, uris: &[&str]) -> ClientBuilder {
         let builder = Client::builder(material(&self.authority.issue(uris), &self.authority.root))
-            .links(links())
+            .links(link_settings())
             // The timeout is generous for busy machines. Tests of deadlines set their own.
             .timeout(Duration::from_secs(30));
         (0..self.members.len()).fold(builder, |builder, index| builder.node(self.address(index)))
@@ -416,7 +416,7 @@ impl Cluster {
         let endpoint = Endpoint::bind(bind, &env).unwrap();
         let link = |index| {
             let expect = Expect::Node(self.name(index));
-            RawLink(Link::new(&endpoint, expect, vec![self.address(index)], links(), &env))
+            RawLink(Link::new(&endpoint, expect, vec![self.address(index)], link_settings(), &env))
         };
         (0..self.members.len()).map(link).collect()
     }
@@ -446,7 +446,7 @@ pub(crate) fn material(issued: &IssuedCert, root: &str) -> TlsMaterial {
     TlsMaterial::from_pem(chain, key, roots, &tls::ring_provider()).unwrap()
 }
 
-fn links() -> LinkSettings {
+fn link_settings() -> LinkSettings {
     LinkSettings { backoff_max: Duration::from_millis(200), ..LinkSettings::default() }
 }
 

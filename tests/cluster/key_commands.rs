@@ -28,7 +28,7 @@ fn cli(cluster: &Cluster, arguments: &[&str], input: &str) -> String {
 fn values(cluster: &Cluster, key: &str) -> Vec<String> {
     let found: Value = serde_json::from_slice(&try_cli(cluster, &["get", key, "--json"], "").stdout).unwrap();
     let siblings = found["siblings"].as_array().unwrap().iter();
-    let mut values: Vec<String> = siblings.map(|one| one["value"].as_str().unwrap().to_owned()).collect();
+    let mut values: Vec<String> = siblings.map(|sibling| sibling["value"].as_str().unwrap().to_owned()).collect();
     values.sort();
     values
 }
@@ -67,13 +67,13 @@ async fn scan_output_is_valid_batch_input() {
     assert_eq!(cli(&cluster, &["set", "--batch", "-"], lines), "ok\ta\nok\tb\n");
     cli(&cluster, &["put", "a", "beside it"], "");
 
-    let all = cli(&cluster, &["ls", "--values", "--json"], "");
-    assert_eq!(all.lines().count(), 2, "{all}");
-    cli(&cluster, &["put", "--batch", "-"], &all);
-    cli(&cluster, &["set", "--batch", "-"], &all);
+    let listing = cli(&cluster, &["ls", "--values", "--json"], "");
+    assert_eq!(listing.lines().count(), 2, "{listing}");
+    cli(&cluster, &["put", "--batch", "-"], &listing);
+    cli(&cluster, &["set", "--batch", "-"], &listing);
     cli(&cluster, &["del", "a", "b"], "");
     assert_eq!(cli(&cluster, &["scan"], ""), "");
-    cli(&cluster, &["set", "--batch", "-"], &all);
+    cli(&cluster, &["set", "--batch", "-"], &listing);
     assert_eq!(values(&cluster, "a"), ["1", "beside it"]);
     assert_eq!(values(&cluster, "b"), ["2"]);
     assert!(cli(&cluster, &["get", "b", "--json"], "").contains("\"expires_at\":1"), "the TTL was lost");
@@ -89,24 +89,24 @@ async fn library_reads_cli_config_file() {
     client.close().await;
 
     // The library must accept every setting that the CLI knows.
-    let more = "namespace = \"default\"\nzone = \"z1\"\ntimeout_ms = 4000\nr = 1\nw = \"all\"\n";
-    let all = format!("{more}{}", std::fs::read_to_string(&file).unwrap());
+    let extra_settings = "namespace = \"default\"\nzone = \"z1\"\ntimeout_ms = 4000\nr = 1\nw = \"all\"\n";
+    let full_config = format!("{extra_settings}{}", std::fs::read_to_string(&file).unwrap());
     let keys = run(&["config", "keys", "--json"]).await;
     let keys: Value = serde_json::from_slice(&keys.stdout).unwrap();
     for key in keys["client"].as_array().unwrap() {
         let name = key["key"].as_str().unwrap().rsplit('.').next().unwrap();
-        assert!(all.contains(&format!("{name} = ")), "{name}: add it to `client::config`, and here");
+        assert!(full_config.contains(&format!("{name} = ")), "{name}: add it to `client::config`, and here");
     }
     let path = cluster.dir().join("all.toml");
-    std::fs::write(&path, &all).unwrap();
+    std::fs::write(&path, &full_config).unwrap();
     let client = Client::from_config(&path).await.unwrap();
     assert_eq!(client.get("greeting").await.unwrap().value().unwrap().unwrap(), "hello");
     client.close().await;
 
-    std::fs::write(&path, all.replace("4000", "\"4s\"")).unwrap();
+    std::fs::write(&path, full_config.replace("4000", "\"4s\"")).unwrap();
     ClientBuilder::from_config(&path).expect("durations with a unit are accepted, as on the command line");
 
-    std::fs::write(&path, format!("nodse = 1\n{all}")).unwrap();
+    std::fs::write(&path, format!("nodse = 1\n{full_config}")).unwrap();
     let error = ClientBuilder::from_config(&path).unwrap_err();
     assert!(error.kind() == ErrorKind::Config && error.to_string().contains("nodse"), "{error}");
 }

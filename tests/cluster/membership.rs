@@ -36,8 +36,8 @@ async fn wait_for_state(cluster: &Cluster, nodes: &[usize], name: &str, state: M
 
 async fn wait_until_all_alive(cluster: &Cluster) {
     let nodes: Vec<usize> = (0..cluster.size()).collect();
-    for name in &nodes {
-        wait_for_state(cluster, &nodes, cluster.name(*name).as_str(), MemberState::Alive).await;
+    for member in &nodes {
+        wait_for_state(cluster, &nodes, cluster.name(*member).as_str(), MemberState::Alive).await;
     }
 }
 
@@ -145,7 +145,7 @@ async fn gossip_key_rotates_online() {
     for node in 0..3 {
         assert!(
             !log(&cluster, node).contains(" failed"),
-            "a member was marked as down during the rotation: {}",
+            "a member was declared dead during the rotation: {}",
             log(&cluster, node)
         );
     }

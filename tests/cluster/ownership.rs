@@ -29,7 +29,7 @@ pub(crate) async fn fill(client: &Client) {
 }
 
 /// Reads and verifies the whole data set.
-pub(crate) async fn check(client: &Client, when: &str) {
+pub(crate) async fn verify_data(client: &Client, when: &str) {
     for key in 0..KEYS {
         let found = client.get(format!("k{key}")).await.unwrap_or_else(|error| panic!("{when}: k{key}: {error}"));
         let values: Vec<&[u8]> = found.siblings.iter().map(|sibling| &sibling.value[..]).collect();
@@ -104,14 +104,14 @@ async fn cluster_grows_shrinks_and_restarts() {
     cluster.restart_dev(&[]).await;
     assert_eq!(cluster.size(), 5, "dev must restart all nodes, including added and departed ones");
     assert_eq!(names(&owners(&cluster).await), ["n1", "n3", "n4", "n5"]);
-    check(&cluster.client().await, "after a restart").await;
+    verify_data(&cluster.client().await, "after a restart").await;
 }
 
 async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
     for name in ["n4", "n5"] {
         let added = add_node(cluster, &[]).await;
         assert_eq!((&added["node"]["id"], &added["owns"]), (&Value::from(name), &Value::from(true)), "{added}");
-        check(client, name).await;
+        verify_data(client, name).await;
         // The queried node may learn slightly later that the change has finished.
         eventually("the new node is active", async || ownership_state(cluster, name).await == "active").await;
     }
@@ -133,7 +133,7 @@ async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
     let left = cli(cluster, "cluster leave n2 --yes --wait").await;
     assert_eq!(left["waited"]["outcome"], "done", "{left}");
     let id = left["task"].as_str().unwrap().to_owned();
-    check(client, "n2 has left").await;
+    verify_data(client, "n2 has left").await;
     assert_eq!(names(&owners(cluster).await), ["n1", "n3", "n4", "n5"]);
     let rebalance = task(cluster, &id).await.unwrap();
     assert_eq!(
@@ -144,9 +144,9 @@ async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
     eventually("n2 has dropped its data", async || ownership_state(cluster, "n2").await == "removed").await;
     eventually("the cleanup task of n2 is done", async || {
         let listed = cli(cluster, "tasks list").await;
-        let own = |task: &&Value| task["kind"] == "shed" && task["nodes"] == serde_json::json!(["n2"]);
-        let sheds: Vec<Value> = listed["tasks"].as_array().unwrap().iter().filter(own).cloned().collect();
-        !sheds.is_empty() && sheds.iter().all(|shed| shed["state"] == "done")
+        let is_cleanup_of_n2 = |task: &&Value| task["kind"] == "shed" && task["nodes"] == serde_json::json!(["n2"]);
+        let cleanups: Vec<Value> = listed["tasks"].as_array().unwrap().iter().filter(is_cleanup_of_n2).cloned().collect();
+        !cleanups.is_empty() && cleanups.iter().all(|cleanup| cleanup["state"] == "done")
     })
     .await;
 }
@@ -175,9 +175,9 @@ async fn concurrent_joins_and_leaves_stay_balanced() {
         let (one, other) = tokio::join!(join("n4"), join("n5"));
         assert_eq!((&one["waited"]["outcome"], &other["waited"]["outcome"]), (&"done".into(), &"done".into()));
         assert_balanced(&cluster, &["n1", "n2", "n3", "n4", "n5"]).await;
-        for (leaves, stay) in [("n2", &["n1", "n3", "n4", "n5"][..]), ("n5", &["n1", "n3", "n4"])] {
-            cli(&cluster, &format!("cluster leave {leaves} --yes --wait")).await;
-            assert_balanced(&cluster, stay).await;
+        for (leaving, remaining) in [("n2", &["n1", "n3", "n4", "n5"][..]), ("n5", &["n1", "n3", "n4"])] {
+            cli(&cluster, &format!("cluster leave {leaving} --yes --wait")).await;
+            assert_balanced(&cluster, remaining).await;
         }
         ended.send(()).unwrap();
     };
@@ -185,7 +185,7 @@ async fn concurrent_joins_and_leaves_stay_balanced() {
     let load = Load { requests: usize::MAX, ..LOAD };
     let (report, ()) = tokio::join!(steady::run_until(&client, load, "steady", end), changes);
     assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
-    check(&client, "two have joined and two have left").await;
+    verify_data(&client, "two have joined and two have left").await;
 }
 
 #[tokio::test]
@@ -202,16 +202,16 @@ async fn killed_nodes_are_replaced_and_removed() {
     assert!(rejected["refused"].to_string().contains("n2 answers"), "{rejected}");
     cluster.kill(1).await;
     let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 1;
-    eventually("n2 is marked as down", is_dead).await;
+    eventually("n2 is declared dead", is_dead).await;
     let (status, rejected) = try_cli(&cluster, "cluster plan leave n2").await;
     assert_eq!(status, Some(1), "{rejected}");
     assert!(rejected["not_safe"].to_string().contains("use `remove`"), "{rejected}");
-    check(&client, "n2 is down").await;
+    verify_data(&client, "n2 is down").await;
 
     let before = owners(&cluster).await;
     let replaced = cli(&cluster, "cluster replace n2 n5 --yes --wait").await;
     assert_eq!(replaced["waited"]["outcome"], "done", "{replaced}");
-    check(&client, "n5 has replaced n2").await;
+    verify_data(&client, "n5 has replaced n2").await;
     let after = owners(&cluster).await;
     let owned = |owners: &[(String, u64)], name: &str| owners.iter().find(|(owner, _)| owner == name).unwrap().1;
     assert_eq!(
@@ -226,11 +226,11 @@ async fn killed_nodes_are_replaced_and_removed() {
 
     cluster.kill(0).await;
     let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 2;
-    eventually("n1 is marked as down", is_dead).await;
+    eventually("n1 is declared dead", is_dead).await;
     let removed = cli(&cluster, "cluster remove n1 --yes --wait").await;
     assert_eq!(removed["waited"]["outcome"], "done", "{removed}");
     assert_eq!(names(&owners(&cluster).await), ["n3", "n4", "n5"]);
-    check(&client, "n1 was removed").await;
+    verify_data(&client, "n1 was removed").await;
     let (status, rejected) = try_cli(&cluster, "cluster leave n3 --yes").await;
     assert!(
         status == Some(1) && rejected["refused"].to_string().contains("there would be 2 nodes for 3 copies"),
@@ -265,7 +265,8 @@ async fn change_can_be_paused_resumed_and_cancelled() {
     send_signal(paused_pid, Signal::STOP);
     let quic = cluster.field(3, "quic").to_owned();
     let join = Change::Join { name: "n4".parse().unwrap(), quic, zone: "default".parse().unwrap(), weight: 100 };
-    // Use the library. The command's plan would query the paused member and wait until it is marked as down.
+    // Use the library, because the command would first plan the change, which queries the paused member and waits until
+    // that member is declared dead.
     let id = format!("layout-{}", pinned.change_layout(join, Despite::Nothing).await.unwrap().version);
     assert_eq!(cli(&cluster, &format!("tasks pause {id}")).await["id"], *id);
     send_signal(paused_pid, Signal::CONT);
@@ -282,7 +283,7 @@ async fn change_can_be_paused_resumed_and_cancelled() {
     );
     let (status, waited) = try_cli(&cluster, &format!("tasks wait {id} --within 1s")).await;
     assert!(status == Some(1) && waited["state"] == "paused", "{waited}");
-    check(&client, "the change is paused").await;
+    verify_data(&client, "the change is paused").await;
     cli(&cluster, &format!("tasks resume {id}")).await;
     assert_eq!(cli(&cluster, &format!("tasks wait {id}")).await["state"], "done");
     assert_eq!(names(&owners(&cluster).await), ["n1", "n2", "n3", "n4"]);
@@ -300,7 +301,7 @@ async fn change_can_be_paused_resumed_and_cancelled() {
     let is_cancelled = async || task(&cluster, &id).await.is_some_and(|task| task["state"] == "cancelled");
     eventually("the change is cancelled", is_cancelled).await;
     assert_eq!(names(&owners(&cluster).await), ["n1", "n2", "n3", "n4"]);
-    check(&client, "a change was cancelled").await;
+    verify_data(&client, "a change was cancelled").await;
     let (status, rejected) = try_cli(&cluster, "cluster cancel --yes").await;
     assert!(status == Some(1) && rejected.to_string().contains("no change is in progress"), "{rejected}");
 }

@@ -48,11 +48,11 @@ async fn restored_data_directory_resurrects_nothing() {
         Setup { storage: Storage::Embedded, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
     let mut cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
-    let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+    let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
     for number in 0..KEYS {
         // A third of the keys stays, a third is deleted, and a third expires.
         let ttl = (number % 3 == 2).then_some(Duration::from_secs(8));
-        client.put(key(number), "value", PutOptions { ttl, ..all.clone() }).await.unwrap();
+        client.put(key(number), "value", PutOptions { ttl, ..write_all.clone() }).await.unwrap();
     }
     cluster.stop(2).await;
     let copy = tempfile::tempdir().unwrap();
@@ -69,12 +69,12 @@ async fn restored_data_directory_resurrects_nothing() {
     }
     let dropped = 2 * KEYS as u64 / 3;
     eventually("all owners have collected the tombstones", async || {
-        let mut reaped = Vec::new();
+        let mut collected = Vec::new();
         for index in 0..3 {
-            reaped.push(status(&cluster, &client, index).await.map_or(0, |status| counter(&status, "reaped")));
+            collected.push(status(&cluster, &client, index).await.map_or(0, |status| counter(&status, "reaped")));
         }
         tokio::time::sleep(GRACE_PERIOD / 10).await;
-        reaped.iter().all(|reaped| *reaped >= dropped)
+        collected.iter().all(|collected| *collected >= dropped)
     })
     .await;
     cluster.stop(2).await;

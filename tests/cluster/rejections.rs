@@ -12,9 +12,9 @@ use dynamomini::types::NodeName;
 use crate::processes::{Cluster, PROGRAM, output, run, stderr, unshared};
 
 /// The real world with a wall clock that is behind by this duration.
-struct Past(Duration);
+struct SlowClock(Duration);
 
-impl World for Past {
+impl World for SlowClock {
     fn wall_ms(&self) -> u64 {
         RealWorld.wall_ms() - u64::try_from(self.0.as_millis()).unwrap()
     }
@@ -26,7 +26,7 @@ pub(crate) fn days_ago(days: u64) -> Env {
 }
 
 pub(crate) fn ago(behind: Duration) -> Env {
-    Env::new(Arc::new(Past(behind)))
+    Env::new(Arc::new(SlowClock(behind)))
 }
 
 /// A directory with the certificates and configuration of one node.

@@ -45,7 +45,7 @@ async fn wait_for_log(cluster: &Cluster, node: usize, message: &str, times: usiz
 
 /// Renews the certificate of n2, and then tries to load invalid ones. Returns the expiry time of the renewed
 /// certificate.
-async fn replace(cluster: &Cluster) -> Option<u64> {
+async fn replace_certificate(cluster: &Cluster) -> Option<u64> {
     let (pid, cert) = (cluster.pid(1, "pid"), file(cluster, "n2.crt"));
     let observer = cluster.pinned(0).await;
     eventually("n1 knows the certificate of n2", async || expiry(&observer, "n2").await.is_some()).await;
@@ -54,7 +54,7 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     send_signal(pid, Signal::HUP);
     wait_for_log(cluster, 1, "reloaded certificates", 1).await;
     eventually("n1 knows the renewed certificate", async || {
-        expiry(&observer, "n2").await.is_some_and(|now| now < before)
+        expiry(&observer, "n2").await.is_some_and(|current| current < before)
     })
     .await;
     let renewed = expiry(&observer, "n2").await;
@@ -64,12 +64,12 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     let good = std::fs::read(&cert).unwrap();
     let (key, other) =
         (file(cluster, "n2.key"), ["n3.crt", "n3.key"].map(|name| std::fs::read(file(cluster, name)).unwrap()));
-    let own_key = std::fs::read(&key).unwrap();
+    let original_key = std::fs::read(&key).unwrap();
     std::fs::write(&cert, &other[0]).unwrap();
     std::fs::write(&key, &other[1]).unwrap();
     send_signal(pid, Signal::HUP);
     wait_for_log(cluster, 1, "this is node n2", 1).await;
-    std::fs::write(&key, &own_key).unwrap();
+    std::fs::write(&key, &original_key).unwrap();
     std::fs::write(&cert, "no certificate").unwrap();
     send_signal(pid, Signal::HUP);
     wait_for_log(cluster, 1, "failed to reload certificates", 2).await;
@@ -89,9 +89,9 @@ async fn certificates_are_renewed_without_errors() {
     let load = async {
         let mut puts = 0_u32;
         // Continue for 20 puts after the last change, however quickly the changes were made.
-        let mut since = 0;
-        while since < 20 {
-            since += u32::from(done.load(Ordering::Relaxed));
+        let mut puts_since_done = 0;
+        while puts_since_done < 20 {
+            puts_since_done += u32::from(done.load(Ordering::Relaxed));
             client.put(format!("k{}", puts % 100), "v", PutOptions::default()).await.unwrap();
             puts += 1;
             if puts == 20 {
@@ -102,7 +102,7 @@ async fn certificates_are_renewed_without_errors() {
         }
     };
     let change = async {
-        let renewed = replace(&cluster).await;
+        let renewed = replace_certificate(&cluster).await;
         done.store(true, Ordering::Relaxed);
         renewed
     };

@@ -73,6 +73,7 @@ impl Counters {
     }
 }
 
+/// Returns the replication factor and the total number of partition replicas.
 async fn copies(cluster: &Cluster) -> (Value, u64) {
     let ring = cli(cluster, "ring").await;
     let nodes = ring["rings"][0]["nodes"].as_array().unwrap().clone();
@@ -95,7 +96,7 @@ async fn grow(cluster: &mut Cluster) {
 #[tokio::test]
 async fn replication_factor_grows_under_load_and_persists() {
     let settings = ["cluster.partitions=64", "namespaces.default.n=2", "namespaces.default.sloppy=false"]
-        .map(|set| ["--set", set]);
+        .map(|setting| ["--set", setting]);
     let mut cluster = Cluster::start(&[&["--nodes", "4", "--"], settings.concat().as_slice()].concat()).await;
     let client = cluster.client().await;
     let counters = Counters::new();

@@ -16,7 +16,7 @@ use crate::redis::Server;
 /// Commands whose replies must match those of Redis.
 const SAME: &str = include_str!("../resp/same.txt");
 /// Templates for random commands.
-const FORMS: &str = include_str!("../resp/forms.txt");
+const TEMPLATES: &str = include_str!("../resp/forms.txt");
 /// Known differences, one per row: setup, command, our reply, the reply of Redis, and the reason.
 const DIFFERENT: &str = include_str!("../resp/differences.tsv");
 /// The page that documents the differences.
@@ -154,16 +154,16 @@ async fn replies_match_redis_except_documented_differences() {
         comparison.assert_no_mismatches(hello);
 
         let (mut comparison, mut rng) = (Comparison::new(&cluster, &server, hello), Lcg(11));
-        let forms = Forms::read();
+        let templates = Templates::read();
         for _ in 0..1_000 {
-            comparison.compare(&forms.command(&mut rng));
+            comparison.compare(&templates.command(&mut rng));
         }
         comparison.assert_no_mismatches(hello);
     }
 
     let mut comparison = Comparison::new(&cluster, &server, "hello 2");
-    for [before, line, ours, theirs, _] in lines(DIFFERENT).map(row) {
-        for line in before.split(';').map(str::trim).filter(|line| !line.is_empty()) {
+    for [setup, line, ours, theirs, _] in lines(DIFFERENT).map(row) {
+        for line in setup.split(';').map(str::trim).filter(|line| !line.is_empty()) {
             comparison.call(line);
         }
         let replies = comparison.call(line).map(|reply| reply.text());
@@ -172,11 +172,11 @@ async fn replies_match_redis_except_documented_differences() {
         }
     }
     // These commands describe the node or the connection, so they cannot be compared.
-    let mut tried = BTreeSet::from(["asking", "consistency", "info", "readonly", "readwrite"]);
+    let mut covered = BTreeSet::from(["asking", "consistency", "info", "readonly", "readwrite"]);
     let compared = lines(SAME).chain(lines(DIFFERENT).map(|line| row(line)[1]));
-    tried.extend(compared.filter_map(|line| line.split(' ').next()));
+    covered.extend(compared.filter_map(|line| line.split(' ').next()));
     for command in comparison.ours.call("command list").unwrap().parts.iter().map(RawReply::value) {
-        if !tried.contains(&*command) && !tried.contains(&*format!("~{command}")) {
+        if !covered.contains(&*command) && !covered.contains(&*format!("~{command}")) {
             comparison.mismatches.push(format!("{command} is not compared: add it to tests/resp/same.txt"));
         }
     }
@@ -198,25 +198,25 @@ impl Lcg {
 }
 
 /// Command templates and the values of their placeholders. `forms.txt` describes the syntax.
-struct Forms {
+struct Templates {
     arguments: BTreeMap<&'static str, Vec<&'static str>>,
-    forms: Vec<&'static str>,
+    templates: Vec<&'static str>,
 }
 
-impl Forms {
+impl Templates {
     fn read() -> Self {
-        let (placeholders, forms) = lines(FORMS).partition::<Vec<_>, _>(|line| line.contains(" = "));
+        let (placeholders, templates) = lines(TEMPLATES).partition::<Vec<_>, _>(|line| line.contains(" = "));
         let placeholders = placeholders.into_iter().filter_map(|line| line.split_once(" = "));
         Self {
-            arguments: placeholders.map(|(letter, placeholders)| (letter, placeholders.split(' ').collect())).collect(),
-            forms,
+            arguments: placeholders.map(|(letter, values)| (letter, values.split(' ').collect())).collect(),
+            templates,
         }
     }
 
     /// Generates a random command.
     fn command(&self, rng: &mut Lcg) -> String {
         let mut arguments = Vec::new();
-        for part in rng.choose(&self.forms).split(' ') {
+        for part in rng.choose(&self.templates).split(' ') {
             if part.starts_with('?') && rng.below(2) == 0 {
                 continue;
             }
@@ -226,7 +226,7 @@ impl Forms {
             for _ in 0..times {
                 let chosen = rng.choose(&choices).split(':');
                 arguments.extend(
-                    chosen.map(|word| self.arguments.get(word).map_or(word, |arguments| rng.choose(arguments))),
+                    chosen.map(|word| self.arguments.get(word).map_or(word, |values| rng.choose(values))),
                 );
             }
         }
@@ -323,7 +323,7 @@ async fn counter_is_exact_while_nodes_are_killed_and_paused() {
     progress.advance("after n2 has resumed").await;
     progress.stopped.store(true, Ordering::Relaxed);
 
-    let counted: Vec<_> = counting.into_iter().map(|counting| counting.join().unwrap()).collect();
+    let counted: Vec<_> = counting.into_iter().map(|thread| thread.join().unwrap()).collect();
     let unknown: usize = counted.iter().map(|(_, unknown)| unknown).sum();
     let mut numbers: Vec<i64> = counted.into_iter().flat_map(|(numbers, _)| numbers).collect();
     let succeeded = numbers.len();
@@ -377,16 +377,16 @@ async fn rejected_transaction_runs_no_commands() {
 
     // Neither a nested MULTI nor a malformed DISCARD or RESET ends the transaction.
     let body = ["decrby balance 30", "multi", "discard now", "reset now", "hello 3", "flushall"];
-    for (assert_no_mismatches, expected) in [("EXEC", "-EXECABORT "), ("discard", "+OK"), ("reset", "+RESET")] {
-        let pipeline = format!("MULTI\r\n{}\r\n{assert_no_mismatches}\r\nget balance", body.join("\r\n"));
+    for (terminator, expected) in [("EXEC", "-EXECABORT "), ("discard", "+OK"), ("reset", "+RESET")] {
+        let pipeline = format!("MULTI\r\n{}\r\n{terminator}\r\nget balance", body.join("\r\n"));
         assert!(connection.call(&pipeline).unwrap().text().starts_with("-ERR MULTI "));
         for command in body {
             let response = connection.read_reply().unwrap().text();
             assert!(response.starts_with("-ERR command not executed"), "{command}: {response}");
         }
         let response = connection.read_reply().unwrap().text();
-        assert!(response.starts_with(expected), "{assert_no_mismatches}: {response}");
-        assert_eq!(connection.read_reply().unwrap().value(), "100", "{assert_no_mismatches}");
+        assert!(response.starts_with(expected), "{terminator}: {response}");
+        assert_eq!(connection.read_reply().unwrap().value(), "100", "{terminator}");
     }
 
     assert!(connection.call("exec").unwrap().text().starts_with("-ERR EXEC "));
@@ -396,16 +396,16 @@ async fn rejected_transaction_runs_no_commands() {
 
 /// Raises the open-file limit, and returns how many of the `wanted` connections it allows.
 fn allowed_connections(wanted: u64) -> u64 {
-    const OTHERS: u64 = 500;
+    const RESERVED_FILES: u64 = 500;
     let limit = getrlimit(Resource::Nofile);
-    let max_files = limit.maximum.map_or(wanted + OTHERS, |maximum| maximum.min(wanted + OTHERS));
+    let max_files = limit.maximum.map_or(wanted + RESERVED_FILES, |maximum| maximum.min(wanted + RESERVED_FILES));
     if limit.current.is_some_and(|current| current < max_files) {
         setrlimit(Resource::Nofile, Rlimit { current: Some(max_files), maximum: limit.maximum }).unwrap();
     }
-    if max_files < wanted + OTHERS {
+    if max_files < wanted + RESERVED_FILES {
         report_skip(&format!("some of the {wanted} connections, because the open-file limit is {max_files}"));
     }
-    max_files - OTHERS
+    max_files - RESERVED_FILES
 }
 
 #[tokio::test]
@@ -416,8 +416,8 @@ async fn unread_large_replies_use_bounded_memory() {
     let mut connection = connect(&cluster, 0).unwrap();
     let head = format!("*3\r\n$3\r\nset\r\n$5\r\nlarge\r\n${}\r\n", 8 * MIB);
     assert_eq!(connection.call(&(head + &"x".repeat(8 * MIB))).unwrap().value(), "OK");
-    let all = "get large\r\n".repeat(REPLIES - 1) + "get large";
-    assert_eq!(connection.call(&all).unwrap().value().len(), 8 * MIB);
+    let pipeline = "get large\r\n".repeat(REPLIES - 1) + "get large";
+    assert_eq!(connection.call(&pipeline).unwrap().value().len(), 8 * MIB);
     for _ in 1..REPLIES {
         assert_eq!(connection.read_reply().unwrap().head.len(), 8 * MIB + 12);
     }

@@ -44,15 +44,15 @@ async fn fill(clients: &[Client]) {
         let put = client.put(key(number), value(number), PutOptions::default()).await;
         put.unwrap_or_else(|error| panic!("{}: {error}", key(number)));
     };
-    let share = |(index, client)| {
+    let write_share = |(index, client)| {
         let numbers = (0..keys()).filter(move |number| number % clients.len() == index);
         stream::iter(numbers).for_each_concurrent(IN_FLIGHT, move |number| put(client, number))
     };
-    join_all(clients.iter().enumerate().map(share)).await;
+    join_all(clients.iter().enumerate().map(write_share)).await;
 }
 
 /// Reads every key through every node.
-async fn check(cluster: &Cluster) {
+async fn verify_data(cluster: &Cluster) {
     for node in 0..cluster.size() {
         let client = cluster.pinned(node).await;
         let numbers: Vec<usize> = (0..keys()).collect();
@@ -73,10 +73,10 @@ async fn data_survives_restart(storage: &str) {
     let mut cluster = Cluster::start(&["--nodes", "5", "--storage", storage]).await;
     let clients = join_all((0..4).map(|_| cluster.client())).await;
     fill(&clients).await;
-    check(&cluster).await;
+    verify_data(&cluster).await;
     assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
     cluster.restart_dev(&[]).await;
-    check(&cluster).await;
+    verify_data(&cluster).await;
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn assert_all_present(cluster: &Cluster, acknowledged: &[usize]) {
     }
 }
 
-async fn impatient_client(cluster: &Cluster) -> Client {
+async fn client_with_short_timeout(cluster: &Cluster) -> Client {
     let timeout = std::time::Duration::from_secs(2);
     cluster.builder().timeout(timeout).connect().await.unwrap()
 }
@@ -119,7 +119,7 @@ async fn impatient_client(cluster: &Cluster) -> Client {
 #[tokio::test]
 async fn graceful_shutdown_under_load_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&[]).await;
-    let client = impatient_client(&cluster).await;
+    let client = client_with_short_timeout(&cluster).await;
     let acknowledged = RefCell::new(Vec::new());
     let end = async {
         eventually("writes are in progress", async || acknowledged.borrow().len() >= 100).await;
@@ -138,7 +138,7 @@ async fn graceful_shutdown_under_load_loses_no_acknowledged_write() {
 #[tokio::test]
 async fn killing_all_nodes_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&["--", "--set", "storage.durability=every-batch"]).await;
-    let client = impatient_client(&cluster).await;
+    let client = client_with_short_timeout(&cluster).await;
     let acknowledged = RefCell::new(Vec::new());
     let end = async {
         eventually("writes are in progress", async || acknowledged.borrow().len() >= 100).await;

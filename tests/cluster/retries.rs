@@ -67,8 +67,8 @@ async fn write_twice(links: &[RawLink], chain: u64, length: u64, concurrent: boo
         context = acknowledged.context;
         let reader = &links[(turn + 2) % links.len()];
         let found = get(reader, &key).await;
-        let seen: Vec<&[u8]> = found.siblings.iter().map(|sibling| &sibling.value[..]).collect();
-        assert_eq!(seen, [value.as_bytes()], "put {step} of {key}");
+        let values: Vec<&[u8]> = found.siblings.iter().map(|sibling| &sibling.value[..]).collect();
+        assert_eq!(values, [value.as_bytes()], "put {step} of {key}");
     }
 }
 

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::ownership::{check, cli, fill, task, try_cli};
+use crate::ownership::{verify_data, cli, fill, task, try_cli};
 use crate::processes::{Cluster, eventually, has_redis, send_signal};
 use crate::steady::{self, Load};
 
@@ -48,7 +48,7 @@ async fn split_under_load(storage: &[&str]) {
     // Requests in flight on the killed node may fail, although most are retried elsewhere.
     assert!(report.errors.len() <= 3, "{:?}", report.errors);
     assert_eq!(task(&cluster, &id).await.unwrap()["state"], "done");
-    check(&client, "after the split").await;
+    verify_data(&client, "after the split").await;
     assert_eq!(partitions(&cluster).await, 128);
     cli(&cluster, "repair --wait --within 50s").await;
 
@@ -58,7 +58,7 @@ async fn split_under_load(storage: &[&str]) {
     assert!(cluster.terminate().await.success());
     cluster.restart_dev(&[]).await;
     assert_eq!(partitions(&cluster).await, 128, "the split must survive a restart");
-    check(&cluster.client().await, "after a restart").await;
+    verify_data(&cluster.client().await, "after a restart").await;
     let (status, rejected) = try_cli(&cluster, "repair --partition 128").await;
     assert!(status == Some(1) && rejected.to_string().contains("no partition 128"), "{rejected}");
 }

@@ -21,7 +21,7 @@ use crate::restart::redis_command;
 pub(crate) async fn wait_until_blocked_on(address: &str, parts: &[&str]) {
     eventually(&format!("the node is not ready because of {parts:?}"), async || {
         let response = admin::try_get(address, "/health/ready").await;
-        response.is_some_and(|(status, text)| status == 503 && parts.iter().all(|word| text.contains(word)))
+        response.is_some_and(|(status, text)| status == 503 && parts.iter().all(|part| text.contains(part)))
     })
     .await;
 }
@@ -304,11 +304,11 @@ async fn node_waits_for_key_file() {
 async fn node_reports_unreadable_system_cas() {
     let mut node = StandaloneNode::new("");
     node.issue(&Env::real(), 30);
-    let authorities = node.dir.path().join("authorities.pem");
-    std::fs::write(&authorities, "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n").unwrap();
+    let ca_file = node.dir.path().join("authorities.pem");
+    std::fs::write(&ca_file, "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n").unwrap();
     let mut command =
         program(&["node", "--set", "storage.engine=redis", "--set", "storage.redis.url=rediss://localhost"]);
-    command.env("SSL_CERT_FILE", authorities).arg("--set").arg(format!("node.data_dir={}", node.dir.path().display()));
+    command.env("SSL_CERT_FILE", ca_file).arg("--set").arg(format!("node.data_dir={}", node.dir.path().display()));
     node.process = Some(command.arg("--config").arg(node.dir.path().join("node.toml")).spawn().unwrap());
     wait_until_blocked_on(&node.admin, &["Redis at localhost", "set SSL_CERT_FILE to another file"]).await;
 }

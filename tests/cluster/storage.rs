@@ -24,7 +24,7 @@ const VICTIM_NAME: &str = "n2";
 const LOAD: Load = Load { requests: 1_500, per_second: 150, keys: 200 };
 
 /// Asserts that all requests succeeded with the right values.
-fn check(report: &Report) {
+fn assert_no_errors(report: &Report) {
     assert_eq!(report.latencies.len(), LOAD.requests);
     assert!(report.errors.is_empty(), "{:?}", report.errors);
     assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
@@ -90,11 +90,11 @@ async fn wait_until_recovered(cluster: &Cluster, watcher: &Client) {
         eventually("the victim has the key", has_key).await;
     }
     eventually("no hint is left", async || {
-        let mut all = true;
+        let mut all_delivered = true;
         for node in 0..cluster.size() {
-            all &= watcher.status(&cluster.name(node)).await.is_ok_and(|status| status.hints == 0);
+            all_delivered &= watcher.status(&cluster.name(node)).await.is_ok_and(|status| status.hints == 0);
         }
-        all
+        all_delivered
     })
     .await;
     client.close().await;
@@ -133,17 +133,17 @@ async fn full_disk_causes_no_errors_and_recovers() {
     cluster.wait_until_connected().await;
     let (client, watcher) = (cluster.client().await, cluster.pinned(0).await);
     client.put("before", "value", PutOptions { w: Some(Consistency::All), ..PutOptions::default() }).await.unwrap();
-    let inside = format!("/proc/{}/root{}", cluster.launched_pid(VICTIM), data.join("filler").display());
+    let filler = format!("/proc/{}/root{}", cluster.launched_pid(VICTIM), data.join("filler").display());
     let faults = async {
         sleep(Duration::from_secs(1)).await;
-        fill(Path::new(&inside));
+        fill(Path::new(&filler));
         use_up_files(&cluster, &watcher).await;
         assert_read_only(&cluster, &watcher).await;
-        std::fs::remove_file(&inside).unwrap();
+        std::fs::remove_file(&filler).unwrap();
         wait_until_recovered(&cluster, &watcher).await;
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
-    check(&report);
+    assert_no_errors(&report);
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn redis_out_of_memory_causes_no_errors_and_recovers() {
         wait_until_recovered(&cluster, &watcher).await;
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
-    check(&report);
+    assert_no_errors(&report);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,5 +213,5 @@ async fn redis_crash_under_load_causes_no_errors() {
         }
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
-    check(&report);
+    assert_no_errors(&report);
 }

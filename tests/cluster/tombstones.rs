@@ -35,8 +35,8 @@ async fn start_filled() -> (Cluster, Client) {
     let cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
     for number in 0..KEYS {
-        let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-        client.put(key(number), "value", all).await.unwrap();
+        let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        client.put(key(number), "value", write_all).await.unwrap();
     }
     (cluster, client)
 }
@@ -57,12 +57,12 @@ async fn read_counter(cluster: &Cluster, client: &Client, index: usize, name: &s
 /// Waits until all nodes have removed the tombstones.
 async fn wait_until_collected(cluster: &Cluster, client: &Client) {
     eventually("all nodes have removed the tombstones", async || {
-        let mut all = true;
+        let mut all_collected = true;
         for index in 0..3 {
-            all &= read_counter(cluster, client, index, "reaped").await >= deleted();
+            all_collected &= read_counter(cluster, client, index, "reaped").await >= deleted();
         }
         tokio::time::sleep(GRACE_PERIOD / 10).await;
-        all
+        all_collected
     })
     .await;
 }
@@ -70,18 +70,18 @@ async fn wait_until_collected(cluster: &Cluster, client: &Client) {
 /// Checks whether a node returns the expected result for every key with R = 1. Deleted keys must have no tombstone.
 async fn has_expected_keys(cluster: &Cluster, index: usize) -> bool {
     let pinned = cluster.pinned(index).await;
-    let mut all = true;
+    let mut all_match = true;
     for number in 0..KEYS {
         let one =
             GetOptions { r: Some(Consistency::One), timeout: Some(Duration::from_secs(5)), ..GetOptions::default() };
         let result = pinned.get_with(key(number), one).await;
-        all &= result.is_ok_and(|found| match is_deleted(number) {
+        all_match &= result.is_ok_and(|found| match is_deleted(number) {
             true => found.siblings.is_empty() && found.context.is_empty(),
             false => found.siblings.len() == 1,
         });
     }
     pinned.close().await;
-    all
+    all_match
 }
 
 async fn assert_no_resurrection(cluster: &Cluster, client: &Client) {

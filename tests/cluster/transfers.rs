@@ -53,18 +53,18 @@ async fn copy_task(client: &Client) -> Option<Task> {
 
 /// Waits until at least a quarter of the data is copied, and returns the task at that point.
 async fn wait_until_midway(client: &Client) -> Task {
-    let mut seen = None;
+    let mut midway = None;
     eventually("a quarter of the data is copied", async || {
-        seen = copy_task(client).await.filter(|task| task.done >= task.total / 4 && task.done > 0);
-        seen.is_some()
+        midway = copy_task(client).await.filter(|task| task.done >= task.total / 4 && task.done > 0);
+        midway.is_some()
     })
     .await;
-    let seen = seen.unwrap();
+    let midway = midway.unwrap();
     assert!(
-        seen.state == TaskState::Running && seen.done < seen.total * 3 / 4,
-        "the transfer is too far advanced: {seen:?}"
+        midway.state == TaskState::Running && midway.done < midway.total * 3 / 4,
+        "the transfer is too far advanced: {midway:?}"
     );
-    seen
+    midway
 }
 
 /// Joins a fourth node and kills `victim` during the transfer. Returns the copy task at the time of the kill and at the
@@ -146,8 +146,8 @@ async fn run_interrupted_join(victim: usize) -> (Task, Task) {
     eventually("the former owners have dropped their data", async || {
         let tasks = client.tasks(TaskOrder::List).await.unwrap().tasks;
         let dropped = |name| {
-            let mut own = tasks.iter().filter(|task| task.kind == TaskKind::Shed && task.node == name).peekable();
-            own.peek().is_some() && own.all(|task| task.state == TaskState::Done)
+            let mut cleanups = tasks.iter().filter(|task| task.kind == TaskKind::Shed && task.node == name).peekable();
+            cleanups.peek().is_some() && cleanups.all(|task| task.state == TaskState::Done)
         };
         (0..TARGET).all(|node| dropped(cluster.name(node)))
     })

@@ -51,8 +51,8 @@ async fn forbidden_key_does_not_fail_its_batch() {
     let uris = ["dynamomini://client/app", "dynamomini://grant/default/get/a%2F"];
     let app = cluster.builder(&uris).connect().await.unwrap();
     let found = app.multi_get(&[bytes("a/1"), bytes("b/1"), bytes("a/2")], GetOptions::default()).await;
-    let kinds: Vec<bool> = found.iter().map(Result::is_ok).collect();
-    assert_eq!(kinds, [true, false, true], "{found:?}");
+    let succeeded: Vec<bool> = found.iter().map(Result::is_ok).collect();
+    assert_eq!(succeeded, [true, false, true], "{found:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -43,7 +43,7 @@ async fn catch_up(client: &Client, watch: &mut Watch, reported: &mut ValuesByKey
     }
     assert!(expected.len() * 10 > written.len() * 9);
 
-    let all = async {
+    let catching_up = async {
         loop {
             if expected.iter().all(|(key, value)| reported.get(key) == Some(value)) {
                 return watch.resume().unwrap();
@@ -53,7 +53,7 @@ async fn catch_up(client: &Client, watch: &mut Watch, reported: &mut ValuesByKey
             reported.insert(text(&change.key), change.found.value().unwrap().as_ref().map(text));
         }
     };
-    match timeout(TIMEOUT, all).await {
+    match timeout(TIMEOUT, catching_up).await {
         Ok(resume) => resume,
         Err(_) => {
             let missing = expected.iter().find(|(key, value)| reported.get(*key) != Some(value));

@@ -21,7 +21,7 @@ const SHOWN_DIRECTORY: &str = "~/demo";
 const DEV: &str = "dynamomini dev";
 /// The time for which a command that shows cluster state is repeated until it prints the expected output.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same when recording, where the expected output may be out of date and never appear.
+/// Replaces [`CONVERGENCE_TIMEOUT`] when recording, because the expected output may be out of date and never appear.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The part of a command's output that must match the manual.
@@ -185,7 +185,7 @@ impl Workspace {
         recorded
     }
 
-    /// Runs a Python or JavaScript example and returns its output, or `Off` if its Redis client is not installed.
+    /// Runs a Python or JavaScript example and returns its output, or `None` if its Redis client is not installed.
     async fn run_program(&self, page: &str, language: &str, source: &str) -> Option<String> {
         const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS_CLIENTS";
         let (interpreter, flag, import) = match language {
