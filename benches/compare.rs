@@ -51,8 +51,8 @@ fn cpu_centiseconds() -> u64 {
     fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
 }
 
-fn report(label: &str, since: u64, bytes: u64) {
-    let elapsed = cpu_centiseconds() - since;
+fn report(label: &str, cpu_before: u64, bytes: u64) {
+    let elapsed = cpu_centiseconds() - cpu_before;
     println!("{label}: {}.{:02} s CPU, {bytes} bytes", elapsed / 100, elapsed % 100);
 }
 
@@ -99,8 +99,8 @@ impl Pair {
                 expires_at: None,
                 value: Some(Bytes::from(vec![b'x'; VALUE_SIZE])),
             };
-            let seen: Context = state.context().clone();
-            state.put(&seen, new, actor, 0);
+            let context: Context = state.context().clone();
+            state.put(&context, new, actor, 0);
         }
         let value = record::encode(&self.hash, &key, &state);
         let bucket = self.buckets().bucket_of(record::position(&self.hash, &key).unwrap());
@@ -151,24 +151,24 @@ impl Pair {
     /// Compares all records of both stores, and asserts that `different` of them differ.
     async fn compare_all(&self, different: usize) {
         let (one, two) = (self.open(0).await, self.open(1).await);
-        let (since, mut bytes, mut found) = (cpu_centiseconds(), 0, 0);
+        let (cpu_before, mut bytes, mut found) = (cpu_centiseconds(), 0, 0);
         for (bucket, partition) in self.buckets().buckets().zip(self.buckets().iter()) {
             let held = self.digests(&one, bucket).await;
-            let mut theirs = PeerDigests::new(&held);
+            let mut peer_digests = PeerDigests::new(&held);
             let tree = TreeId { partition, copies: Copies::settled(2) };
             let message = RecordsRequest { tree, leaves: Vec::new(), after: None, until: None, held };
             bytes += postcard::to_stdvec(&Request::SyncRecords(message)).unwrap().len() as u64;
             let mut differing: BTreeSet<u64> = BTreeSet::new();
             for (key, digest) in self.digests(&two, bucket).await {
-                if theirs.lacks(key, digest) {
+                if peer_digests.lacks(key, digest) {
                     differing.insert(key);
                 }
             }
-            differing.extend(theirs.wanted());
+            differing.extend(peer_digests.wanted());
             found += differing.len();
         }
         assert_eq!(found, different, "number of differing records");
-        report(&format!("full comparison, {found} differences"), since, bytes);
+        report(&format!("full comparison, {found} differences"), cpu_before, bytes);
         one.close().await.unwrap();
         two.close().await.unwrap();
     }
@@ -180,24 +180,24 @@ impl Pair {
 
     /// Starts each node alone, and waits until it has built its hash trees.
     async fn build_trees(&self) {
-        let since = cpu_centiseconds();
+        let cpu_before = cpu_centiseconds();
         for index in 0..2 {
             let node = self.start(index).await;
             wait_until(std::slice::from_ref(&node), |sync| sync.known == sync.partitions && sync.partitions > 0).await;
             shut_down([node]).await;
         }
-        report("hash tree construction, both stores", since, 0);
+        report("hash tree construction, both stores", cpu_before, 0);
     }
 
     /// Runs both nodes until anti-entropy has verified all trees. Returns the number of records transferred.
     async fn repair(&self, label: &str) -> u64 {
         let nodes = [self.start(0).await, self.start(1).await];
         sleep(STARTUP_TIME).await;
-        let since = cpu_centiseconds();
+        let cpu_before = cpu_centiseconds();
         let equal = |sync: &SyncStatus| sync.peers.iter().all(|peer| peer.verified == peer.trees);
         wait_until(&nodes, |sync| !sync.peers.is_empty() && equal(sync)).await;
         let (bytes, records) = transferred(&nodes).await;
-        report(&format!("{label}, {records} records transferred"), since, bytes);
+        report(&format!("{label}, {records} records transferred"), cpu_before, bytes);
         shut_down(nodes).await;
         records
     }
@@ -222,14 +222,14 @@ async fn shut_down(nodes: impl IntoIterator<Item = Node>) {
 }
 
 async fn wait_until(nodes: &[Node], condition: impl Fn(&SyncStatus) -> bool) {
-    let all = async {
+    let waiting = async {
         for node in nodes {
             while !condition(&node.observer().status().await.sync) {
                 sleep(POLL_INTERVAL).await;
             }
         }
     };
-    timeout(TIMEOUT, all).await.expect("timed out waiting for anti-entropy");
+    timeout(TIMEOUT, waiting).await.expect("timed out waiting for anti-entropy");
 }
 
 #[tokio::main]

@@ -100,7 +100,7 @@ impl Drop for Cluster {
 
 fn print_report(name: &str, (report, phases): (&Report, &Phases), before: &ClientMetrics, after: &ClientMetrics) {
     let ms = |latency: Duration| latency.as_secs_f64() * 1_000.0;
-    let ((longest, due), percentile) = (report.longest, |share| ms(report.per_mille(share)));
+    let ((longest, due), percentile) = (report.longest, |per_mille| ms(report.per_mille(per_mille)));
     println!(
         "{name:24} {} requests, {} errors, {} wrong; p50 {:.2} p99 {:.2} p99.9 {:.2} max {:.1} ms (due at {:.1} s); {} attempts, {} hedges, {} failovers, {} retries, {} denied",
         report.latencies.len(),
@@ -151,8 +151,8 @@ async fn inject_stalls(cluster: &Cluster) {
 
 /// Compares the same load with and without hedging while nodes stall.
 async fn compare_hedging(cluster: &Cluster, rate: u32) {
-    for (name, compare_hedging) in [("stalls, hedged", Some(Hedging::default())), ("stalls, not hedged", None)] {
-        let client = cluster.client(compare_hedging).await;
+    for (name, hedging) in [("stalls, hedged", Some(Hedging::default())), ("stalls, not hedged", None)] {
+        let client = cluster.client(hedging).await;
         // The load may end during a stall, so resume all nodes afterwards.
         run_with_faults(name, &client, rate, async |_: &mut Phases| inject_stalls(cluster).await).await;
         (0..cluster.nodes.len()).for_each(|node| cluster.signal(node, Signal::CONT));

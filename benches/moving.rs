@@ -86,7 +86,7 @@ async fn main() {
     let ms = |latency: Duration| latency.as_secs_f64() * 1_000.0;
     println!("{} requests, {} errors, {} wrong", report.latencies.len(), report.errors.len(), report.mismatches.len());
     for (name, latencies) in report.by_phase(&phases) {
-        let percentile = |share: usize| ms(latencies[(latencies.len() - 1) * share / 1_000]);
+        let percentile = |per_mille: usize| ms(latencies[(latencies.len() - 1) * per_mille / 1_000]);
         let seconds = latencies.len() as f64 / f64::from(per_second);
         println!(
             "{name:8} {seconds:6.1} s: p50 {:.2} p99 {:.2} p99.9 {:.2} longest {:.1} ms",

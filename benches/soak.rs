@@ -28,16 +28,17 @@ use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// The number of writes in flight beyond which new ones wait. The wait counts as latency.
+/// The maximum number of writes in flight. Further writes wait, and the wait counts as latency.
 const IN_FLIGHT_MAX: usize = 4_096;
-/// The first and the last sixth of the run are compared, which is ten minutes of an hour.
+/// The number of windows into which the run is divided. The first and the last window are compared.
 const WINDOWS: usize = 6;
 /// The factor by which the peak use in the last window may exceed the peak of the two windows before it.
 const GROWTH_MAX: f64 = 1.15;
 /// The factor by which p99 in the last window may exceed p99 in the first.
 const SLOWDOWN_MAX: f64 = 2.0;
-/// Tombstones accumulate for about 15 minutes, so the last half of a shorter run cannot show a level.
-const LEVEL_AFTER_SECONDS: u64 = 40 * 60;
+/// Tombstones accumulate for about 15 minutes, so memory and disk use cannot level off in the last half of a shorter
+/// run.
+const STEADY_STATE_SECONDS: u64 = 40 * 60;
 
 #[derive(Parser)]
 struct Args {
@@ -173,7 +174,7 @@ fn disk_bytes(path: &Path) -> u64 {
 /// The writes that completed in one interval.
 #[derive(Default)]
 struct Writes {
-    /// The time from when each successful write was due until its response.
+    /// The latency of each successful write, measured from its scheduled start.
     latencies: Vec<Duration>,
     errors: usize,
 }
@@ -248,7 +249,7 @@ async fn load(client: Client, rate: u32, ttl: Duration, value: Bytes, writes: Ar
 }
 
 /// Prints one line for each criterion, and returns whether all are met.
-fn judge(samples: &[Sample], args: &Args) -> bool {
+fn evaluate(samples: &[Sample], args: &Args) -> bool {
     let mut passed = true;
     let mut check = |is_met: bool, text: String| {
         println!("{} {text}", if is_met { "ok    " } else { "FAILED" });
@@ -268,8 +269,8 @@ fn judge(samples: &[Sample], args: &Args) -> bool {
     let exited = samples.iter().map(|sample| sample.exited).max().unwrap_or(0);
     check(exited == 0, format!("{exited} nodes exited unexpectedly"));
 
-    if args.seconds < LEVEL_AFTER_SECONDS {
-        println!("       memory and disk are not judged in a run of less than {LEVEL_AFTER_SECONDS} seconds");
+    if args.seconds < STEADY_STATE_SECONDS {
+        println!("       memory and disk are not evaluated in a run of less than {STEADY_STATE_SECONDS} seconds");
         return passed;
     }
     let earlier = &earlier[earlier.len().saturating_sub(2 * window)..];
@@ -319,7 +320,7 @@ async fn main() -> ExitCode {
     }
 
     load.abort();
-    let passed = judge(&samples, &args);
+    let passed = evaluate(&samples, &args);
     println!("verdict: {}", if passed { "passed" } else { "failed" });
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

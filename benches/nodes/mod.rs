@@ -39,8 +39,8 @@ pub(crate) const LINKS: LinkSettings = LinkSettings {
 
 /// Returns gossip settings that effectively disable probing, so that gossip uses no CPU and declares no node dead.
 fn idle_gossip() -> swim::Config {
-    let pause = Duration::from_secs(24 * 3600);
-    swim::Config { probe_interval: pause, gossip_interval: pause, sync_interval: pause, ..swim::Config::lan() }
+    let interval = Duration::from_secs(24 * 3600);
+    swim::Config { probe_interval: interval, gossip_interval: interval, sync_interval: interval, ..swim::Config::lan() }
 }
 
 /// A cluster description with its CA, from which nodes can be started.

@@ -95,9 +95,9 @@ async fn run_dynamomini(storage: &str) -> [Cost; 2] {
 /// Returns the median of each value over all rounds. `operation` is 0 for puts and 1 for gets.
 fn median(rounds: &[[Cost; 2]], operation: usize) -> Cost {
     let middle = |part: fn(&Cost) -> f64| {
-        let mut all: Vec<f64> = rounds.iter().map(|round| part(&round[operation])).collect();
-        all.sort_by(f64::total_cmp);
-        all[all.len() / 2]
+        let mut values: Vec<f64> = rounds.iter().map(|round| part(&round[operation])).collect();
+        values.sort_by(f64::total_cmp);
+        values[values.len() / 2]
     };
     Cost {
         per_second: middle(|cost| cost.per_second),
@@ -111,17 +111,17 @@ async fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let rounds = args.iter().find_map(|arg| arg.parse().ok()).unwrap_or(3);
     let storage = args.iter().find(|arg| arg.parse::<usize>().is_err()).map_or("embedded", String::as_str);
-    let mut all = [const { Vec::new() }; 3];
+    let mut results = [const { Vec::new() }; 3];
     for _ in 0..rounds {
-        all[0].push(run_dynamomini(storage).await);
-        all[1].push(redis::run(RedisMode::InMemory).await);
-        all[2].push(redis::run(RedisMode::Durable).await);
+        results[0].push(run_dynamomini(storage).await);
+        results[1].push(redis::run(RedisMode::InMemory).await);
+        results[2].push(redis::run(RedisMode::Durable).await);
     }
 
     // The numbers in parentheses are ratios to the in-memory Redis Cluster.
     println!("| | operations/s | p99 ms | server µs |\n|---|---|---|---|");
     for (operation, label) in ["put", "get"].into_iter().enumerate() {
-        let costs = all.each_ref().map(|rounds| median(rounds, operation));
+        let costs = results.each_ref().map(|rounds| median(rounds, operation));
         for (system, cost) in ["DynamoMini", "Redis Cluster", "Redis Cluster, durable with TLS"].into_iter().zip(&costs)
         {
             let ratio = |field: fn(&Cost) -> f64| field(cost) / field(&costs[1]);

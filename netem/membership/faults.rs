@@ -22,7 +22,7 @@ pub(crate) fn loss(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), Strin
     lab.start_all()?;
     let percent = results.options.loss;
     let all_members = lab.all();
-    let (mut deaths, mut suspicions, mut healed, mut rates) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut deaths, mut suspicions, mut convergence_times, mut rates) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for _ in 0..results.options.rounds {
         let (began, before) = (Instant::now(), lab.net.sent(0).0.bytes);
         lab.net.set_loss(percent)?;
@@ -37,14 +37,14 @@ pub(crate) fn loss(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), Strin
         deaths.push(count(&lab.events(began, State::Dead, |_| true)));
         suspicions.push(count(&lab.events(began, State::Suspect, |_| true)));
         lab.wait_for("membership to converge", || lab.has_converged(&all_members))?;
-        healed.push(ended.elapsed());
+        convergence_times.push(ended.elapsed());
         lab.wait_until_quiet(ended);
     }
     let name = format!("loss {percent}%");
     results.record_values(&name, "false deaths, all observers", &deaths, Some(0.0));
     results.record_values(&name, "suspicions, all observers", &suspicions, None);
     results.record_values(&name, "gossip sent by one member, bytes/s (IP)", &rates, None);
-    results.record_times(&name, "converged after the loss ended", &healed, Some(CONVERGENCE_TARGET));
+    results.record_times(&name, "converged after the loss ended", &convergence_times, Some(CONVERGENCE_TARGET));
     Ok(())
 }
 
@@ -53,9 +53,9 @@ pub(crate) fn starved(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), St
     lab.start_all()?;
     let all_members = lab.all();
     let (starved, healthy): (Vec<usize>, Vec<usize>) = all_members.iter().partition(|member| *member % 4 == 1);
-    let (mut of_healthy, mut at_healthy, mut of_starved, mut returned) =
+    let (mut healthy_deaths, mut healthy_deaths_seen_by_healthy, mut starved_deaths, mut revivals) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let mut healed = Vec::new();
+    let mut convergence_times = Vec::new();
     for _ in 0..results.options.rounds {
         let began = Instant::now();
         while began.elapsed() < results.options.duration {
@@ -68,21 +68,21 @@ pub(crate) fn starved(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), St
         let about_healthy = lab.events(began, State::Dead, |event| healthy.contains(&event.subject));
         let by_healthy: Vec<Event> =
             about_healthy.iter().copied().filter(|event| healthy.contains(&event.observer)).collect();
-        of_healthy.push(count(&about_healthy));
-        at_healthy.push(count(&by_healthy));
-        of_starved.push(count(&lab.events(began, State::Dead, |event| starved.contains(&event.subject))));
-        returned.push(count(&lab.events(began, State::Alive, |event| starved.contains(&event.subject))));
+        healthy_deaths.push(count(&about_healthy));
+        healthy_deaths_seen_by_healthy.push(count(&by_healthy));
+        starved_deaths.push(count(&lab.events(began, State::Dead, |event| starved.contains(&event.subject))));
+        revivals.push(count(&lab.events(began, State::Alive, |event| starved.contains(&event.subject))));
         lab.wait_for("membership to converge", || lab.has_converged(&all_members))?;
-        healed.push(ended.elapsed());
+        convergence_times.push(ended.elapsed());
         lab.wait_until_quiet(ended);
     }
-    results.record_values("sick", "deaths of healthy members, all observers", &of_healthy, Some(0.0));
-    results.record_values("sick", "deaths of healthy members, healthy observers", &at_healthy, Some(0.0));
+    results.record_values("sick", "deaths of healthy members, all observers", &healthy_deaths, Some(0.0));
+    results.record_values("sick", "deaths of healthy members, healthy observers", &healthy_deaths_seen_by_healthy, Some(0.0));
     // As in the simulation, each observer may declare each starved member dead four times in two minutes.
     let pairs = f64::from(u32::try_from(starved.len() * (lab.members - 1)).unwrap_or(u32::MAX));
-    results.record_values("sick", "deaths of starved members, all observers", &of_starved, Some(4.0 * pairs));
-    results.record_values("sick", "starved members alive again, all observers", &returned, None);
-    results.record_times("sick", "converged after starvation ended", &healed, None);
+    results.record_values("sick", "deaths of starved members, all observers", &starved_deaths, Some(4.0 * pairs));
+    results.record_values("sick", "starved members alive again, all observers", &revivals, None);
+    results.record_times("sick", "converged after starvation ended", &convergence_times, None);
     Ok(())
 }
 
@@ -91,32 +91,32 @@ pub(crate) fn halves(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), Str
     lab.start_all()?;
     let all_members = lab.all();
     let (low, high) = all_members.split_at(lab.members / 2);
-    let (mut seen, mut healed, mut own_side) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut detection_times, mut convergence_times, mut same_side_deaths) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..results.options.rounds {
         let began = Instant::now();
         low.iter().try_for_each(|member| lab.net.cut(*member, high))?;
         high.iter().try_for_each(|member| lab.net.cut(*member, low))?;
-        let across = |event: &Event| low.contains(&event.observer) != low.contains(&event.subject);
+        let crosses_partition = |event: &Event| low.contains(&event.observer) != low.contains(&event.subject);
         let all_detected = || {
             let is_dead = |one: &usize, other: &usize| lab.log.last(*one, *other, began) == Some(State::Dead);
             low.iter().all(|one| high.iter().all(|other| is_dead(one, other) && is_dead(other, one)))
         };
         poll_until(results.options.duration, all_detected);
         if all_detected() {
-            let deaths = lab.events(began, State::Dead, across);
-            seen.extend(deaths.last().map(|event| event.at - began));
+            let deaths = lab.events(began, State::Dead, crosses_partition);
+            detection_times.extend(deaths.last().map(|event| event.at - began));
         }
         std::thread::sleep(results.options.duration.saturating_sub(began.elapsed()));
-        own_side.push(count(&lab.events(began, State::Dead, |event| !across(event))));
+        same_side_deaths.push(count(&lab.events(began, State::Dead, |event| !crosses_partition(event))));
         let ended = Instant::now();
         lab.net.heal()?;
         lab.wait_for("membership to converge", || lab.has_converged(&all_members))?;
-        healed.push(ended.elapsed());
+        convergence_times.push(ended.elapsed());
         lab.wait_until_quiet(ended);
     }
-    results.record_times("halves", "both sides detected the partition", &seen, None);
-    results.record_times("halves", "converged after healing", &healed, Some(CONVERGENCE_TARGET));
-    results.record_values("halves", "false deaths within one side", &own_side, Some(0.0));
+    results.record_times("halves", "both sides detected the partition", &detection_times, None);
+    results.record_times("halves", "converged after healing", &convergence_times, Some(CONVERGENCE_TARGET));
+    results.record_values("halves", "false deaths within one side", &same_side_deaths, Some(0.0));
     Ok(())
 }
 

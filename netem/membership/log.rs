@@ -36,9 +36,9 @@ impl Log {
 
     /// Returns the events at or after `start`.
     pub(crate) fn since(&self, start: Instant) -> Vec<Event> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = all.partition_point(|event| event.at < start);
-        all[first..].to_vec()
+        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let first = events.partition_point(|event| event.at < start);
+        events[first..].to_vec()
     }
 
     /// Discards all events.
@@ -68,8 +68,8 @@ fn parse(line: &str) -> Option<(usize, State)> {
         return Some((index(name)?, state));
     }
     let after = |marker: &str| {
-        let at = words.iter().position(|word| *word == marker)?;
-        index(words.get(at + 1)?)
+        let position = words.iter().position(|word| *word == marker)?;
+        index(words.get(position + 1)?)
     };
     after("EventMemberJoin:")
         .map(|subject| (subject, State::Alive))

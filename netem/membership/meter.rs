@@ -20,15 +20,15 @@ impl SchedulingDelay {
             loop {
                 let began = Instant::now();
                 std::thread::sleep(SAMPLE_SLEEP);
-                let late = began.elapsed().saturating_sub(SAMPLE_SLEEP);
-                shared.fetch_max(u64::try_from(late.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+                let delay = began.elapsed().saturating_sub(SAMPLE_SLEEP);
+                shared.fetch_max(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
             }
         });
         Self(worst)
     }
 
     /// Returns the largest delay since the previous call, in milliseconds.
-    pub(crate) fn worst_ms(&self) -> u64 {
+    pub(crate) fn take_worst_ms(&self) -> u64 {
         self.0.swap(0, Ordering::Relaxed)
     }
 }

@@ -59,7 +59,7 @@ impl Results {
 
     /// Prints how busy the machine was during a scenario.
     pub(crate) fn print_load(&self, scenario: &str) {
-        let (load, late) = (meter::load(), self.scheduling_delay.worst_ms());
+        let (load, late) = (meter::load(), self.scheduling_delay.take_worst_ms());
         println!("{scenario:<10} load {load}; worst scheduling delay {late} ms");
     }
 

@@ -17,7 +17,7 @@ const CONVERGENCE_TARGET: Duration = Duration::from_secs(5);
 const FULL_RESTART_TARGET: Duration = Duration::from_secs(10);
 /// Time to wait before measuring an idle cluster. One minute after starting, each member sends its storage position to
 /// all others once.
-const SETTLE: Duration = Duration::from_secs(75);
+const IDLE_DELAY: Duration = Duration::from_secs(75);
 
 /// Runs one scenario on a new cluster.
 ///
@@ -61,45 +61,45 @@ fn join(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
 /// Kills a member and restarts it. In every other round, its data directory is deleted first.
 fn kill(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     lab.start_all()?;
-    let (mut suspected, mut first, mut all) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut seen, mut sees, mut false_deaths) = (Vec::new(), Vec::new(), 0);
+    let (mut suspected, mut first_detected, mut all_detected) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut seen_by_all, mut sees_all, mut false_deaths) = (Vec::new(), Vec::new(), 0);
     for round in 0..results.options.rounds {
         let victim = (round * 5 + 1) % lab.members;
         let others = lab.others(victim);
         let began = Instant::now();
         lab.kill(&[victim])?;
-        all.push(lab.wait_for_state(&others, victim, State::Dead, began)?);
+        all_detected.push(lab.wait_for_state(&others, victim, State::Dead, began)?);
         let earliest =
             |state| lab.events(began, state, |event| event.subject == victim).first().map(|event| event.at - began);
         suspected.extend(earliest(State::Suspect));
-        first.extend(earliest(State::Dead));
+        first_detected.extend(earliest(State::Dead));
         false_deaths += lab.events(began, State::Dead, |event| event.subject != victim).len();
         if round % 2 == 1 {
             lab.wipe(victim)?;
         }
         let restarted = Instant::now();
         lab.start(victim, Discovery::Listed)?;
-        seen.push(lab.wait_for_state(&others, victim, State::Alive, restarted)?);
+        seen_by_all.push(lab.wait_for_state(&others, victim, State::Alive, restarted)?);
         lab.wait_for("the restarted member to see all others", || lab.has_converged(&[victim]))?;
-        sees.push(restarted.elapsed());
+        sees_all.push(restarted.elapsed());
         false_deaths += lab.events(restarted, State::Dead, |_| true).len();
         lab.wait_until_quiet(restarted);
     }
     results.record_times("kill", "first suspicion", &suspected, None);
-    results.record_times("kill", "marked down by the first member", &first, None);
-    results.record_times("kill", "marked down by all members", &all, Some(DETECTION_TARGET));
+    results.record_times("kill", "declared dead by the first member", &first_detected, None);
+    results.record_times("kill", "declared dead by all members", &all_detected, Some(DETECTION_TARGET));
     // The median has a target only if there are enough samples.
-    if all.len() >= 30 {
-        all.sort_unstable();
+    if all_detected.len() >= 30 {
+        all_detected.sort_unstable();
         results.record_times(
             "kill",
-            "marked down by all members, median",
-            &[all[all.len() / 2]],
+            "declared dead by all members, median",
+            &[all_detected[all_detected.len() / 2]],
             Some(Duration::from_secs(1)),
         );
     }
-    results.record_times("kill", "restarted: seen by all members", &seen, Some(CONVERGENCE_TARGET));
-    results.record_times("kill", "restarted: sees all members", &sees, Some(CONVERGENCE_TARGET));
+    results.record_times("kill", "restarted: seen by all members", &seen_by_all, Some(CONVERGENCE_TARGET));
+    results.record_times("kill", "restarted: sees all members", &sees_all, Some(CONVERGENCE_TARGET));
     results.record_values(
         "kill",
         "false deaths",
@@ -112,27 +112,27 @@ fn kill(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
 /// Disconnects a host, so that its packets are dropped without any error.
 fn silent(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     lab.start_all()?;
-    let (mut first, mut all, mut healed, mut false_deaths) = (Vec::new(), Vec::new(), Vec::new(), 0);
+    let (mut first_detected, mut all_detected, mut convergence_times, mut false_deaths) = (Vec::new(), Vec::new(), Vec::new(), 0);
     let all_members = lab.all();
     for round in 0..results.options.rounds {
         let victim = (round * 5 + 2) % lab.members;
         let began = Instant::now();
         lab.net.set_attached(victim, false)?;
-        all.push(lab.wait_for_state(&lab.others(victim), victim, State::Dead, began)?);
+        all_detected.push(lab.wait_for_state(&lab.others(victim), victim, State::Dead, began)?);
         let deaths = lab.events(began, State::Dead, |event| event.subject == victim);
-        first.extend(deaths.first().map(|event| event.at - began));
+        first_detected.extend(deaths.first().map(|event| event.at - began));
         std::thread::sleep(Duration::from_secs(8));
         false_deaths +=
             lab.events(began, State::Dead, |event| event.subject != victim && event.observer != victim).len();
         let reconnected = Instant::now();
         lab.net.set_attached(victim, true)?;
         lab.wait_for("membership to converge", || lab.has_converged(&all_members))?;
-        healed.push(reconnected.elapsed());
+        convergence_times.push(reconnected.elapsed());
         lab.wait_until_quiet(reconnected);
     }
-    results.record_times("silent", "marked down by the first member", &first, None);
-    results.record_times("silent", "marked down by all members", &all, Some(CONVERGENCE_TARGET));
-    results.record_times("silent", "reconnected after 8 s or more: converged", &healed, Some(CONVERGENCE_TARGET));
+    results.record_times("silent", "declared dead by the first member", &first_detected, None);
+    results.record_times("silent", "declared dead by all members", &all_detected, Some(CONVERGENCE_TARGET));
+    results.record_times("silent", "reconnected after 8 s or more: converged", &convergence_times, Some(CONVERGENCE_TARGET));
     results.record_values(
         "silent",
         "false deaths",
@@ -165,7 +165,7 @@ fn idle(lab: &mut Lab<'_>, results: &mut Results, name: &'static str, dead: &[us
     lab.start_all()?;
     dead.iter().try_for_each(|member| lab.kill(&[*member]))?;
     let running: Vec<usize> = lab.all().into_iter().filter(|member| !dead.contains(member)).collect();
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(IDLE_DELAY);
     let read = |lab: &Lab<'_>| -> Vec<[f64; 6]> {
         let sample = |member| {
             let of_process = |read: fn(u32) -> f64| lab.pid(member).map_or(0.0, read);

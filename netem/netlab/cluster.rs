@@ -195,11 +195,11 @@ impl Cluster {
         let began = Instant::now();
         (0..self.config.nodes).try_for_each(|node| self.start(node))?;
         let mut exited = None;
-        let settled = poll_until(TIMEOUT, || {
+        let finished = poll_until(TIMEOUT, || {
             exited = self.exited();
             exited.is_some() || self.has_converged()
         });
-        match (exited, settled) {
+        match (exited, finished) {
             (Some(node), _) => Err(format!("{} exited unexpectedly\n{}", groups::name(node), self.log_tails())),
             (None, Some(_)) => Ok(began.elapsed()),
             (None, None) => Err(self.convergence_timeout()),
@@ -210,7 +210,7 @@ impl Cluster {
     fn exited(&mut self) -> Option<usize> {
         self.processes
             .iter_mut()
-            .position(|agent| agent.as_mut().is_some_and(|agent| matches!(agent.try_wait(), Ok(Some(_)))))
+            .position(|process| process.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_)))))
     }
 
     fn convergence_timeout(&self) -> String {

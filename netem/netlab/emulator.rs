@@ -145,7 +145,7 @@ impl Emulator {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(format!("poll: {error}")),
         }
-        let mut ready = waiting.iter().map(|one| one.revents().contains(PollFlags::IN));
+        let mut ready = waiting.iter().map(|descriptor_state| descriptor_state.revents().contains(PollFlags::IN));
         let has_commands = ready.next().unwrap_or(false);
         Ok((has_commands, ready.enumerate().filter(|(_, is_ready)| *is_ready).map(|(node, _)| node).collect()))
     }
@@ -192,9 +192,9 @@ impl Emulator {
             ["shape", from, to, rest @ ..] => self.shape(node(from)?, node(to)?, &rest.join(" "))?,
             ["cut", from, to] => self.fabric.cut(node(from)?, node(to)?, true),
             ["heal", from, to] => self.fabric.cut(node(from)?, node(to)?, false),
-            ["assign", address, at] => {
+            ["assign", address, owner] => {
                 let address = address.parse().map_err(|_| format!("invalid address {address}"))?;
-                self.fabric.assign(address, node(at)?);
+                self.fabric.assign(address, node(owner)?);
             }
             ["unassign", address] => {
                 self.fabric.unassign(address.parse().map_err(|_| format!("invalid address {address}"))?);

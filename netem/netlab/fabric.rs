@@ -32,7 +32,7 @@ pub(crate) struct Counts {
 struct QueuedPacket {
     at: Duration,
     /// Orders packets that are due at the same time.
-    number: u64,
+    sequence: u64,
     from: usize,
     to: usize,
     packet: Vec<u8>,
@@ -61,7 +61,7 @@ pub(crate) struct Fabric {
     addresses: BTreeMap<IpAddr, usize>,
     directions: Vec<Direction>,
     queue: BinaryHeap<Reverse<QueuedPacket>>,
-    number: u64,
+    sequence: u64,
     /// Packets to unassigned addresses.
     strays: u64,
 }
@@ -76,7 +76,7 @@ impl Fabric {
             Direction { link, spec: String::new(), is_cut: false, counts: Counts::default() }
         };
         let directions = (0..nodes * nodes).map(direction).collect();
-        Self { nodes, addresses: BTreeMap::new(), directions, queue: BinaryHeap::new(), number: 0, strays: 0 }
+        Self { nodes, addresses: BTreeMap::new(), directions, queue: BinaryHeap::new(), sequence: 0, strays: 0 }
     }
 
     /// Returns the number of nodes.
@@ -119,8 +119,8 @@ impl Fabric {
 
     /// Returns the sender, receiver, netem parameters, cut flag and counters of each link direction.
     pub(crate) fn directions(&self) -> impl Iterator<Item = (usize, usize, &str, bool, Counts)> {
-        self.directions.iter().enumerate().filter_map(|(at, direction)| {
-            let (from, to) = (at / self.nodes, at % self.nodes);
+        self.directions.iter().enumerate().filter_map(|(index, direction)| {
+            let (from, to) = (index / self.nodes, index % self.nodes);
             (from != to).then_some((from, to, direction.spec.as_str(), direction.is_cut, direction.counts))
         })
     }
@@ -168,8 +168,8 @@ impl Fabric {
                 if let Some(random) = flip {
                     flip_bit(&mut packet, random);
                 }
-                self.number += 1;
-                self.queue.push(Reverse(QueuedPacket { at, number: self.number, from, to, packet }));
+                self.sequence += 1;
+                self.queue.push(Reverse(QueuedPacket { at, sequence: self.sequence, from, to, packet }));
             }
         }
     }
@@ -209,7 +209,7 @@ fn destination(packet: &[u8]) -> Option<IpAddr> {
 fn flip_bit(packet: &mut [u8], random: u64) {
     let bits = (packet.len() as u64).saturating_sub(1) * 8;
     if let Some(bit) = random.checked_rem(bits)
-        && let Some(byte) = usize::try_from(bit / 8 + 1).ok().and_then(|at| packet.get_mut(at))
+        && let Some(byte) = usize::try_from(bit / 8 + 1).ok().and_then(|index| packet.get_mut(index))
     {
         *byte ^= 1 << (bit % 8);
     }

@@ -1,4 +1,4 @@
-//! The `measure` subcommand: measures a link's actual loss, duplication, reordering and delay with numbered, timestamped
+//! The `gauge` subcommand: measures a link's actual loss, duplication, reordering and delay with numbered, timestamped
 //! datagrams.
 //!
 //! It works with both backends, so that the emulator can be compared with the kernel. The sender and receiver are
@@ -54,7 +54,7 @@ const SMALL: usize = 200;
 const LARGE: usize = 1_000;
 const PORT: u16 = 9_000;
 
-/// Arguments of `measure`.
+/// Arguments of `gauge`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Args {
     /// Netem parameters to measure, one quoted argument per case. By default, a list that covers every parameter.
@@ -208,21 +208,21 @@ pub(crate) fn matrix(lab: &Lab) -> Result<String, String> {
 
 /// Binds a socket in a node's namespace. Only a temporary thread enters the namespace.
 fn socket(node: usize, port: u16) -> Result<UdpSocket, String> {
-    let make = move || -> Result<UdpSocket, String> {
+    let bind = move || -> Result<UdpSocket, String> {
         let path = format!("/run/netns/{}", groups::name(node));
         let namespace = File::open(&path).map_err(|error| format!("{path}: {error}"))?;
         move_into_link_name_space(std::os::fd::AsFd::as_fd(&namespace), Some(LinkNameSpaceType::Network))
             .map_err(|error| format!("{path}: {error}"))?;
         UdpSocket::bind(("0.0.0.0", port)).map_err(|error| error.to_string())
     };
-    std::thread::spawn(make).join().map_err(|_| "the socket thread panicked".to_owned())?
+    std::thread::spawn(bind).join().map_err(|_| "the socket thread panicked".to_owned())?
 }
 
 fn receive(socket: &UdpSocket, began: Instant, until: Duration) -> Result<Vec<Received>, String> {
     let mut arrived = Vec::new();
     let mut buffer = [0; 2_000];
-    while let Some(left) = until.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
-        socket.set_read_timeout(Some(left)).map_err(|error| error.to_string())?;
+    while let Some(remaining) = until.checked_sub(began.elapsed()).filter(|remaining| !remaining.is_zero()) {
+        socket.set_read_timeout(Some(remaining)).map_err(|error| error.to_string())?;
         let Ok(length) = socket.recv(&mut buffer) else { continue };
         let now = began.elapsed();
         let (number, sent) = (buffer[..length].get(..4), buffer[..length].get(4..20));
@@ -247,20 +247,20 @@ impl CaseResult {
             }
             highest = highest.max(Some(*number));
         }
-        let mut latencies: Vec<f64> = arrived.iter().map(|(_, latencies)| latencies.as_secs_f64() * 1e3).collect();
+        let mut latencies: Vec<f64> = arrived.iter().map(|(_, latency)| latency.as_secs_f64() * 1e3).collect();
         latencies.sort_by(f64::total_cmp);
         let count = f64::from(u32::try_from(latencies.len()).unwrap_or(u32::MAX));
         let mean = latencies.iter().sum::<f64>() / count.max(1.0);
         let variance = latencies.iter().map(|one| (one - mean).powi(2)).sum::<f64>() / count.max(1.0);
         let percentile = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().unwrap_or(f64::NAN);
-        let all = f64::from(sent.max(1));
+        let total = f64::from(sent.max(1));
         let received = f64::from(u32::try_from(seen.len()).unwrap_or(u32::MAX));
         Self {
             case: case.to_owned(),
             sent,
             late: 0.0,
-            lost: 1.0 - received / all,
-            doubled: f64::from(doubled) / all,
+            lost: 1.0 - received / total,
+            doubled: f64::from(doubled) / total,
             reordered: f64::from(overtaken) / received.max(1.0),
             mean,
             deviation: variance.sqrt(),

@@ -82,13 +82,13 @@ impl Default for Impairment {
 
 /// A cursor over the whitespace-separated tokens.
 struct Tokens<'a> {
-    all: Vec<&'a str>,
+    tokens: Vec<&'a str>,
     position: usize,
 }
 
 impl<'a> Tokens<'a> {
     fn next(&mut self) -> Option<&'a str> {
-        let word = self.all.get(self.position).copied();
+        let word = self.tokens.get(self.position).copied();
         self.position += 1;
         word
     }
@@ -101,7 +101,7 @@ impl<'a> Tokens<'a> {
 
     /// Consumes the next token if it parses as an optional value.
     fn optional<T>(&mut self, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
-        let found = parse(self.all.get(self.position)?)?;
+        let found = parse(self.tokens.get(self.position)?)?;
         self.position += 1;
         Some(found)
     }
@@ -113,7 +113,7 @@ impl Impairment {
     /// # Errors
     /// Returns a message that names the first invalid parameter.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let mut tokens = Tokens { all: text.split_whitespace().collect(), position: 0 };
+        let mut tokens = Tokens { tokens: text.split_whitespace().collect(), position: 0 };
         let mut link = Self::default();
         let mut seen: Vec<&str> = Vec::new();
         while let Some(word) = tokens.next() {
@@ -136,8 +136,8 @@ impl Impairment {
                 self.distribution = Some(name).filter(|name| name != "uniform");
             }
             "loss" => self.loss = loss(tokens)?,
-            "duplicate" => self.duplicate = share(word, tokens)?,
-            "corrupt" => self.corrupt = share(word, tokens)?,
+            "duplicate" => self.duplicate = parse_probability(word, tokens)?,
+            "corrupt" => self.corrupt = parse_probability(word, tokens)?,
             "reorder" => self.parse_reorder(tokens)?,
             "rate" => self.rate = Some(tokens.value(word, rate, "10mbit, from 1kbit to 1gbit")?),
             "limit" => {
@@ -214,11 +214,11 @@ fn loss(tokens: &mut Tokens<'_>) -> Result<Loss, String> {
     Ok(if probability > 0.0 { Loss::Random(probability) } else { Loss::None })
 }
 
-fn share(parameter: &str, tokens: &mut Tokens<'_>) -> Result<f64, String> {
-    let share = tokens.value(parameter, percent, "1%, a percentage")?;
+fn parse_probability(parameter: &str, tokens: &mut Tokens<'_>) -> Result<f64, String> {
+    let probability = tokens.value(parameter, percent, "1%, a percentage")?;
     match tokens.optional(percent) {
         Some(_) => Err(format!("a correlation makes {parameter} far rarer than it states: omit the correlation")),
-        None => Ok(share),
+        None => Ok(probability),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::sandbox::print_line;
 use crate::{groups, net};
 
 /// Time for connections to adapt to a new link. They take twenty seconds to accept that a path's latency has risen.
-pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(21);
+pub(crate) const LINK_ADAPTATION_TIME: Duration = Duration::from_secs(21);
 
 /// The configuration of a lab.
 #[derive(Debug, Clone)]
@@ -63,8 +63,8 @@ impl Lab {
         let cluster = if config.bare { None } else { Some(Cluster::new(config.cluster.clone(), dir)?) };
         let mut lab = Self { cluster, net, dir: dir.to_owned() };
         if let Some(cluster) = &mut lab.cluster {
-            let took = cluster.start_all()?;
-            print_line(&format!("{nodes} nodes converged after {:.1} s", took.as_secs_f64()));
+            let elapsed = cluster.start_all()?;
+            print_line(&format!("{nodes} nodes converged after {:.1} s", elapsed.as_secs_f64()));
         }
         Ok(lab)
     }

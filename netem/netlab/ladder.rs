@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::args::CommonArgs;
 use crate::cluster::Storage;
-use crate::lab::{Lab, SETTLE_TIME};
+use crate::lab::{Lab, LINK_ADAPTATION_TIME};
 use crate::plot::Row;
 use crate::sandbox::print_line;
 use crate::{actions, bench, groups, plot};
@@ -153,14 +153,14 @@ impl Args {
             actions::parse(&format!("apply {spec}"), nodes, &[]).and_then(|action| lab.perform(&action))
         };
         apply(lab, profile)?;
-        sleep(SETTLE_TIME);
+        sleep(LINK_ADAPTATION_TIME);
         lab.net.reset_counters()?;
         let began = Instant::now();
-        let (duration, keys, flight) =
+        let (duration, keys, in_flight) =
             (format!("{}s", self.seconds), self.keys.to_string(), self.in_flight.to_string());
         let arguments =
             ["--mix", &self.mix, "--duration", &duration, "--keys", &keys, "--value-size", &self.value_size];
-        let arguments = [&arguments[..], &["--in-flight", &flight, "--blind", "--distribution", "uniform"]].concat();
+        let arguments = [&arguments[..], &["--in-flight", &in_flight, "--blind", "--distribution", "uniform"]].concat();
         let result = bench::start(lab, 0, &arguments)?.wait()?;
         let stats = lab.net.stats()?;
         let cluster = lab.cluster.as_mut().ok_or("there is no cluster")?;
@@ -169,7 +169,7 @@ impl Args {
         apply(lab, "none")?;
         lab.cluster.as_ref().map_or(Ok(Duration::ZERO), |cluster| cluster.wait_for_convergence())?;
         let ms = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.1}"));
-        let s = |duration: Option<Duration>| {
+        let seconds = |duration: Option<Duration>| {
             duration.map_or("-".to_owned(), |duration| format!("{:.2}", duration.as_secs_f64()))
         };
         let late = stats.emulator.as_ref().map(|report| (report.late_us.p99, report.late_us.max));
@@ -186,9 +186,9 @@ impl Args {
             result.not_begun.to_string(),
             suspicions.to_string(),
             deaths.to_string(),
-            s(detection.map(|(first, _)| first)),
-            s(detection.map(|(_, all)| all)),
-            s(convergence),
+            seconds(detection.map(|(first, _)| first)),
+            seconds(detection.map(|(_, all)| all)),
+            seconds(convergence),
             us(late.map(|late| late.0)),
             us(late.map(|late| late.1)),
             stats.unmodelled.to_string(),

@@ -50,8 +50,8 @@ impl CorrelatedRandom {
         self.last
     }
 
-    fn hits(&mut self, share: f64, correlation: f64, rng: &mut StdRng) -> bool {
-        share > 0.0 && self.draw(correlation, rng) < share
+    fn hits(&mut self, probability: f64, correlation: f64, rng: &mut StdRng) -> bool {
+        probability > 0.0 && self.draw(correlation, rng) < probability
     }
 }
 
@@ -108,16 +108,16 @@ impl Link {
         }
     }
 
-    fn hits(&mut self, share: f64) -> bool {
-        share > 0.0 && self.rng.random::<f64>() < share
+    fn hits(&mut self, probability: f64) -> bool {
+        probability > 0.0 && self.rng.random::<f64>() < probability
     }
 
     fn loses(&mut self) -> bool {
         match self.impairment.loss {
             Loss::None => false,
-            Loss::Random(share) => self.hits(share),
-            Loss::Gemodel { to_bad: worsens, to_good: improves, bad, good } => {
-                let (transition, loses) = if self.is_bad { (improves, bad) } else { (worsens, good) };
+            Loss::Random(probability) => self.hits(probability),
+            Loss::Gemodel { to_bad, to_good, bad, good } => {
+                let (transition, loses) = if self.is_bad { (to_good, bad) } else { (to_bad, good) };
                 self.is_bad ^= self.hits(transition);
                 self.hits(loses)
             }

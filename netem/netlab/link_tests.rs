@@ -47,11 +47,11 @@ fn share(fates: &[(Duration, Fate)], predicate: impl Fn(&Fate) -> bool) -> f64 {
 
 /// Returns the latencies of the delivered packets, in milliseconds.
 fn latencies(fates: &[(Duration, Fate)]) -> Vec<f64> {
-    let took = |(sent, fate): &(Duration, Fate)| match fate {
+    let latency_ms = |(sent, fate): &(Duration, Fate)| match fate {
         Fate::Arrives { at, .. } => Some((*at - *sent).as_secs_f64() * 1e3),
         _ => None,
     };
-    fates.iter().filter_map(took).collect()
+    fates.iter().filter_map(latency_ms).collect()
 }
 
 fn mean_and_deviation(values: &[f64]) -> (f64, f64) {
@@ -69,7 +69,7 @@ fn unimpaired_link_delivers_immediately() {
     let fates = run(&mut link(""), 1_000, STEP);
     let passes = Fate::Arrives { at: Duration::ZERO, flip: None, overtakes: false, is_copy: false };
     assert_eq!(fates[0].1, passes);
-    assert!(latencies(&fates).iter().all(|took| *took == 0.0) && latencies(&fates).len() == 1_000);
+    assert!(latencies(&fates).iter().all(|latency_ms| *latency_ms == 0.0) && latencies(&fates).len() == 1_000);
 }
 
 #[test]
@@ -116,17 +116,17 @@ fn gemodel_loss_is_bursty() {
 
 #[test]
 fn uniform_jitter_is_uniform() {
-    let took = latencies(&run(&mut link("delay 50ms 10ms"), PACKETS, STEP));
-    let (mean, deviation) = mean_and_deviation(&took);
+    let latencies_ms = latencies(&run(&mut link("delay 50ms 10ms"), PACKETS, STEP));
+    let (mean, deviation) = mean_and_deviation(&latencies_ms);
     assert_near("mean", mean, 50.0, 0.1);
     assert_near("deviation", deviation, 10.0 / 3_f64.sqrt(), 0.1);
-    assert!(took.iter().all(|took| (40.0..=60.0).contains(took)));
+    assert!(latencies_ms.iter().all(|latency| (40.0..=60.0).contains(latency)));
 }
 
 #[test]
 fn jitter_follows_distribution_table() {
-    let took = latencies(&run(&mut link("delay 50ms 10ms distribution normal"), PACKETS, STEP));
-    let (mean, deviation) = mean_and_deviation(&took);
+    let latencies_ms = latencies(&run(&mut link("delay 50ms 10ms distribution normal"), PACKETS, STEP));
+    let (mean, deviation) = mean_and_deviation(&latencies_ms);
     assert_near("mean", mean, 50.0, 0.2);
     let numbers: Vec<f64> = distribution::parse(NORMAL).unwrap().iter().copied().collect();
     assert_near("deviation", deviation, 10.0 * mean_and_deviation(&numbers).1, 0.2);
@@ -134,13 +134,13 @@ fn jitter_follows_distribution_table() {
 
 #[test]
 fn correlated_delays_resemble_their_predecessors() {
-    let took = latencies(&run(&mut link("delay 50ms 10ms 80%"), PACKETS, STEP));
-    let steps: Vec<f64> = took.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    let (_, of_steps) = mean_and_deviation(&steps);
-    let (_, free) = mean_and_deviation(&latencies(&run(&mut link("delay 50ms 10ms"), PACKETS, STEP)));
+    let latencies_ms = latencies(&run(&mut link("delay 50ms 10ms 80%"), PACKETS, STEP));
+    let steps: Vec<f64> = latencies_ms.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    let (_, step_deviation) = mean_and_deviation(&steps);
+    let (_, uncorrelated_deviation) = mean_and_deviation(&latencies(&run(&mut link("delay 50ms 10ms"), PACKETS, STEP)));
     assert!(
-        of_steps < free / 2.0,
-        "consecutive delays differ by {of_steps} ms, and uncorrelated delays vary by {free} ms"
+        step_deviation < uncorrelated_deviation / 2.0,
+        "consecutive delays differ by {step_deviation} ms, and uncorrelated delays vary by {uncorrelated_deviation} ms"
     );
 }
 
@@ -160,7 +160,7 @@ fn reordered_packets_skip_the_delay_and_keep_their_gap() {
     // Each cycle has four packets for the gap, and on average four more until one is reordered at 25%.
     assert_near("overtaking", share(&fates, overtakes), 1.0 / 8.0, 0.01);
     let positions: Vec<usize> =
-        fates.iter().enumerate().filter(|(_, one)| overtakes(&one.1)).map(|(at, _)| at).collect();
+        fates.iter().enumerate().filter(|(_, one)| overtakes(&one.1)).map(|(position, _)| position).collect();
     assert!(positions.windows(2).all(|pair| pair[1] - pair[0] >= 5));
     assert!(fates.iter().all(|(sent, fate)| match fate {
         Fate::Arrives { at, overtakes, .. } => (*at == *sent) == *overtakes,
@@ -190,10 +190,10 @@ fn rate_spaces_packets_and_limit_drops_overflow() {
 #[test]
 fn queued_packets_incur_the_delay_once() {
     let fates = run(&mut link("delay 50ms rate 1mbit"), 100, Duration::from_millis(4));
-    let took = latencies(&fates);
-    assert_near("the first", took[0], 58.112, 0.001);
+    let latencies_ms = latencies(&fates);
+    assert_near("the first", latencies_ms[0], 58.112, 0.001);
     // A queued packet adds its own transmission time, but not the delay again.
-    assert_near("the second", took[1], 58.112 + 8.112 - 4.0, 0.001);
+    assert_near("the second", latencies_ms[1], 58.112 + 8.112 - 4.0, 0.001);
 }
 
 #[test]

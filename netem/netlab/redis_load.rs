@@ -54,7 +54,7 @@ impl Args {
         let mut latencies =
             Histogram::<u64>::new_with_bounds(1, LATENCY_MAX_US, 3).map_err(|error| error.to_string())?;
         let mut errors = 0_u64;
-        let mut count = |done: Result<(Duration, bool), JoinError>| match done {
+        let mut record_outcome = |done: Result<(Duration, bool), JoinError>| match done {
             Ok((latency, true)) => latencies.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX)),
             Ok((_, false)) | Err(_) => errors += 1,
         };
@@ -84,13 +84,13 @@ impl Args {
                 (due.elapsed(), is_replicated)
             });
             while let Some(done) = writes.try_join_next() {
-                count(done);
+                record_outcome(done);
             }
         }
         while let Some(done) = writes.join_next().await {
-            count(done);
+            record_outcome(done);
         }
-        let ms = |share: f64| Duration::from_micros(latencies.value_at_quantile(share)).as_secs_f64() * 1e3;
+        let ms = |quantile: f64| Duration::from_micros(latencies.value_at_quantile(quantile)).as_secs_f64() * 1e3;
         let all = serde_json::json!({"per_second": f64::from(total) / f64::from(self.seconds.max(1)), "p50": ms(0.5),
             "p99": ms(0.99), "p99_9": ms(0.999)});
         println!("{}", serde_json::json!({"all": all, "errors": errors, "not_begun": not_begun}));

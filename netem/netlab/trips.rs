@@ -11,13 +11,13 @@ use std::time::Duration;
 use crate::args::CommonArgs;
 use crate::bench::BenchResult;
 use crate::cluster::Storage;
-use crate::lab::{Lab, LabConfig, SETTLE_TIME};
+use crate::lab::{Lab, LabConfig, LINK_ADAPTATION_TIME};
 use crate::sandbox::print_line;
 use crate::wait::poll_until;
 use crate::{actions, bench, cluster, groups, net, shell};
 
 /// Time for connections to adapt to a new loss rate.
-const ADAPT_TIME: Duration = Duration::from_secs(4);
+const LOSS_ADAPTATION_TIME: Duration = Duration::from_secs(4);
 /// Number of nodes, and of replicas of each key, for both systems.
 const NODES: usize = 3;
 
@@ -79,7 +79,7 @@ impl Args {
     fn set_loss(&self, lab: &mut Lab, loss: f64) -> Result<(), String> {
         let line = format!("apply delay {}ms loss {loss}% limit 20000", self.rtt / 2.0);
         lab.perform(&actions::parse(&line, NODES, &[])?)?;
-        sleep(ADAPT_TIME);
+        sleep(LOSS_ADAPTATION_TIME);
         lab.net.reset_counters()
     }
 
@@ -88,7 +88,7 @@ impl Args {
         let (keys, size) = ("2000".to_owned(), self.value_size.to_string());
         bench::preload(&lab, 2_000, &size)?;
         self.set_loss(&mut lab, 0.0)?;
-        sleep(SETTLE_TIME);
+        sleep(LINK_ADAPTATION_TIME);
         for loss in &self.losses {
             for mix in self.what.iter().filter(|workload| *workload != "redis") {
                 self.set_loss(&mut lab, *loss)?;
@@ -177,14 +177,14 @@ impl Drop for RedisServers {
 
 /// Starts an in-memory Redis server in each namespace. The first is the primary and the others are its replicas.
 fn start_redis_servers(dir: &Path) -> Result<RedisServers, String> {
-    let mut start_redis_servers = RedisServers(Vec::new());
+    let mut servers = RedisServers(Vec::new());
     for node in 0..NODES {
         let node_dir = dir.join(groups::name(node));
         std::fs::create_dir_all(&node_dir).map_err(|error| format!("{}: {error}", node_dir.display()))?;
         let replica_arguments = ["--replicaof", "n1", "6379"];
         let arguments: &[&str] = if node == 0 { &[] } else { &replica_arguments };
         let arguments = [&["--bind", "*", "--repl-diskless-sync-delay", "0"], arguments].concat();
-        start_redis_servers.0.push(cluster::spawn_redis(node, &node_dir, &arguments)?);
+        servers.0.push(cluster::spawn_redis(node, &node_dir, &arguments)?);
     }
     let is_replicating = || {
         let mut command = net::inside(0, Path::new("redis-cli"));
@@ -192,6 +192,6 @@ fn start_redis_servers(dir: &Path) -> Result<RedisServers, String> {
         shell::run_with_input(command, "").is_ok_and(|report| report.matches("state=online").count() == NODES - 1)
     };
     poll_until(cluster::TIMEOUT, is_replicating)
-        .map(|_| start_redis_servers)
+        .map(|_| servers)
         .ok_or_else(|| "the Redis replicas did not come online".to_owned())
 }
