@@ -74,7 +74,7 @@ async fn restored_data_directory_resurrects_nothing() {
             collected.push(status(&cluster, &client, index).await.map_or(0, |status| counter(&status, "reaped")));
         }
         tokio::time::sleep(GRACE_PERIOD / 10).await;
-        collected.iter().all(|collected| *collected >= dropped)
+        collected.iter().all(|count| *count >= dropped)
     })
     .await;
     cluster.stop(2).await;

@@ -86,8 +86,8 @@ fn overloaded_node_keeps_throughput_and_sheds_excess() {
 fn client_avoids_overloaded_node() {
     simulate(6, 0.1, |simulation: Simulation| async move {
         // One node admits nothing.
-        let node_bounds = [(2, AdmissionLimits { work: 1, waiting: 0, bytes: 0 })].into();
-        let setup = Setup { nodes: 3, node_admission_limits: node_bounds, ..Setup::default() };
+        let node_admission_limits = [(2, AdmissionLimits { work: 1, waiting: 0, bytes: 0 })].into();
+        let setup = Setup { nodes: 3, node_admission_limits, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let client = cluster.client(1).await;
         for number in 0..200 {

@@ -99,7 +99,7 @@ fn batched_records_keep_their_request_ids() {
         let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let client = cluster.client(1).await;
-        let puts = (0..20).map(|number| client.put(format!("key {span_path}"), "value", PutOptions::default()));
+        let puts = (0..20).map(|number| client.put(format!("key {number}"), "value", PutOptions::default()));
         join_all(puts).await.into_iter().for_each(|put| drop(put.unwrap()));
 
         let spans = spans.0.lock().unwrap().clone();

@@ -52,8 +52,8 @@ fn killed_process_is_detected_on_overloaded_machine() {
             if net.now >= killed_at && net.hosts[0].swim.is_some() {
                 net.kill(0);
             }
-            let member = net.hosts[0].swim.is_none() && net.all_see(0, Liveness::Dead);
-            elapsed = member.then(|| net.now - killed_at);
+            let is_detected = net.hosts[0].swim.is_none() && net.all_see(0, Liveness::Dead);
+            elapsed = is_detected.then(|| net.now - killed_at);
         }
         checks::within(&net, scenario, "detection by all members", elapsed, Duration::from_secs(12));
         checks::no_false_death(&net, scenario);
