@@ -177,7 +177,8 @@ pub(crate) async fn run(mode: RedisMode) -> [Cost; 2] {
     let temp_dir = tempfile::tempdir().unwrap();
     let certificate = (mode == RedisMode::Durable).then(|| Certificate::generate(temp_dir.path()));
     let replicas = if mode == RedisMode::Durable { 2 } else { 1 };
-    let ports: Vec<String> = (0..(1 + replicas) * MASTERS).map(|offset| (usize::from(PORT) + offset).to_string()).collect();
+    let ports: Vec<String> =
+        (0..(1 + replicas) * MASTERS).map(|offset| (usize::from(PORT) + offset).to_string()).collect();
     let servers: Vec<Child> = ports.iter().map(|port| start(port, temp_dir.path(), certificate.as_ref())).collect();
     for port in &ports {
         while TcpStream::connect(("127.0.0.1", port.parse().unwrap())).await.is_err() {

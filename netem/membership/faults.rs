@@ -22,7 +22,8 @@ pub(crate) fn loss(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), Strin
     lab.start_all()?;
     let percent = results.options.loss;
     let all_members = lab.all();
-    let (mut deaths, mut suspicions, mut convergence_times, mut rates) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut deaths, mut suspicions, mut convergence_times, mut rates) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for _ in 0..results.options.rounds {
         let (began, before) = (Instant::now(), lab.net.sent(0).0.bytes);
         lab.net.set_loss(percent)?;
@@ -77,7 +78,12 @@ pub(crate) fn starved(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), St
         lab.wait_until_quiet(ended);
     }
     results.record_values("sick", "deaths of healthy members, all observers", &healthy_deaths, Some(0.0));
-    results.record_values("sick", "deaths of healthy members, healthy observers", &healthy_deaths_seen_by_healthy, Some(0.0));
+    results.record_values(
+        "sick",
+        "deaths of healthy members, healthy observers",
+        &healthy_deaths_seen_by_healthy,
+        Some(0.0),
+    );
     // As in the simulation, each observer may declare each starved member dead four times in two minutes.
     let pairs = f64::from(u32::try_from(starved.len() * (lab.members - 1)).unwrap_or(u32::MAX));
     results.record_values("sick", "deaths of starved members, all observers", &starved_deaths, Some(4.0 * pairs));

@@ -112,7 +112,8 @@ fn kill(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
 /// Disconnects a host, so that its packets are dropped without any error.
 fn silent(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     lab.start_all()?;
-    let (mut first_detected, mut all_detected, mut convergence_times, mut false_deaths) = (Vec::new(), Vec::new(), Vec::new(), 0);
+    let (mut first_detected, mut all_detected, mut convergence_times, mut false_deaths) =
+        (Vec::new(), Vec::new(), Vec::new(), 0);
     let all_members = lab.all();
     for round in 0..results.options.rounds {
         let victim = (round * 5 + 2) % lab.members;
@@ -132,7 +133,12 @@ fn silent(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     }
     results.record_times("silent", "declared dead by the first member", &first_detected, None);
     results.record_times("silent", "declared dead by all members", &all_detected, Some(CONVERGENCE_TARGET));
-    results.record_times("silent", "reconnected after 8 s or more: converged", &convergence_times, Some(CONVERGENCE_TARGET));
+    results.record_times(
+        "silent",
+        "reconnected after 8 s or more: converged",
+        &convergence_times,
+        Some(CONVERGENCE_TARGET),
+    );
     results.record_values(
         "silent",
         "false deaths",

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::args::CommonArgs;
 use crate::cluster::Storage;
-use crate::lab::{Lab, LINK_ADAPTATION_TIME};
+use crate::lab::{LINK_ADAPTATION_TIME, Lab};
 use crate::plot::Row;
 use crate::sandbox::print_line;
 use crate::{actions, bench, groups, plot};

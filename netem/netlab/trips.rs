@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::args::CommonArgs;
 use crate::bench::BenchResult;
 use crate::cluster::Storage;
-use crate::lab::{Lab, LabConfig, LINK_ADAPTATION_TIME};
+use crate::lab::{LINK_ADAPTATION_TIME, Lab, LabConfig};
 use crate::sandbox::print_line;
 use crate::wait::poll_until;
 use crate::{actions, bench, cluster, groups, net, shell};

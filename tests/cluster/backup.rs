@@ -42,7 +42,8 @@ async fn cli(cluster: &Cluster, arguments: &[&str]) -> Value {
 async fn contents(client: &Client) -> Contents {
     let (mut scan, mut contents) = (client.scan("", ScanOptions::default()), Contents::new());
     while let Some((key, found)) = scan.next().await.unwrap() {
-        let mut values: Vec<_> = found.siblings.into_iter().map(|sibling| (sibling.value, sibling.expires_at)).collect();
+        let mut values: Vec<_> =
+            found.siblings.into_iter().map(|sibling| (sibling.value, sibling.expires_at)).collect();
         values.sort();
         contents.insert(key, values);
     }

@@ -145,7 +145,8 @@ async fn grow_and_shrink(cluster: &mut Cluster, client: &Client) {
     eventually("the cleanup task of n2 is done", async || {
         let listed = cli(cluster, "tasks list").await;
         let is_cleanup_of_n2 = |task: &&Value| task["kind"] == "shed" && task["nodes"] == serde_json::json!(["n2"]);
-        let cleanups: Vec<Value> = listed["tasks"].as_array().unwrap().iter().filter(is_cleanup_of_n2).cloned().collect();
+        let cleanups: Vec<Value> =
+            listed["tasks"].as_array().unwrap().iter().filter(is_cleanup_of_n2).cloned().collect();
         !cleanups.is_empty() && cleanups.iter().all(|cleanup| cleanup["state"] == "done")
     })
     .await;
@@ -199,7 +200,7 @@ async fn killed_nodes_are_replaced_and_removed() {
 
     let (status, rejected) = try_cli(&cluster, "cluster replace n2 n5 --yes").await;
     assert_eq!(status, Some(1), "n2 is alive: {rejected}");
-    assert!(rejected["refused"].to_string().contains("n2 answers"), "{rejected}");
+    assert!(rejected["refused"].to_string().contains("n2 is alive"), "{rejected}");
     cluster.kill(1).await;
     let is_dead = async || cli(&cluster, "members").await.to_string().matches("\"failed\"").count() == 1;
     eventually("n2 is declared dead", is_dead).await;

@@ -225,9 +225,7 @@ impl Templates {
             let choices: Vec<_> = part.trim_start_matches('*').split('|').collect();
             for _ in 0..times {
                 let chosen = rng.choose(&choices).split(':');
-                arguments.extend(
-                    chosen.map(|word| self.arguments.get(word).map_or(word, |values| rng.choose(values))),
-                );
+                arguments.extend(chosen.map(|word| self.arguments.get(word).map_or(word, |values| rng.choose(values))));
             }
         }
         arguments.join(" ")

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::ownership::{verify_data, cli, fill, task, try_cli};
+use crate::ownership::{cli, fill, task, try_cli, verify_data};
 use crate::processes::{Cluster, eventually, has_redis, send_signal};
 use crate::steady::{self, Load};
 

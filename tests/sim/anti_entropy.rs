@@ -362,8 +362,9 @@ fn repair_reports_unmergeable_trees() {
         let progress_request = RepairRequest { since_ms: Some(started.since_ms), ..start_request };
         let progress = client.repair(&name, progress_request).await.unwrap();
         let trees = progress.trees.iter();
-        let (total, done, rejected) = trees
-            .fold((0, 0, 0), |(total, done, rejected), tree| (total + tree.peers, done + tree.done, rejected + tree.refused));
+        let (total, done, rejected) = trees.fold((0, 0, 0), |(total, done, rejected), tree| {
+            (total + tree.peers, done + tree.done, rejected + tree.refused)
+        });
         assert!(
             rejected > 0 && done + rejected == total,
             "of {total} comparisons, {done} completed and {rejected} were rejected"

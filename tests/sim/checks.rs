@@ -81,8 +81,7 @@ fn rejected_writes_have_no_effect(history: &History, final_state: &FinalState, _
     let rejected: Vec<_> = rejected.filter_map(|write| Some((&write.key, write.value.as_ref()?))).collect();
     let seen: BTreeSet<&String> =
         history.reads.iter().flat_map(|read| read.siblings.iter()).map(|(_, value)| value).collect();
-    let applied =
-        rejected.into_iter().filter(|(key, value)| seen.contains(value) || contains(final_state, key, value));
+    let applied = rejected.into_iter().filter(|(key, value)| seen.contains(value) || contains(final_state, key, value));
     applied.map(|(_, value)| format!("{value:?}")).collect()
 }
 

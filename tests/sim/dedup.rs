@@ -363,7 +363,8 @@ fn ttl_includes_connection_setup() {
     simulate(3, 0.0, |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let reader = cluster.client(2).await;
-        let set_blocked = |blocked| cluster.network.set_both(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+        let set_blocked =
+            |blocked| cluster.network.set_both(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
         set_blocked(true);
         let writer = cluster.pinned(1, 2).await;
 

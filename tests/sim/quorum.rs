@@ -122,7 +122,8 @@ async fn scenario(simulation: Simulation) -> u64 {
 }
 
 async fn verify(client: &Client, models: &[Model]) {
-    let read_all = GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(30)), ..GetOptions::default() };
+    let read_all =
+        GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(30)), ..GetOptions::default() };
     for number in 0..5 {
         let key = format!("key{number}");
         let found = client.get_with(key.clone(), read_all.clone()).await.unwrap();

@@ -106,7 +106,8 @@ async fn forget_peer_progress(cluster: &mut Cluster) {
             .items
             .into_iter()
             .filter(|(key, _)| [&b"seen"[..], b"frontier"].iter().any(|kind| key[8..].starts_with(kind)));
-        let deletes = progress_records.map(|(key, _)| Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key } });
+        let deletes =
+            progress_records.map(|(key, _)| Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key } });
         engine.write(engine.epoch(), deletes.collect()).await.unwrap();
     }
 }

@@ -67,7 +67,8 @@ pub(crate) async fn read(client: &Client, key: &str, r: Consistency) -> (Vec<Str
     for _ in 0..60 {
         let options = GetOptions { r: Some(r), timeout: Some(Duration::from_secs(10)), ..GetOptions::default() };
         if let Ok(found) = client.get_with(key.to_owned(), options).await {
-            let values = found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect();
+            let values =
+                found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect();
             return (values, found.context);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -134,7 +135,10 @@ pub(crate) async fn wait_until_collected(cluster: &Cluster) {
         if remaining.values().all(|dead| *dead == 0) {
             return;
         }
-        assert!(cluster.simulation.elapsed() < deadline, "tombstones remain after {COLLECTION_TIMEOUT:?}: {remaining:?}");
+        assert!(
+            cluster.simulation.elapsed() < deadline,
+            "tombstones remain after {COLLECTION_TIMEOUT:?}: {remaining:?}"
+        );
         tokio::time::sleep(Duration::from_secs(20)).await;
     }
 }

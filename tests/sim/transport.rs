@@ -171,7 +171,11 @@ fn same_seed_gives_same_trace() {
 fn restart_fails_few_requests_on_lossy_network() {
     for seed in 1..=5 {
         let outcome = simulate(seed, 0.0, scenario);
-        assert!(outcome.succeeded >= 90 && outcome.failed >= 1, "seed {seed}: {} requests succeeded", outcome.succeeded);
+        assert!(
+            outcome.succeeded >= 90 && outcome.failed >= 1,
+            "seed {seed}: {} requests succeeded",
+            outcome.succeeded
+        );
     }
 }
 
@@ -207,7 +211,8 @@ fn dead_connection_times_out_despite_short_requests() {
 
         crash(&network, server);
         request().await.unwrap_err();
-        let close_reason = tokio::time::timeout(2 * TransportSettings::default().idle_timeout, connection.closed()).await;
+        let close_reason =
+            tokio::time::timeout(2 * TransportSettings::default().idle_timeout, connection.closed()).await;
         assert!(close_reason.unwrap().to_string().contains("no packets received for"));
     });
 }
@@ -281,7 +286,10 @@ fn transfer(path: Conditions, megabytes: u32) -> (Duration, f64) {
 fn sender_backs_off_for_policer_but_not_random_loss() {
     let far = Conditions { latency: Duration::from_millis(10), ..Conditions::default() };
     let (elapsed, loss_rate) = transfer(Conditions { rate_limit: Some(1e6), ..far.clone() }, 5);
-    assert!(loss_rate < 0.06 && elapsed < Duration::from_secs(12), "10 MB at 1 MB/s took {elapsed:?}, and {loss_rate} was lost");
+    assert!(
+        loss_rate < 0.06 && elapsed < Duration::from_secs(12),
+        "10 MB at 1 MB/s took {elapsed:?}, and {loss_rate} was lost"
+    );
 
     let (elapsed, _) = transfer(Conditions { loss: 0.03, ..far }, 5);
     assert!(elapsed < Duration::from_millis(1_500), "10 MB with random losses took {elapsed:?}");
@@ -302,7 +310,11 @@ fn measure_throughput() {
         for ms in [10, 50] {
             let path = Conditions { latency: Duration::from_millis(ms), loss, rate_limit, ..Conditions::default() };
             let (elapsed, loss_rate) = transfer(path, 20);
-            println!("{name}, {ms} ms each way: {:.2} MB/s, {:.1} % lost", 20.0 / elapsed.as_secs_f64(), loss_rate * 100.0);
+            println!(
+                "{name}, {ms} ms each way: {:.2} MB/s, {:.1} % lost",
+                20.0 / elapsed.as_secs_f64(),
+                loss_rate * 100.0
+            );
         }
     }
 }

@@ -132,8 +132,7 @@ fn repeatedly_paused_members_do_not_flap() {
         checks::no_false_death(&net, scenario);
         let healthy: Vec<usize> = net.healthy().collect();
         for observer in healthy {
-            let deaths =
-                net.hosts[observer].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
+            let deaths = net.hosts[observer].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
             checks::at_most(
                 &net,
                 scenario,
@@ -222,8 +221,9 @@ fn member_with_wrong_address_is_reported() {
         net.with_member(0, |swim, now| swim.update(now, |record| record.gossip = wrong).unwrap());
         net.run_for(MINUTE);
         for observer in 1..5 {
-            let events =
-                |matches_kind: fn(&Event) -> bool| net.hosts[observer].events.iter().filter(|(_, event)| matches_kind(event)).count();
+            let events = |matches_kind: fn(&Event) -> bool| {
+                net.hosts[observer].events.iter().filter(|(_, event)| matches_kind(event)).count()
+            };
             assert!(
                 events(|event| matches!(event, Event::WrongGossipAddress(_))) >= 1,
                 "seed {seed}: {observer} did not report the wrong address"

@@ -156,7 +156,8 @@ impl Injector {
         }
 
         let has_recovered = |loss: &DataLoss| {
-            loss.restarted.is_some_and(|restarted_at| restarted_at.elapsed() >= RECOVERY_CHECK) && cluster.is_ready(loss.node)
+            loss.restarted.is_some_and(|restarted_at| restarted_at.elapsed() >= RECOVERY_CHECK)
+                && cluster.is_ready(loss.node)
         };
         self.loss.take_if(|loss| has_recovered(loss));
 

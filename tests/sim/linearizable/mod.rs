@@ -209,10 +209,14 @@ impl Run<'_> {
         let width = 6 * (plan.conditions.latency + plan.conditions.jitter / 2).max(Duration::from_millis(1));
         let bursts = &Bursts { start: Instant::now(), width, finished: Cell::new(false) };
 
-        let redis =
-            redis.iter_mut().zip(0..).map(|(client, index)| bursts.drive(rng("redis", index), async || client.step().await));
-        let native =
-            native.iter_mut().zip(0..).map(|(client, index)| bursts.drive(rng("native", index), async || client.step().await));
+        let redis = redis
+            .iter_mut()
+            .zip(0..)
+            .map(|(client, index)| bursts.drive(rng("redis", index), async || client.step().await));
+        let native = native
+            .iter_mut()
+            .zip(0..)
+            .map(|(client, index)| bursts.drive(rng("native", index), async || client.step().await));
         let request_change = async {
             let Some(change) = plan.change() else { return };
             let mut rng = rng("order", 0);

@@ -238,7 +238,8 @@ impl History {
                 drop(self.read(client, "a probe", key, GetOptions { timeout, ..GetOptions::default() }).await);
                 sleep(Duration::from_millis(rng.random_range(pause_ms.clone()))).await;
             }
-            if let Ok(found) = self.read(client, "a probe", own_key, GetOptions { timeout, ..GetOptions::default() }).await
+            if let Ok(found) =
+                self.read(client, "a probe", own_key, GetOptions { timeout, ..GetOptions::default() }).await
             {
                 context = found.context;
             }

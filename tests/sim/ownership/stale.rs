@@ -204,7 +204,11 @@ async fn duplicate_of_replaced_write(simulation: Simulation) {
         let reply = cluster.request_as("node/n2", number, Request::Apply(vec![write])).await.unwrap();
         assert_eq!(reply, Reply::Apply(vec![Ok(())]));
         sleep(Duration::from_millis(500)).await;
-        assert_eq!(stored_record(&cluster, 1).await.versions().len(), expected_versions, "after n{number} received the duplicate");
+        assert_eq!(
+            stored_record(&cluster, 1).await.versions().len(),
+            expected_versions,
+            "after n{number} received the duplicate"
+        );
     }
 }
 

@@ -139,7 +139,9 @@ impl Search<'_> {
     /// Tries to complete the linearization. `required[..from]` is linearized, and `used` is a bit set over `optional`.
     fn extend(&mut self, from: usize, used: u64, state: &State) -> bool {
         let (operations, required) = (self.operations, self.required);
-        let Some(first) = (from..required.len()).find(|position| self.linearized[required[*position]] == 0) else { return true };
+        let Some(first) = (from..required.len()).find(|position| self.linearized[required[*position]] == 0) else {
+            return true;
+        };
         if !self.visit(used, state) {
             return false;
         }

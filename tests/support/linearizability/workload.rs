@@ -207,7 +207,9 @@ impl Workload {
         let is_full = {
             let history = self.history();
             let operations = history.operations(key);
-            let ended = operations.iter().filter(|operation| operation.is_indeterminate_write() && operation.completed > operation.invoked);
+            let ended = operations
+                .iter()
+                .filter(|operation| operation.is_indeterminate_write() && operation.completed > operation.invoked);
             operations.len() >= KEY_OPERATIONS_MAX || ended.count() >= KEY_INDETERMINATE_MAX
         };
         if !is_full {
@@ -232,7 +234,8 @@ impl Workload {
     }
 
     fn accepts_write(&self, key: usize) -> bool {
-        self.history().operations(key).iter().filter(|operation| operation.is_indeterminate_write()).count() < KEY_UNRESOLVED_MAX
+        self.history().operations(key).iter().filter(|operation| operation.is_indeterminate_write()).count()
+            < KEY_UNRESOLVED_MAX
     }
 
     fn allows(&self, template: &str) -> bool {
@@ -243,8 +246,14 @@ impl Workload {
         // If the key holds a different type than its family expects, most commands would fail, so it is sometimes
         // deleted.
         let wrong_type = Outcome::Reply(Reply::Error(WRONG_TYPE.to_owned()));
-        let errors =
-            self.history().operations(key).iter().rev().take(6).filter(|operation| operation.outcome == wrong_type).count();
+        let errors = self
+            .history()
+            .operations(key)
+            .iter()
+            .rev()
+            .take(6)
+            .filter(|operation| operation.outcome == wrong_type)
+            .count();
         if errors >= 2 && rng.random_bool(0.5) {
             return "DEL $k";
         }
