@@ -156,7 +156,7 @@ impl Pair {
             let held = self.digests(&one, bucket).await;
             let mut peer_digests = PeerDigests::new(&held);
             let tree = TreeId { partition, copies: Copies::settled(2) };
-            let message = RecordsRequest { tree, leaves: Vec::new(), after: None, until: None, held };
+            let message = RecordsRequest { tree, leaves: Vec::new(), after: None, until: None, digests: held };
             bytes += postcard::to_stdvec(&Request::SyncRecords(message)).unwrap().len() as u64;
             let mut differing: BTreeSet<u64> = BTreeSet::new();
             for (key, digest) in self.digests(&two, bucket).await {

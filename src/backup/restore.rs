@@ -97,8 +97,8 @@ pub(crate) async fn restore(
     let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
         let Batch { namespace, items, last, bytes } = batch?;
         let (sent, bytes) = (u64::try_from(items.len())?, u64::try_from(bytes)?);
-        let request = BackupRequest::Merge(MergeRequest { namespace, items, w, returns: same_cluster });
-        let BackupReply::Merged { left_out } = client.backup(node_index, &request).await? else {
+        let request = BackupRequest::Merge(MergeRequest { namespace, items, w, is_same_cluster: same_cluster });
+        let BackupReply::Merged { skipped: left_out } = client.backup(node_index, &request).await? else {
             bail!("a node sent an unexpected response type; upgrade the node or this program");
         };
         let deleted_since = u64::from(left_out);

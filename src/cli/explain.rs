@@ -19,7 +19,7 @@ pub(crate) fn print<T>(context: &Context, traced: Told<T>) -> Result<T, ClientEr
 }
 
 fn text(explained: &Explained) -> String {
-    let Explained { coordinator, took_us, stages, asked, .. } = explained;
+    let Explained { coordinator, elapsed_us: took_us, stages, peer_calls: asked, .. } = explained;
     let stages = if stages.is_empty() { String::new() } else { format!(" ({stages})") };
     let head = format!("coordinated by {coordinator} in {}{stages}\n", latency(*took_us));
     if asked.is_empty() {
@@ -27,9 +27,9 @@ fn text(explained: &Explained) -> String {
     }
     let mut rows = vec![row(["NODE", "REQUEST", "SENT", "RESPONDED", ""])];
     rows.extend(asked.iter().map(|peer| {
-        let responded = peer.answered_us.map_or_else(|| "pending".to_owned(), latency);
+        let responded = peer.responded_us.map_or_else(|| "pending".to_owned(), latency);
         let error = peer.error.as_deref().unwrap_or_default();
-        row([peer.node.as_str(), &peer.verb, &latency(peer.asked_us), &responded, error])
+        row([peer.node.as_str(), &peer.kind, &latency(peer.sent_us), &responded, error])
     }));
     format!("{head}{}", table(&rows))
 }
@@ -37,15 +37,15 @@ fn text(explained: &Explained) -> String {
 fn object(explained: &Explained) -> Value {
     let peer = |peer: &PeerCall| {
         json!({
-            "id": peer.node.as_str(), "verb": peer.verb, "asked_us": peer.asked_us, "answered_us": peer.answered_us,
+            "id": peer.node.as_str(), "verb": peer.kind, "asked_us": peer.sent_us, "answered_us": peer.responded_us,
             "error": peer.error,
         })
     };
     json!({
         "coordinator": explained.coordinator.as_str(),
-        "took_us": explained.took_us,
+        "took_us": explained.elapsed_us,
         "stages": explained.stages,
-        "asked": explained.asked.iter().map(peer).collect::<Vec<_>>(),
+        "asked": explained.peer_calls.iter().map(peer).collect::<Vec<_>>(),
     })
 }
 
@@ -58,17 +58,17 @@ mod tests {
     fn shows_pending_responses() {
         let peer = |name: &str, answered_us| PeerCall {
             node: name.parse().unwrap(),
-            verb: "fetch".to_owned(),
-            asked_us: 120,
-            answered_us,
+            kind: "fetch".to_owned(),
+            sent_us: 120,
+            responded_us: answered_us,
             error: None,
         };
         let explained = Explained {
             outcome: ExplainedOutcome::Get(Vec::new()),
             coordinator: "n1".parse().unwrap(),
-            took_us: 1_340,
+            elapsed_us: 1_340,
             stages: "get_quorum 1.2 ms".to_owned(),
-            asked: vec![peer("n2", Some(1_250)), peer("n3", None)],
+            peer_calls: vec![peer("n2", Some(1_250)), peer("n3", None)],
         };
         let text = text(&explained);
         assert!(text.starts_with("coordinated by n1 in 1.34 ms (get_quorum 1.2 ms)\n"), "{text}");

@@ -132,13 +132,13 @@ fn text(key: &str, reports: &[NodeReport]) -> String {
             }
         };
         // Show a node that is not an owner only if it stores the key.
-        if role.is_none() && state.held == KeyContent::Nothing {
+        if role.is_none() && state.content == KeyContent::Nothing {
             continue;
         }
         let role = role.unwrap_or("fallback");
         let hints: Vec<&str> = state.hints.iter().map(|owner| owner.as_str()).collect();
         let hints = if hints.is_empty() { "-".to_owned() } else { hints.join(" ") };
-        match &state.held {
+        match &state.content {
             KeyContent::Unreadable(cause) => {
                 rows.push(row([name, role, "unreadable", "-", "-", "-", "-", &hints]));
                 problems.push_str(&format!("{name}: {cause}\n"));
@@ -169,7 +169,7 @@ fn version_row(name: &str, role: &str, version: &StoredVersion, wall_ms: u64, hi
 
 /// Summarizes whether the responding owners agree.
 fn summary(reports: &[NodeReport]) -> String {
-    let digests: Vec<Option<u64>> = owners(reports).map(|state| digest(&state.held)).collect();
+    let digests: Vec<Option<u64>> = owners(reports).map(|state| digest(&state.content)).collect();
     let same = digests.windows(2).all(|pair| pair[0] == pair[1]);
     match digests.as_slice() {
         [] => "no owner responded".to_owned(),
@@ -197,7 +197,7 @@ fn object(key: &str, reports: &[NodeReport]) -> Value {
     };
     let node = |NodeReport { node, role, result }: &NodeReport| match result {
         Err(error) => json!({"id": node.as_str(), "role": role, "error": error}),
-        Ok(KeyState { held, hints, wall_ms }) => {
+        Ok(KeyState { content: held, hints, wall_ms }) => {
             let versions = if let KeyContent::Record { versions, .. } = held { versions.as_slice() } else { &[] };
             json!({
                 "id": node.as_str(),
@@ -226,7 +226,7 @@ mod tests {
         NodeReport {
             node: node.parse().unwrap(),
             role: Some("owner"),
-            result: Ok(KeyState { held, hints, wall_ms: 100_000 }),
+            result: Ok(KeyState { content: held, hints, wall_ms: 100_000 }),
         }
     }
 
@@ -245,7 +245,7 @@ mod tests {
         let idle = NodeReport {
             node: "n4".parse().unwrap(),
             role: None,
-            result: Ok(KeyState { held: KeyContent::Nothing, hints: Vec::new(), wall_ms: 0 }),
+            result: Ok(KeyState { content: KeyContent::Nothing, hints: Vec::new(), wall_ms: 0 }),
         };
         let down = NodeReport { node: "n5".parse().unwrap(), role: None, result: Err("gone".to_owned()) };
         let text = text("k", &[report("n1", 7, Some(5), &[]), idle, down]);

@@ -114,7 +114,7 @@ impl Client {
     /// # Errors
     /// Fails if the node does not respond or the certificate does not permit the request.
     pub async fn tasks(&self, order: TaskOrder) -> Result<TasksReport, ClientError> {
-        let request = Request::Tasks(TasksRequest { order, everywhere: true });
+        let request = Request::Tasks(TasksRequest { order, all_nodes: true });
         match self.request_node(&self.responsive_node().await?, request).await? {
             Reply::Tasks(report) => Ok(*report),
             _ => Err(unexpected()),

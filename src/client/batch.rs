@@ -448,7 +448,7 @@ mod tests {
         operation.on_duplicate();
         operation.on_reply(&Some(vec![1]), Reply::Put(vec![ack(2)])).unwrap();
         let outcomes = operation.finish(Ok(()));
-        let wrote = |index: usize| &outcomes[index].as_ref().unwrap().context.0.wrote;
+        let wrote = |index: usize| &outcomes[index].as_ref().unwrap().context.0.request_ids;
         assert_eq!((wrote(0).as_slice(), wrote(1).as_slice()), (&[][..], &[request_id(2).sent_twice()][..]));
     }
 

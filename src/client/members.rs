@@ -69,7 +69,7 @@ async fn poll_once(routes: &Routes, cluster: Option<&ClusterName>, node: &Target
     };
 
     let timeout = limits::WATCH_MAX + GRACE;
-    let request = Traced::untraced(Request::Watch { known: digest });
+    let request = Traced::untraced(Request::Watch { digest });
     let response = node.link.request(timeout, |frame| encode(&request, frame)).await.ok()?;
     let info = match blob::decode::<Reply>(&response).ok()? {
         Reply::View(info) => info,

@@ -238,7 +238,7 @@ mod tests {
     fn context(dots: &[Dot]) -> CausalContext {
         let mut context = Context::new();
         dots.iter().for_each(|dot| context.add(*dot));
-        CausalContext(KeyContext { position: 0, context, wrote: Vec::new() })
+        CausalContext(KeyContext { position: 0, context, request_ids: Vec::new() })
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl CausalContext {
     pub(crate) fn merge(&mut self, later: Self) {
         self.0.position = later.0.position;
         self.0.context.merge(&later.0.context);
-        later.0.wrote.into_iter().for_each(|write| self.0.record_write(write));
+        later.0.request_ids.into_iter().for_each(|write| self.0.record_write(write));
     }
 }
 
@@ -232,7 +232,7 @@ mod tests {
     fn context_round_trips_as_text() {
         let actor = Actor { node: NodeId(7), epoch: Epoch(8) };
         let context = Context::from_entries(vec![(actor, 3)]).unwrap();
-        let context = CausalContext(KeyContext { position: 9, context, wrote: Vec::new() });
+        let context = CausalContext(KeyContext { position: 9, context, request_ids: Vec::new() });
         assert_eq!(context.to_string().parse(), Ok(context));
         assert!("junk".parse::<CausalContext>().is_err());
     }

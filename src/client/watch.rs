@@ -199,8 +199,8 @@ impl Poller {
         let request = Request::Changes(ChangesRequest {
             namespace: self.client.namespace.clone(),
             prefix: Blob(self.prefix.clone()),
-            known: position,
-            reading: record_scan.flatten(),
+            position,
+            record_scan: record_scan.flatten(),
             keys_only: self.keys_only,
         });
 
@@ -226,7 +226,7 @@ impl Poller {
         let mut rejections = Vec::new();
         for (node, response) in join_all(polls).await {
             match response {
-                Ok(ChangesReply { onward: Continuation::Told(node_cursor), .. }) => {
+                Ok(ChangesReply { continuation: Continuation::Journal(node_cursor), .. }) => {
                     node_cursors.push(NodeCursor { node, ..node_cursor })
                 }
                 Ok(_) => return Err(unexpected()),
@@ -241,7 +241,7 @@ impl Poller {
         }
 
         let Some(earliest) =
-            node_cursors.iter().filter_map(|node_cursor| node_cursor.reach).map(|watermark| watermark.stamp).min()
+            node_cursors.iter().filter_map(|node_cursor| node_cursor.watermark).map(|watermark| watermark.stamp).min()
         else {
             return Err(ClientError::Unreachable(Unreachable { timed_out: false, maybe: false, tried, trace: None }));
         };
@@ -420,16 +420,16 @@ impl Watch {
                     }
                 }
 
-                let node_cursor = match reply.onward {
-                    Continuation::Told(node_cursor) => {
+                let node_cursor = match reply.continuation {
+                    Continuation::Journal(node_cursor) => {
                         node_poll.record_scan = None;
                         NodeCursor { node, ..node_cursor }
                     }
-                    Continuation::Read(record_scan) => {
-                        let watermark = self.received.cursor(node).and_then(|node_cursor| node_cursor.reach);
-                        let offset = record_scan.then.place;
+                    Continuation::Scan(record_scan) => {
+                        let watermark = self.received.cursor(node).and_then(|node_cursor| node_cursor.watermark);
+                        let offset = record_scan.final_cursor.offset;
                         node_poll.record_scan = Some(record_scan);
-                        NodeCursor { node, reach: watermark, place: offset, unread: true }
+                        NodeCursor { node, watermark, offset, needs_scan: true }
                     }
                 };
 
@@ -586,9 +586,9 @@ mod tests {
     fn resume_token_round_trips_as_short_text() {
         let node_cursor = |node: u64| NodeCursor {
             node: NodeId(node << 50),
-            reach: Some(Watermark { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
-            place: JournalOffset { journal_id: u64::MAX, number: 1_000 },
-            unread: false,
+            watermark: Some(Watermark { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
+            offset: JournalOffset { journal_id: u64::MAX, number: 1_000 },
+            needs_scan: false,
         };
         let position = WatchPosition::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
         let resume = Resume(Arc::new(ResumeState { cluster: "demo".parse().unwrap(), position }));

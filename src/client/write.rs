@@ -215,7 +215,9 @@ impl Client {
     pub(super) fn new_put_item(&self, put: BatchPut) -> PutItem {
         let sequence = self.inner.sequence.fetch_add(1, Ordering::Relaxed);
         let mut context = put.context.0;
-        if context.wrote.iter().any(|request_id| request_id.is_sent_twice()) && self.routes().has_protocol_1_nodes() {
+        if context.request_ids.iter().any(|request_id| request_id.is_sent_twice())
+            && self.routes().has_protocol_1_nodes()
+        {
             context = context.without_retry_flags();
         }
 

@@ -28,7 +28,7 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     for (query, report) in responders(queries) {
         let now_s = i64::try_from(query.at_ms).unwrap_or(i64::MAX).saturating_add(median_offset) / 1_000;
         for certificate in &report.certificates {
-            let remaining_s = certificate.ends_s.saturating_sub(now_s);
+            let remaining_s = certificate.not_after_s.saturating_sub(now_s);
             // The node selected these certificates by its own clock, so check them against the corrected time.
             if remaining_s < EXPIRES_SOON_S {
                 expiring.entry(certificate).or_insert((Vec::new(), remaining_s)).0.push(&query.node);
@@ -39,7 +39,7 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
 }
 
 fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], remaining_s: i64) -> Finding {
-    let CertificateExpiry { subject, own, .. } = certificate;
+    let CertificateExpiry { subject, is_leaf: own, .. } = certificate;
     // Certificates from cert-manager have an empty subject and only alternative names.
     let subject = if subject.is_empty() { "the certificate" } else { subject };
     let node_names = names(nodes.iter().copied());

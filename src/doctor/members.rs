@@ -37,14 +37,14 @@ impl<'a> Observations<'a> {
     fn connect_failures(&self) -> Vec<(&'a NodeName, &'a ConnectFailure)> {
         self.observers
             .iter()
-            .filter_map(|(observer, observation)| Some((*observer, observation.unreached.as_ref()?)))
+            .filter_map(|(observer, observation)| Some((*observer, observation.connect_failure.as_ref()?)))
             .collect()
     }
 
     /// Returns whether every other responder sees the member as alive in gossip but persistently fails to connect.
     fn is_cut_off(&self) -> bool {
         let is_persistent = |observation: &PeerReport| {
-            observation.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHABLE_MS)
+            observation.connect_failure.as_ref().is_some_and(|unreached| unreached.duration_ms >= UNREACHABLE_MS)
         };
         let failing = self
             .observers
@@ -103,7 +103,7 @@ fn down(
         false => format!("{observers} {} considered it down for {since}", verb(down_or_left.len(), "has", "have")),
     };
     if let Some((_, unreached)) = connect_failures.first() {
-        evidence.push_str(&format!("; connections to its address {} fail ({})", unreached.address, unreached.why));
+        evidence.push_str(&format!("; connections to its address {} fail ({})", unreached.address, unreached.error));
     }
     Finding {
         kind: Kind::MemberDown,
@@ -121,13 +121,18 @@ fn down(
 fn address_unreachable(node: &NodeName, connect_failures: &[(&NodeName, &ConnectFailure)]) -> Finding {
     let (_, first) = connect_failures[0];
     let observers = names(connect_failures.iter().map(|(observers, _)| *observers));
-    let longest = connect_failures.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
+    let longest = connect_failures.iter().map(|(_, unreached)| unreached.duration_ms).max().unwrap_or(0);
     Finding {
         kind: Kind::AddressUnreachable,
         severity: Severity::Critical,
         nodes: vec![node.clone()],
         summary: format!("{node} is alive, but connections to its advertised address fail"),
-        evidence: format!("{observers} tried to connect to {} for {}: {}", first.address, duration(longest), first.why),
+        evidence: format!(
+            "{observers} tried to connect to {} for {}: {}",
+            first.address,
+            duration(longest),
+            first.error
+        ),
         remedy: format!("correct advertise.quic of {node}, or open that UDP port in its firewall"),
     }
 }

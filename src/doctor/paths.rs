@@ -28,7 +28,7 @@ pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Findi
                 !peer_report
                     .peers
                     .iter()
-                    .any(|observation| observation.name == **node && observation.unreached.is_some())
+                    .any(|observation| observation.name == **node && observation.connect_failure.is_some())
             })
         };
         let (one_way, two_way): (Vec<_>, Vec<_>) =
@@ -44,7 +44,7 @@ pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Findi
 
 fn persistent_failure(peer: &PeerReport) -> Option<(&PeerReport, &ConnectFailure)> {
     let persistent_failure =
-        peer.unreached.as_ref().filter(|persistent_failure| persistent_failure.for_ms >= UNREACHABLE_MS)?;
+        peer.connect_failure.as_ref().filter(|persistent_failure| persistent_failure.duration_ms >= UNREACHABLE_MS)?;
     let is_alive = matches!(peer.state, MemberState::Alive | MemberState::Suspect);
     is_alive.then_some((peer, persistent_failure))
 }
@@ -52,7 +52,7 @@ fn persistent_failure(peer: &PeerReport) -> Option<(&PeerReport, &ConnectFailure
 fn blocked(node: &NodeName, unreachable: &[(&PeerReport, &ConnectFailure)], one_way: bool) -> Option<Finding> {
     let (_, first) = unreachable.first()?;
     let peers = names(unreachable.iter().map(|(peer, _)| &peer.name));
-    let longest = unreachable.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
+    let longest = unreachable.iter().map(|(_, unreached)| unreached.duration_ms).max().unwrap_or(0);
     let (summary, direction) = match one_way {
         true => (format!("{node} cannot reach {peers}, which can reach {node}"), "in one direction"),
         false => (format!("{node} and {peers} cannot reach each other"), "in both directions"),
@@ -66,7 +66,7 @@ fn blocked(node: &NodeName, unreachable: &[(&PeerReport, &ConnectFailure)], one_
             "{node} has tried to connect to {} for {}: {}; packets are blocked {direction}",
             first.address,
             duration(longest),
-            first.why
+            first.error
         ),
         remedy: format!("open the UDP port of that address for {node} in all firewalls between them"),
     })
@@ -76,7 +76,7 @@ fn blocked(node: &NodeName, unreachable: &[(&PeerReport, &ConnectFailure)], one_
 fn gossip_blocked(node: &NodeName, report: &NodeReport, diagnosed: &[NodeName]) -> Option<Finding> {
     let is_silent = |peer: &&PeerReport| {
         let alive = peer.state == MemberState::Alive && !diagnosed.contains(&peer.name);
-        alive && peer.detours >= INDIRECT_PROBES && peer.silent_ms >= SILENT_MS
+        alive && peer.indirect_probes >= INDIRECT_PROBES && peer.silent_ms >= SILENT_MS
     };
     let silent_peers: Vec<&PeerReport> = report.peers.iter().filter(is_silent).collect();
     let longest = silent_peers.iter().map(|peer| peer.silent_ms).max()?;

@@ -53,7 +53,7 @@ fn divergence(report: &NodeReport, counts: &[(NodeName, u64)], evidence: String,
 }
 
 fn rejected_records(report: &NodeReport) -> Option<Finding> {
-    let counts = &report.repair.refused;
+    let counts = &report.repair.rejected;
     let evidence = format!("partitions in which one replica rejects the other's records: {}", partitions(counts));
     let remedy =
         "search the first node's log for `replicas differ`; an older release may not support the record format";
@@ -62,7 +62,7 @@ fn rejected_records(report: &NodeReport) -> Option<Finding> {
 
 fn failing_repairs(report: &NodeReport) -> Option<Finding> {
     // Skip peers with rejected records: `rejected_records` already reports them with a more specific cause.
-    let rejected = &report.repair.refused;
+    let rejected = &report.repair.rejected;
     let is_new = |(peer, _): &&(NodeName, u64)| !rejected.iter().any(|(name, _)| name == peer);
     let counts: Vec<(NodeName, u64)> = report.repair.stuck.iter().filter(is_new).cloned().collect();
     let evidence = format!("partitions in which anti-entropy fails repeatedly: {}", partitions(&counts));

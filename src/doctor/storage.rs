@@ -25,7 +25,7 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
         evidence,
         remedy,
     };
-    let StorageState { health, why: reason, damaged, risks, .. } = &report.storage;
+    let StorageState { health, reason, corrupt: damaged, risks, .. } = &report.storage;
     let mut findings = Vec::new();
     if let Some((kind, severity, condition, remedy)) = classify_health(health) {
         findings.push(finding(
@@ -72,7 +72,7 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
         ));
     }
     if let Some(files) = report.files.filter(is_near_limit) {
-        let evidence = format!("{} files are open, and the limit is {}", files.open, files.most);
+        let evidence = format!("{} files are open, and the limit is {}", files.open, files.limit);
         let remedy = format!(
             "raise the limit to {} with LimitNOFILE in systemd, or with `ulimit -Hn` before starting the node",
             limits::OPEN_FILES
@@ -123,6 +123,6 @@ fn low_space(space: DiskSpace) -> Option<(Severity, DiskSpace)> {
 }
 
 fn is_near_limit(files: &OpenFiles) -> bool {
-    files.most < limits::OPEN_FILES_MIN
-        || u128::from(files.open) * 100 > u128::from(files.most) * u128::from(OPEN_FILES_PERCENT_WARNING)
+    files.limit < limits::OPEN_FILES_MIN
+        || u128::from(files.open) * 100 > u128::from(files.limit) * u128::from(OPEN_FILES_PERCENT_WARNING)
 }

@@ -18,7 +18,7 @@ fn name(name: &str) -> NodeName {
 
 fn certificate(subject: &str, own: bool, days: i64) -> CertificateExpiry {
     let ends_s = i64::try_from(NOW_MS / 1_000).unwrap() + days * DAY_S;
-    CertificateExpiry { subject: subject.to_owned(), own, ends_s }
+    CertificateExpiry { subject: subject.to_owned(), is_leaf: own, not_after_s: ends_s }
 }
 
 fn healthy(node: &str) -> QueryResult {
@@ -33,9 +33,9 @@ fn healthy(node: &str) -> QueryResult {
         not_ready: Vec::new(),
         storage,
         disk: Some(DiskSpace { free: 60 << 30, total: 100 << 30 }),
-        files: Some(OpenFiles { open: 100, most: 65_536 }),
+        files: Some(OpenFiles { open: 100, limit: 65_536 }),
         settings: vec![("cluster.partitions".to_owned(), "1024".to_owned())],
-        overruled: Vec::new(),
+        overridden: Vec::new(),
         certificates: vec![certificate(&format!("CN={node}"), true, 365), certificate("CN=authority", false, 3_650)],
         peers: Vec::new(),
         repair: RepairState { verified_ms: Some(40_000), ..RepairState::default() },
@@ -73,21 +73,22 @@ fn observation(node: &str) -> PeerReport {
         name: name(node),
         state: MemberState::Alive,
         since_ms: 60_000,
-        unreached: None,
+        connect_failure: None,
         losses: 0,
-        detours: 0,
+        indirect_probes: 0,
         silent_ms: 100,
     }
 }
 
 fn unreached(node: &str, state: MemberState) -> PeerReport {
-    let unreached = ConnectFailure { address: format!("{node}:7400"), why: "timed out".to_owned(), for_ms: 180_000 };
-    PeerReport { state, unreached: Some(unreached), ..observation(node) }
+    let unreached =
+        ConnectFailure { address: format!("{node}:7400"), error: "timed out".to_owned(), duration_ms: 180_000 };
+    PeerReport { state, connect_failure: Some(unreached), ..observation(node) }
 }
 
 /// Makes the peer unreachable for only the last two seconds.
 fn recently(mut peer: PeerReport) -> PeerReport {
-    peer.unreached.iter_mut().for_each(|unreached| unreached.for_ms = 2_000);
+    peer.connect_failure.iter_mut().for_each(|unreached| unreached.duration_ms = 2_000);
     peer
 }
 
@@ -213,8 +214,9 @@ fn blocked_paths() {
 
 #[test]
 fn blocked_gossip() {
-    let finding =
-        single_finding(|report| report.peers.push(PeerReport { detours: 5, silent_ms: 90_000, ..observation("n2") }));
+    let finding = single_finding(|report| {
+        report.peers.push(PeerReport { indirect_probes: 5, silent_ms: 90_000, ..observation("n2") })
+    });
     assert_finding(
         &finding,
         Kind::PortBlocked,
@@ -224,7 +226,9 @@ fn blocked_gossip() {
     );
     // Some datagrams arrived recently, so the network is merely slow or the machine is busy.
     assert_eq!(
-        examine_with(|queries| report(&mut queries[0]).peers.push(PeerReport { detours: 5, ..observation("n2") })),
+        examine_with(|queries| report(&mut queries[0])
+            .peers
+            .push(PeerReport { indirect_probes: 5, ..observation("n2") })),
         []
     );
 }
@@ -274,7 +278,7 @@ fn certificate_expiry_anywhere_in_chain() {
 fn unhealthy_storage() {
     let state = |health: &'static str, reason: &'static str| {
         move |report: &mut NodeReport| {
-            (report.storage.health, report.storage.why) = (health.to_owned(), reason.to_owned());
+            (report.storage.health, report.storage.reason) = (health.to_owned(), reason.to_owned());
             // The node is not ready as a consequence, which must not produce a second finding.
             report.not_ready.push(format!("storage takes no writes: {reason}"));
         }
@@ -295,7 +299,7 @@ fn unhealthy_storage() {
         &["n1"],
         &["evicts"],
     );
-    let corrupt = single_finding(|report| report.storage.damaged = 3);
+    let corrupt = single_finding(|report| report.storage.corrupt = 3);
     assert_finding(&corrupt, Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["3 records failed their checksum"]);
     let risk = ("persistence is off".to_owned(), "set appendonly yes".to_owned());
     let redis = single_finding(|report| report.storage.risks.push(risk));
@@ -310,7 +314,7 @@ fn unhealthy_storage() {
 
 #[test]
 fn low_open_file_limit() {
-    let few = single_finding(|report| report.files = Some(OpenFiles { open: 50, most: 1_024 }));
+    let few = single_finding(|report| report.files = Some(OpenFiles { open: 50, limit: 1_024 }));
     assert_finding(
         &few,
         Kind::OpenFileLimit,
@@ -318,7 +322,7 @@ fn low_open_file_limit() {
         &["n1"],
         &["50 files are open, and the limit is 1024", "LimitNOFILE"],
     );
-    let used = single_finding(|report| report.files = Some(OpenFiles { open: 60_000, most: 65_536 }));
+    let used = single_finding(|report| report.files = Some(OpenFiles { open: 60_000, limit: 65_536 }));
     assert_eq!(used.kind, Kind::OpenFileLimit);
 }
 
@@ -334,14 +338,14 @@ fn differing_settings_name_the_minority() {
     assert_finding(&finding, Kind::SettingsDiffer, Severity::Warning, &["n2"], &fragments);
     let more = single_finding(|report| report.settings.push(r("one")));
     assert_finding(&more, Kind::SettingsDiffer, Severity::Warning, &["n1"], &["not set on n2 and n3"]);
-    let overruled = single_finding(|report| report.overruled.push("says n = 2; the cluster goes by 3".to_owned()));
+    let overruled = single_finding(|report| report.overridden.push("says n = 2; the cluster goes by 3".to_owned()));
     assert_finding(&overruled, Kind::SettingsDiffer, Severity::Warning, &["n1"], &["goes by 3"]);
 }
 
 #[test]
 fn diverged_replicas_are_reported_once() {
     let finding = single_finding(|report| {
-        report.repair.refused = vec![(name("n2"), 3)];
+        report.repair.rejected = vec![(name("n2"), 3)];
         report.repair.stuck = vec![(name("n2"), 3)];
     });
     assert_finding(
@@ -378,7 +382,7 @@ fn unready_node_reports_reason() {
 #[test]
 fn findings_are_sorted_by_severity() {
     let findings = examine_with(|queries| {
-        report(&mut queries[0]).files = Some(OpenFiles { open: 1, most: 100 });
+        report(&mut queries[0]).files = Some(OpenFiles { open: 1, limit: 100 });
         report(&mut queries[1]).disk = Some(DiskSpace { free: 0, total: 100 });
         report(&mut queries[2]).storage.health = "slow".to_owned();
     });

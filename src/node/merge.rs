@@ -38,7 +38,7 @@ pub(crate) async fn merge(
     let replica = &coordinator.replica;
     let mut applies = Vec::with_capacity(writes.len());
     let prepare = |write: ReplicaWrite| {
-        let storage_key = coordinator.locator.storage_key_of(write.slot)?;
+        let storage_key = coordinator.locator.storage_key_of(write.storage_key)?;
         if write.reservation.is_some() {
             return Err(reservations_unsupported());
         }

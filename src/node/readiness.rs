@@ -65,7 +65,7 @@ fn quorum_problems(base: &Base) -> Vec<String> {
     // One cause, such as a different CA, usually applies to all of them.
     let cause = disconnected
         .iter()
-        .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.why)));
+        .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.error)));
     let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
     let disconnected = names.join(", ") + &cause.unwrap_or_default();
 

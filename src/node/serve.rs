@@ -186,13 +186,13 @@ impl Serve {
             Request::Get(get) => self.get(get, caller.client_kind(), scope).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
             Request::View => Ok(Reply::View(core.view().info().clone())),
-            Request::Watch { known } => match caller.peer {
+            Request::Watch { digest: known } => match caller.peer {
                 Some(peer) => Box::pin(core.watchers.watch(&core.base, peer, known, scope.deadline)).await,
                 None => Err(ServeError::Invalid("watching the cluster view requires a QUIC connection".to_owned())),
             },
             Request::Changes(changes) => Box::pin(self.changes(caller, changes, scope)).await,
             Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status(core)).await))),
-            Request::WasReplaced { slot: storage_key, request } => {
+            Request::WasReplaced { storage_key, request } => {
                 core.replica.was_replaced(&core.locator.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
             Request::Submit(submission) => {

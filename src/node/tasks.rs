@@ -26,7 +26,7 @@ pub(crate) async fn serve(
     request: TasksRequest,
     deadline: Instant,
 ) -> Result<TasksReport, ServeError> {
-    let TasksRequest { order, everywhere } = request;
+    let TasksRequest { order, all_nodes: everywhere } = request;
     if let TaskOrder::Pause(id) | TaskOrder::Resume(id) = &order
         && id.len() > limits::TASK_ID_MAX
     {
@@ -56,7 +56,7 @@ async fn broadcast(base: &Base, order: TaskOrder, timeout: Duration, report: &mu
     others.extend(view.others());
 
     let query = async |node: NodeId| {
-        let request = Request::Tasks(TasksRequest { order: order.clone(), everywhere: false });
+        let request = Request::Tasks(TasksRequest { order: order.clone(), all_nodes: false });
         let result = match base.peers.request(node, request, CallOptions::internal(timeout)).await {
             Ok(Reply::Tasks(peer_report)) => Ok(*peer_report),
             Ok(other) => Err(unexpected(other)),

@@ -62,9 +62,9 @@ pub(super) fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
                 text_pos += 1;
             }
             Step::Mismatch => {
-                let Some((after, from)) = star else { return false };
-                star = Some((after, from + 1));
-                (pattern_pos, text_pos) = (after, from + 1);
+                let Some((after_star, text_start)) = star else { return false };
+                star = Some((after_star, text_start + 1));
+                (pattern_pos, text_pos) = (after_star, text_start + 1);
             }
         }
     }

@@ -20,9 +20,9 @@ const UNCOUNTED_MAX: usize = 4 * 1024;
 #[derive(Debug)]
 pub(super) struct MemoryBudget {
     server: Arc<Server>,
-    state: AtomicUsize,
+    buffered_bytes: AtomicUsize,
     /// The sequence number of the next command to be answered.
-    next: AtomicU64,
+    next_sequence: AtomicU64,
     advanced: Notify,
 }
 
@@ -30,8 +30,8 @@ impl MemoryBudget {
     pub(super) fn new(server: &Arc<Server>) -> Arc<Self> {
         Arc::new(Self {
             server: server.clone(),
-            state: AtomicUsize::new(0),
-            next: AtomicU64::new(0),
+            buffered_bytes: AtomicUsize::new(0),
+            next_sequence: AtomicU64::new(0),
             advanced: Notify::new(),
         })
     }
@@ -39,33 +39,33 @@ impl MemoryBudget {
     /// Returns whether `bytes` more fit within the limits of both the connection and the server.
     pub(super) fn fits(&self, bytes: usize) -> bool {
         bytes <= UNCOUNTED_MAX
-            || self.state.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_CONNECTION_BYTES
+            || self.buffered_bytes.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_CONNECTION_BYTES
                 && self.fits_server(bytes)
     }
 
     fn fits_server(&self, bytes: usize) -> bool {
-        self.server.state.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_BUFFERS_MAX
+        self.server.buffered_bytes.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_BUFFERS_MAX
     }
 
     /// Charges an allocation to the budget.
     pub(super) fn add(&self, bytes: usize) {
         if bytes > UNCOUNTED_MAX {
-            self.state.fetch_add(bytes, Ordering::Relaxed);
-            self.server.state.fetch_add(bytes, Ordering::Relaxed);
+            self.buffered_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.server.buffered_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
     /// Releases an allocation. `bytes` must equal the amount passed to `add`.
     pub(super) fn remove(&self, bytes: usize) {
         if bytes > UNCOUNTED_MAX {
-            self.state.fetch_sub(bytes, Ordering::Relaxed);
-            self.server.state.fetch_sub(bytes, Ordering::Relaxed);
+            self.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.server.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
 
     /// Records that the command with this sequence number is the next to be answered.
     pub(super) fn advance_to(&self, sequence: u64) {
-        self.next.store(sequence, Ordering::Relaxed);
+        self.next_sequence.store(sequence, Ordering::Relaxed);
         self.advanced.notify_waiters();
     }
 
@@ -73,7 +73,7 @@ impl MemoryBudget {
     pub(super) async fn wait_for_turn(&self, sequence: u64) {
         loop {
             let advanced = self.advanced.notified();
-            if self.next.load(Ordering::Relaxed) >= sequence {
+            if self.next_sequence.load(Ordering::Relaxed) >= sequence {
                 return;
             }
             advanced.await;
@@ -94,6 +94,6 @@ impl MemoryBudget {
 
 impl Drop for MemoryBudget {
     fn drop(&mut self) {
-        self.server.state.fetch_sub(*self.state.get_mut(), Ordering::Relaxed);
+        self.server.buffered_bytes.fetch_sub(*self.buffered_bytes.get_mut(), Ordering::Relaxed);
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn cluster(scope: CommandScope, args: Args) -> CommandResult {
         [] if is(subcommand, "slots") => Ok(Reply::Array(nodes(server).iter().map(slots_row).collect())),
         [] if is(subcommand, "shards") => Ok(Reply::Array(nodes(server).iter().map(shard).collect())),
         [] if is(subcommand, "nodes") => Ok(Reply::Text(nodes(server).iter().map(nodes_line).collect())),
-        [] if is(subcommand, "myid") => Ok(Reply::bulk_str(&id(&server.local.view().info().node))),
+        [] if is(subcommand, "myid") => Ok(Reply::bulk_str(&node_id(&server.local.view().info().node))),
         [] if is(subcommand, "info") => {
             let nodes = nodes(server).len();
             let text = format!(
@@ -57,7 +57,7 @@ pub(super) async fn cluster(scope: CommandScope, args: Args) -> CommandResult {
 /// Returns the nodes that are up, each with its slots.
 fn nodes(server: &Server) -> Vec<ClusterNode> {
     let view = server.local.view();
-    let own = &view.info().node;
+    let local_name = &view.info().node;
     let address = |quic: &str| {
         let (host, port) = quic.rsplit_once(':')?;
         Some((host.trim_matches(['[', ']']).to_owned(), port.parse::<u16>().ok()?))
@@ -70,8 +70,8 @@ fn nodes(server: &Server) -> Vec<ClusterNode> {
         .filter_map(|(_, member)| address(&member.quic).map(|(host, port)| (member.name.clone(), host, port)))
         .collect();
 
-    let own_port = members.iter().find(|(name, ..)| name == own).map_or(0, |(.., port)| *port);
-    let port_offset = server.port.wrapping_sub(own_port);
+    let local_port = members.iter().find(|(name, ..)| name == local_name).map_or(0, |(.., port)| *port);
+    let port_offset = server.port.wrapping_sub(local_port);
     let count = u32::try_from(members.len()).unwrap_or(1).max(1);
 
     // Assign slots in name order, so that all nodes compute the same map.
@@ -80,17 +80,17 @@ fn nodes(server: &Server) -> Vec<ClusterNode> {
     let bound = |index: u32| u16::try_from(u32::from(SLOTS) * index / count).unwrap_or(SLOTS);
 
     let nodes = (0..).zip(members).map(|(index, (name, host, port))| ClusterNode {
-        id: id(&name),
+        id: node_id(&name),
         host,
         port: port.wrapping_add(port_offset),
-        is_self: name == *own,
+        is_self: name == *local_name,
         slots: bound(index)..=bound(index + 1) - 1,
     });
     nodes.collect()
 }
 
 /// Returns a stable node ID in Redis's format of 40 hexadecimal digits.
-fn id(name: &NodeName) -> String {
+fn node_id(name: &NodeName) -> String {
     let hash = digest::digest(&digest::SHA256, name.as_str().as_bytes());
     hash.as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect()
 }

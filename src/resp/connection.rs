@@ -102,7 +102,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     let result = connection.run().await;
     // Commands that have started run to completion even if the client has disconnected.
     while let Some(completed) = connection.in_flight.next().await {
-        connection.write_first(completed);
+        connection.write_oldest(completed);
         connection.output.clear();
     }
     result
@@ -185,7 +185,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     }
                     return;
                 }
-                Ok(Some(args)) => self.look_up(args),
+                Ok(Some(args)) => self.on_command(args),
                 Err(error) => {
                     if error == ParseError::Http {
                         self.session.server.warn_about_http_request(self.session.state.address);
@@ -197,7 +197,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    fn look_up(&mut self, args: Args) {
+    /// Validates a parsed command, and either queues an error reply or makes it the next command to start.
+    fn on_command(&mut self, args: Args) {
         self.pipeline_len = self.pipeline_len.saturating_add(1);
         if let Some(reply) = self.transaction.intercept(&args) {
             return self.queue_reply(reply);
@@ -206,8 +207,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let name = &args[0];
         let Some(command) = table::find(name) else { return self.queue_reply(Reply::Error(unknown_command(&args))) };
         if !command.accepts_arity(args.len()) {
-            let text = format!("wrong number of arguments for '{}' command", command.name);
-            return self.queue_reply(Reply::Error(CommandError::err(text)));
+            let message = format!("wrong number of arguments for '{}' command", command.name);
+            return self.queue_reply(Reply::Error(CommandError::err(message)));
         }
 
         let allowed_without_auth = ["auth", "hello", "quit", "reset"].contains(&command.name);
@@ -292,7 +293,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Writes the reply of the oldest in-flight command and releases its claim.
-    fn write_first(&mut self, completed: CompletedReply) {
+    fn write_oldest(&mut self, completed: CompletedReply) {
         self.write(&completed);
         let args_bytes = self.claims.pop_front().map_or(0, |claim| claim.bytes);
         self.budget.remove(args_bytes);
@@ -311,7 +312,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             *error = try_again;
         }
 
-        self.write_first(completed);
+        self.write_oldest(completed);
         if !self.in_flight.is_empty() {
             // Commands that started together usually finish together. Yield, so that their replies share one write.
             tokio::task::yield_now().await;
@@ -320,7 +321,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         while self.output.len() < limits::REDIS_FLUSH_BYTES
             && let Some(Some(completed)) = self.in_flight.next().now_or_never()
         {
-            self.write_first(completed);
+            self.write_oldest(completed);
         }
 
         if self.pipeline_len > 1 {
@@ -391,10 +392,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.partial_bytes = bytes;
         self.budget.add(bytes);
 
-        if self.session.server.state.load(Ordering::Relaxed) > limits::REDIS_BUFFERS_MAX {
+        if self.session.server.buffered_bytes.load(Ordering::Relaxed) > limits::REDIS_BUFFERS_MAX {
             let limit = limits::REDIS_BUFFERS_MAX;
-            let text = format!("Redis connections buffer more than {limit} bytes of commands and replies in total");
-            self.queue_reply(Reply::Error(CommandError::err(text)));
+            let message = format!("Redis connections buffer more than {limit} bytes of commands and replies in total");
+            self.queue_reply(Reply::Error(CommandError::err(message)));
             self.session.closing = true;
         }
     }

@@ -61,13 +61,13 @@ impl Redis {
     /// # Errors
     /// Fails if the address cannot be bound, or if the TLS files are missing or unusable.
     pub async fn bind(address: SocketAddr, tls: Option<TlsFiles>) -> Result<Self, RedisError> {
-        let socket = |source: io::Error| match source.kind() {
+        let bind_error = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => RedisError::InUse(address),
             _ => RedisError::Socket { address, source },
         };
 
-        let listener = TcpListener::bind(address).await.map_err(socket)?;
-        let address = listener.local_addr().map_err(socket)?;
+        let listener = TcpListener::bind(address).await.map_err(bind_error)?;
+        let address = listener.local_addr().map_err(bind_error)?;
         if tls.is_none() && !address.ip().is_loopback() {
             return Err(RedisError::Tls(
                 "certificates are required unless the address is a loopback address".to_owned(),
@@ -104,7 +104,7 @@ impl StreamListener {
     pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, address: SocketAddr) {
         let server = &self.0;
         let id = server.accepted.fetch_add(1, Ordering::Relaxed) + 1;
-        let session = session(server, address, id, loopback_identity(server));
+        let session = new_session(server, address, id, loopback_identity(server));
         server.env.spawn("redis/connection", async move {
             if let Err(error) = connection::serve(stream, session).await {
                 tracing::debug!(%address, %error, "Redis connection closed with an error");
@@ -156,7 +156,7 @@ async fn handle_connection(
     stream.set_nodelay(true)?;
 
     let Some(tls) = tls else {
-        let session = session(server, address, id, loopback_identity(server));
+        let session = new_session(server, address, id, loopback_identity(server));
         return connection::serve(stream, session).await;
     };
 
@@ -166,7 +166,7 @@ async fn handle_connection(
 
     // A TLS client without a certificate is unauthenticated, unless the `default` user has no password.
     let identity = presented.or_else(|| server.settings.users.as_ref()?.anonymous().cloned());
-    let session = session(server, address, id, identity);
+    let session = new_session(server, address, id, identity);
     Box::pin(connection::serve(stream, session)).await
 }
 
@@ -182,7 +182,7 @@ fn loopback_identity(server: &Server) -> Option<Identity> {
     }
 }
 
-fn session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Option<Identity>) -> Session {
+fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Option<Identity>) -> Session {
     let principal = identity.map(|identity| Principal::new(identity, address));
     let state = ConnectionState {
         principal: principal.clone(),

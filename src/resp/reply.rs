@@ -195,7 +195,7 @@ impl Reply {
     /// Appends the reply to `out` in RESP3 or RESP2.
     pub(super) fn write(&self, out: &mut Vec<u8>, resp3: bool) {
         match self {
-            Self::Simple(arg) => write_line(out, b'+', arg.as_bytes()),
+            Self::Simple(text) => write_line(out, b'+', text.as_bytes()),
             Self::Integer(number) => write_header(out, b':', *number),
             Self::Double(score) if resp3 => write_line(out, b',', format_score(*score).as_bytes()),
             Self::Double(score) => write_bulk(out, format_score(*score).as_bytes()),

@@ -219,14 +219,14 @@ impl CommandScope {
     /// Replaces the value of a key. An empty collection deletes the key.
     pub(super) async fn set(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<(), CommandError> {
         let value = if value.is_empty() { None } else { Some(value.encode()?) };
-        let item = self.item(KeyWrite { key: key.clone(), value });
+        let item = self.new_put_item(KeyWrite { key: key.clone(), value });
         let written = self.put(self.principal()?, self.namespace(key), vec![item], expiry, self.deadline).await;
         written.map_err(|error| CommandError::from_write(&error))
     }
 
     /// Writes a key if it is absent. Returns whether the key was written.
     pub(super) async fn create(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<bool, CommandError> {
-        let item = self.item(KeyWrite { key: key.clone(), value: Some(value.encode()?) });
+        let item = self.new_put_item(KeyWrite { key: key.clone(), value: Some(value.encode()?) });
         let item = PutItem { condition: Some(Condition::IfAbsent), ..item };
         match self.put(self.principal()?, self.namespace(key), vec![item], expiry, self.deadline).await {
             Ok(()) => Ok(true),
@@ -253,7 +253,7 @@ impl CommandScope {
     /// Applies writes to one namespace in batches. The caller has validated the writes.
     pub(super) async fn write_in(&self, namespace: &Namespace, writes: Vec<KeyWrite>) -> Result<(), CommandError> {
         for (index, batch) in batches(writes).into_iter().enumerate() {
-            let items = batch.into_iter().map(|write| self.item(write)).collect();
+            let items = batch.into_iter().map(|write| self.new_put_item(write)).collect();
             // Each batch has its own deadline, so that the number of keys is not limited by the request timeout.
             let deadline = Instant::now() + self.server.settings.timeout;
             let written = self.put(self.principal()?, namespace, items, Expiry::NamespaceDefault, deadline).await;
@@ -263,7 +263,7 @@ impl CommandScope {
     }
 
     /// Assigns a write its request ID.
-    fn item(&self, write: KeyWrite) -> PutItem {
+    fn new_put_item(&self, write: KeyWrite) -> PutItem {
         PutItem {
             key: Blob(write.key),
             value: write.value.map(Blob),

@@ -47,7 +47,7 @@ pub(super) struct Server {
     /// The total number of completed commands.
     pub(super) commands: AtomicU64,
     /// The bytes of commands and replies that all connections currently buffer.
-    pub(super) state: AtomicUsize,
+    pub(super) buffered_bytes: AtomicUsize,
     /// Earliest time for the next warning about an HTTP request, in seconds since `started`.
     next_http_warning_s: AtomicU64,
 }
@@ -65,7 +65,7 @@ impl Server {
             connections: Gauge::default(),
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
-            state: AtomicUsize::new(0),
+            buffered_bytes: AtomicUsize::new(0),
             next_http_warning_s: AtomicU64::new(0),
         })
     }

@@ -164,10 +164,10 @@ pub(super) fn ok(_: &mut Session, _: &Args) -> CommandResult {
 }
 
 pub(super) fn time(session: &mut Session, _: &Args) -> CommandResult {
-    let current = session.server.env.wall_ms();
+    let now_ms = session.server.env.wall_ms();
     Ok(Reply::Array(vec![
-        Reply::bulk_str(&(current / 1_000).to_string()),
-        Reply::bulk_str(&(current % 1_000 * 1_000).to_string()),
+        Reply::bulk_str(&(now_ms / 1_000).to_string()),
+        Reply::bulk_str(&(now_ms % 1_000 * 1_000).to_string()),
     ]))
 }
 
@@ -207,7 +207,7 @@ fn checked_name(name: &Bytes) -> Result<Bytes, CommandError> {
 
 pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
     let rest = &args[2..];
-    let is_subcommand = |is_subcommand: &str| is(&args[1], is_subcommand);
+    let is_subcommand = |subcommand: &str| is(&args[1], subcommand);
     match rest {
         [] if is_subcommand("id") => Ok(Reply::Integer(i64::try_from(session.state.id).unwrap_or(i64::MAX))),
         [] if is_subcommand("getname") => {
@@ -318,8 +318,8 @@ pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
         }
         [subcommand, pairs @ ..] if is(subcommand, "set") && !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
             let is_noop = |name: &Bytes, value: &Bytes| {
-                let known = settings.iter().find(|(known, _)| is(name, known));
-                known.is_some_and(|(_, current)| is(value, current))
+                let setting_entry = settings.iter().find(|(setting, _)| is(name, setting));
+                setting_entry.is_some_and(|(_, current)| is(value, current))
                     || ENCODING_SETTINGS.iter().any(|(setting, _)| is(name, setting))
             };
             if pairs.chunks(2).all(|pair| is_noop(&pair[0], &pair[1])) {
@@ -386,8 +386,8 @@ pub(super) fn info(session: &mut Session, args: &Args) -> CommandResult {
     ];
 
     let is_wanted = |name: &str| {
-        let every = ["all", "default", "everything"];
-        args.len() == 1 || args[1..].iter().any(|arg| is(arg, name) || every.iter().any(|every| is(arg, every)))
+        let all_sections = ["all", "default", "everything"];
+        args.len() == 1 || args[1..].iter().any(|arg| is(arg, name) || all_sections.iter().any(|alias| is(arg, alias)))
     };
     let selected = sections.iter().filter(|(name, _)| is_wanted(name));
     let text: Vec<String> = selected.map(|(name, text)| format!("# {name}\r\n{text}")).collect();

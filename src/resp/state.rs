@@ -11,15 +11,15 @@ use crate::node::Principal;
 /// The state of a connection. An in-flight command keeps the state that was current when the command started.
 #[derive(Debug, Clone)]
 pub(super) struct ConnectionState {
-    /// The authenticated principal, or `Off` if the client must still authenticate.
+    /// The authenticated principal, or `None` if the client must still authenticate.
     pub(super) principal: Option<Principal>,
     /// Whether the client uses RESP3.
     pub(super) resp3: bool,
     /// The index of the selected database.
     pub(super) database: usize,
-    /// The read consistency level. `Off` uses the namespace's R.
+    /// The read consistency level. `None` uses the namespace's R.
     pub(super) r: Option<Consistency>,
-    /// The write consistency level. `Off` uses the namespace's W.
+    /// The write consistency level. `None` uses the namespace's W.
     pub(super) w: Option<Consistency>,
     /// The client's address.
     pub(super) address: SocketAddr,

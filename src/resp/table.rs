@@ -142,12 +142,12 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Command> {
 /// Runs `COMMAND`, which describes this table.
 fn command(_: &mut Session, args: &Args) -> CommandResult {
     let rest = &args[1..];
-    let known = |arg: &Bytes| find(arg);
+    let lookup = |arg: &Bytes| find(arg);
     match rest {
         [] => Ok(Reply::Array(COMMANDS.iter().map(Command::describe).collect())),
         [arg] if is(arg, "count") => Ok(Reply::count(COMMANDS.len())),
         [arg, names @ ..] if is(arg, "info") && !names.is_empty() => {
-            Ok(Reply::Array(names.iter().map(|name| known(name).map_or(Reply::Null, Command::describe)).collect()))
+            Ok(Reply::Array(names.iter().map(|name| lookup(name).map_or(Reply::Null, Command::describe)).collect()))
         }
         [arg] if is(arg, "info") => Ok(Reply::Array(COMMANDS.iter().map(Command::describe).collect())),
         [arg] if is(arg, "list") => {
@@ -156,7 +156,7 @@ fn command(_: &mut Session, args: &Args) -> CommandResult {
         // `COMMAND DOCS` is empty: Redis documents the commands, and the DynamoMini manual lists the differences.
         [arg, ..] if is(arg, "docs") => Ok(Reply::Map(Vec::new())),
         [arg, line @ ..] if is(arg, "getkeys") && !line.is_empty() => {
-            let command = known(&line[0]).ok_or(CommandError::from_static("ERR Invalid command specified"))?;
+            let command = lookup(&line[0]).ok_or(CommandError::from_static("ERR Invalid command specified"))?;
             let keys: Vec<Bytes> = command.keys_of(line).cloned().collect();
             if keys.is_empty() {
                 Err(CommandError::from_static("ERR The command has no key arguments"))

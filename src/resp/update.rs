@@ -47,7 +47,7 @@ impl UpdateContext {
 /// The value and expiry of a key.
 #[derive(Debug, Default)]
 pub(super) struct KeyState {
-    /// The decoded value, or `None` if the key is absent.
+    /// The value, with its encoding validated, or `None` if the key is absent.
     pub(super) value: Option<EncodedValue>,
     /// The expiry time in milliseconds since the Unix epoch.
     pub(super) expires_at: Option<u64>,
@@ -67,7 +67,7 @@ impl KeyState {
         match (&self.value, self.expires_at) {
             (None, _) => Expiry::NamespaceDefault,
             (_, None) => Expiry::Never,
-            (_, Some(index)) => Expiry::At(index),
+            (_, Some(expires_ms)) => Expiry::At(expires_ms),
         }
     }
 }

@@ -55,9 +55,10 @@ pub struct MergeRequest {
     pub items: Vec<(Blob, Blob)>,
     /// The number of replicas that must store each record. Defaults to the namespace's W.
     pub w: Option<Consistency>,
-    /// Whether the backup was taken from this cluster. If so, versions that the cluster has since deleted and collected
-    /// are skipped.
-    pub returns: bool,
+    /// Whether the backup was taken from this cluster. If so, versions that the cluster has since deleted and
+    /// garbage-collected are skipped.
+    #[serde(rename = "returns")]
+    pub is_same_cluster: bool,
 }
 
 /// The reply to a backup request.
@@ -77,7 +78,8 @@ pub enum BackupReply {
     /// All records were merged, except for those that were skipped.
     Merged {
         /// The number of records that were skipped because all their versions had been deleted.
-        left_out: u32,
+        #[serde(rename = "left_out")]
+        skipped: u32,
     },
 }
 
@@ -98,12 +100,12 @@ mod tests {
         let read = ReadRequest { namespace: namespace.clone(), keys: vec![Blob::copy(b"k")], r: None };
         assert_eq!(hex(&BackupRequest::Read(read)), "02016e01016b00");
         let items = vec![(Blob::copy(b"k"), Blob::copy(b"r"))];
-        let merge = MergeRequest { namespace, items, w: None, returns: true };
+        let merge = MergeRequest { namespace, items, w: None, is_same_cluster: true };
         assert_eq!(hex(&BackupRequest::Merge(merge)), "03016e01016b01720001");
         assert_eq!(hex(&BackupReply::Lineage(None)), "0000");
         let items = vec![(Blob::copy(b"k"), Fetched::Digest(1))];
         assert_eq!(hex(&BackupReply::Page { items, next: cursor }), "0101016b0201010501016b");
         assert_eq!(hex(&BackupReply::Read(vec![Fetched::Missing])), "020100");
-        assert_eq!(hex(&BackupReply::Merged { left_out: 7 }), "0307");
+        assert_eq!(hex(&BackupReply::Merged { skipped: 7 }), "0307");
     }
 }

@@ -34,9 +34,9 @@ pub fn decode<T: DeserializeOwned>(frame: &Bytes) -> Result<T, postcard::Error> 
 /// # Errors
 /// Fails unless the frame starts with a message of this type.
 pub fn decode_prefix<T: DeserializeOwned>(frame: &Bytes) -> Result<(T, Bytes), postcard::Error> {
-    let before = FRAME.replace(Some(frame.clone()));
+    let previous = FRAME.replace(Some(frame.clone()));
     let result = postcard::take_from_bytes::<T>(frame);
-    FRAME.set(before);
+    FRAME.set(previous);
     let (message, rest) = result?;
     Ok((message, frame.slice(frame.len() - rest.len()..)))
 }

@@ -46,12 +46,15 @@ pub struct NodeCursor {
     pub node: NodeId,
     /// All writes that the node coordinated up to this watermark, or their replacements, have been delivered. `None`
     /// until the node has reported a watermark.
-    pub reach: Option<Watermark>,
+    #[serde(rename = "reach")]
+    pub watermark: Option<Watermark>,
     /// The offset at which to continue, if the node's journal still contains it.
-    pub place: JournalOffset,
+    #[serde(rename = "place")]
+    pub offset: JournalOffset,
     /// Whether the node must scan its records first, because its journal did not go back far enough and the scan has
     /// not finished.
-    pub unread: bool,
+    #[serde(rename = "unread")]
+    pub needs_scan: bool,
 }
 
 /// Allowance for clock skew. For a node without a watermark, writes up to this long before the start of the watch are
@@ -70,9 +73,9 @@ pub struct WatchPosition {
 impl WatchPosition {
     /// Creates the starting position from the nodes' current cursors.
     pub fn new(since: Stamp, node_cursors: impl IntoIterator<Item = NodeCursor>) -> Self {
-        let mut moment = Self { since, node_cursors: Vec::new() };
-        node_cursors.into_iter().for_each(|node_cursor| moment.update(node_cursor));
-        moment
+        let mut position = Self { since, node_cursors: Vec::new() };
+        node_cursors.into_iter().for_each(|node_cursor| position.update(node_cursor));
+        position
     }
 
     /// Returns whether a decoded value is within the size limit and strictly sorted by node.
@@ -98,8 +101,10 @@ impl WatchPosition {
     pub fn update(&mut self, node_cursor: NodeCursor) {
         match self.node_cursors.binary_search_by_key(&node_cursor.node, |node_cursor| node_cursor.node) {
             Ok(index) => {
-                self.node_cursors[index] =
-                    NodeCursor { reach: node_cursor.reach.max(self.node_cursors[index].reach), ..node_cursor }
+                self.node_cursors[index] = NodeCursor {
+                    watermark: node_cursor.watermark.max(self.node_cursors[index].watermark),
+                    ..node_cursor
+                }
             }
             Err(index) if self.node_cursors.len() < limits::MEMBERS_REMEMBERED_MAX => {
                 self.node_cursors.insert(index, node_cursor)
@@ -110,8 +115,8 @@ impl WatchPosition {
 
     /// Returns whether a write, or its replacement, has already been delivered.
     pub fn includes(&self, dot: Dot, stamp: Stamp) -> bool {
-        match self.cursor(dot.actor.node).and_then(|node_cursor| node_cursor.reach) {
-            Some(reach) => Watermark::new(dot, stamp) <= reach,
+        match self.cursor(dot.actor.node).and_then(|node_cursor| node_cursor.watermark) {
+            Some(watermark) => Watermark::new(dot, stamp) <= watermark,
             None => stamp.wall_ms().saturating_add(SLACK_MS) <= self.since.wall_ms(),
         }
     }
@@ -125,9 +130,11 @@ pub struct ChangesRequest {
     /// The prefix that keys must have.
     pub prefix: Blob,
     /// The caller's position. With `None`, the node immediately returns its current cursor.
-    pub known: Option<WatchPosition>,
+    #[serde(rename = "known")]
+    pub position: Option<WatchPosition>,
     /// The state of the node's record scan, if one is in progress.
-    pub reading: Option<RecordScan>,
+    #[serde(rename = "reading")]
+    pub record_scan: Option<RecordScan>,
     /// Whether to omit values.
     pub keys_only: bool,
 }
@@ -137,7 +144,8 @@ pub struct ChangesRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordScan {
     /// The node's cursor once the scan is complete.
-    pub then: NodeCursor,
+    #[serde(rename = "then")]
+    pub final_cursor: NodeCursor,
     /// The position at which the scan continues.
     pub cursor: ScanCursor,
 }
@@ -146,9 +154,11 @@ pub struct RecordScan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Continuation {
     /// Continue in the journal after this cursor.
-    Told(NodeCursor),
+    #[serde(rename = "Told")]
+    Journal(NodeCursor),
     /// Continue the record scan.
-    Read(RecordScan),
+    #[serde(rename = "Read")]
+    Scan(RecordScan),
 }
 
 /// The reply to a poll for changes.
@@ -157,7 +167,8 @@ pub struct ChangesReply {
     /// The changed keys with their current state. A deleted key has no siblings.
     pub items: Vec<(Blob, KeyRead)>,
     /// The point at which the next request continues.
-    pub onward: Continuation,
+    #[serde(rename = "onward")]
+    pub continuation: Continuation,
     /// Whether tombstones written after the caller's position may already have been dropped.
     pub lacks_deletes: bool,
 }
@@ -170,8 +181,13 @@ mod tests {
     use crate::wire::golden::hex;
 
     fn node_cursor(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {
-        let reach = Some(Watermark { epoch: Epoch(epoch), start, stamp: Stamp(stamp) });
-        NodeCursor { node: NodeId(node), reach, place: JournalOffset { journal_id: 1, number: 2 }, unread: false }
+        let watermark = Some(Watermark { epoch: Epoch(epoch), start, stamp: Stamp(stamp) });
+        NodeCursor {
+            node: NodeId(node),
+            watermark,
+            offset: JournalOffset { journal_id: 1, number: 2 },
+            needs_scan: false,
+        }
     }
 
     fn dot(node: u64, epoch: u64, start: u64) -> Dot {
@@ -181,9 +197,9 @@ mod tests {
 
     #[test]
     fn later_writes_are_new_after_the_clock_goes_back() {
-        let began = Stamp::at(SLACK_MS + 1);
-        let moment = WatchPosition::new(began, [node_cursor(7, 2, 3, 100)]);
-        let includes = |node, epoch, start, stamp| moment.includes(dot(node, epoch, start), Stamp(stamp));
+        let start_time = Stamp::at(SLACK_MS + 1);
+        let position = WatchPosition::new(start_time, [node_cursor(7, 2, 3, 100)]);
+        let includes = |node, epoch, start, stamp| position.includes(dot(node, epoch, start), Stamp(stamp));
         assert!(includes(7, 2, 3, 100) && !includes(7, 2, 3, 101));
         assert!(includes(7, 2, 2, 900), "written before the last start");
         assert!(!includes(7, 2, 4, 10) && !includes(7, 3, 0, 10), "the clock was set back while the node was down");
@@ -195,12 +211,12 @@ mod tests {
 
     #[test]
     fn cursors_move_forwards_and_stay_sorted() {
-        let mut moment = WatchPosition::new(Stamp(1), [node_cursor(9, 1, 0, 5), node_cursor(3, 1, 0, 5)]);
-        moment.update(node_cursor(9, 1, 0, 4));
-        moment.update(node_cursor(5, 1, 0, 4));
-        assert!(moment.is_valid());
-        assert_eq!(moment.node_cursors().iter().map(|node_cursor| node_cursor.node.0).collect::<Vec<_>>(), [3, 5, 9]);
-        assert_eq!(moment.cursor(NodeId(9)), Some(&node_cursor(9, 1, 0, 5)));
+        let mut position = WatchPosition::new(Stamp(1), [node_cursor(9, 1, 0, 5), node_cursor(3, 1, 0, 5)]);
+        position.update(node_cursor(9, 1, 0, 4));
+        position.update(node_cursor(5, 1, 0, 4));
+        assert!(position.is_valid());
+        assert_eq!(position.node_cursors().iter().map(|node_cursor| node_cursor.node.0).collect::<Vec<_>>(), [3, 5, 9]);
+        assert_eq!(position.cursor(NodeId(9)), Some(&node_cursor(9, 1, 0, 5)));
         let unsorted =
             WatchPosition { since: Stamp(1), node_cursors: vec![node_cursor(2, 1, 0, 0), node_cursor(1, 1, 0, 0)] };
         assert!(!unsorted.is_valid());
@@ -210,17 +226,18 @@ mod tests {
     fn encoding_is_stable() {
         let namespace = Namespace::new("n").unwrap();
         let prefix = Blob::copy(b"p");
-        let begin = ChangesRequest { namespace, prefix, known: None, reading: None, keys_only: true };
+        let begin = ChangesRequest { namespace, prefix, position: None, record_scan: None, keys_only: true };
         assert_eq!(hex(&begin), "016e0170000001");
         let node_cursor = node_cursor(7, 2, 3, 4);
         let cursor = ScanCursor { bucket: Bucket(5), after: None };
-        let known = Some(WatchPosition::new(Stamp(6), [node_cursor]));
-        let reading = Some(RecordScan { then: node_cursor, cursor });
+        let position = Some(WatchPosition::new(Stamp(6), [node_cursor]));
+        let record_scan = Some(RecordScan { final_cursor: node_cursor, cursor });
         assert_eq!(
-            hex(&ChangesRequest { known, reading, ..begin }),
+            hex(&ChangesRequest { position, record_scan, ..begin }),
             "016e01700106010701020304010200010701020304010200050001"
         );
-        let done = ChangesReply { items: Vec::new(), onward: Continuation::Told(node_cursor), lacks_deletes: false };
-        assert_eq!(hex(&done), "0000070102030401020000");
+        let reply =
+            ChangesReply { items: Vec::new(), continuation: Continuation::Journal(node_cursor), lacks_deletes: false };
+        assert_eq!(hex(&reply), "0000070102030401020000");
     }
 }

@@ -36,7 +36,7 @@ pub enum Prepared {
 pub struct Promise {
     /// The encoded record, if the owner has one.
     pub record: Option<Blob>,
-    /// Whether the owner confirmed the record.
+    /// Whether the owner confirmed the record: it had promised no higher ballot than the record's.
     pub confirmed: bool,
     /// The requests of the [`Prepare`] that the owner remembers as applied.
     pub applied: Vec<RequestId>,
@@ -76,7 +76,7 @@ pub enum Vote {
     Rejected(Ballot),
 }
 
-/// An owner's reply to a fence.
+/// An owner's reply to `Request::Fence`, which makes the owner reject all ballots up to a given ballot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Fenced {
     /// A ballot at least as high as any that the owner has proposed or promised.

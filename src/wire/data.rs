@@ -97,30 +97,31 @@ pub struct KeyContext {
     /// The request IDs of the writes that were read and of the reader's own writes, latest last; at most
     /// [`limits::SUPERSEDED_MAX`]. A write that was coordinated twice has two dots, and the context may cover only one.
     /// The request ID supersedes the other too, on whichever replica it is stored.
-    pub wrote: Vec<RequestId>,
+    #[serde(rename = "wrote")]
+    pub request_ids: Vec<RequestId>,
 }
 
 impl KeyContext {
     /// Returns whether the context is within the size limits.
     pub fn is_valid(&self) -> bool {
-        self.context.is_valid() && self.wrote.len() <= limits::SUPERSEDED_MAX
+        self.context.is_valid() && self.request_ids.len() <= limits::SUPERSEDED_MAX
     }
 
-    /// Records the request ID of the latest write that was read or made, using [`names::record_write`].
+    /// Records the request ID of the latest write that was read or made.
     pub fn record_write(&mut self, write: RequestId) {
-        request_ids::push(&mut self.wrote, write);
+        request_ids::push(&mut self.request_ids, write);
     }
 
     /// Clears the "sent twice" flag of each request ID. Protocol 1 nodes would treat a flagged ID as a different ID.
     #[must_use]
     pub fn without_retry_flags(mut self) -> Self {
-        self.wrote.iter_mut().for_each(|name| *name = name.plain());
+        self.request_ids.iter_mut().for_each(|request_id| *request_id = request_id.plain());
         self
     }
 
     /// Returns whether the context contains no dots and no request IDs.
     pub fn is_empty(&self) -> bool {
-        self.context.is_empty() && self.wrote.is_empty()
+        self.context.is_empty() && self.request_ids.is_empty()
     }
 }
 

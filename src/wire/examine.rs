@@ -83,7 +83,8 @@ pub struct NodeReport {
     /// The settings that must be the same on all nodes, by name.
     pub settings: Vec<(String, String)>,
     /// Local settings that the cluster's layout overrides.
-    pub overruled: Vec<String>,
+    #[serde(rename = "overruled")]
+    pub overridden: Vec<String>,
     /// The certificates in the node's chain, up to and including the CA, that are overdue for renewal.
     pub certificates: Vec<CertificateExpiry>,
     /// The peers that the node considers not fully healthy.
@@ -109,13 +110,15 @@ pub struct StorageState {
     /// The store's health as a single word.
     pub health: String,
     /// The reason, if the health is not `ok`.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// The number of keys, including tombstones.
     pub keys: u64,
     /// The size in bytes, as reported by the engine.
     pub bytes: u64,
     /// Records that failed their checksum in the last hour.
-    pub damaged: u64,
+    #[serde(rename = "damaged")]
+    pub corrupt: u64,
     /// Problems of the engine, each with a remedy. A description starts with the prefix of a [`StorageAlert`], or else
     /// describes how the Redis server may lose data.
     pub risks: Vec<(String, String)>,
@@ -168,7 +171,8 @@ pub struct DiskSpace {
 pub struct OpenFiles {
     pub open: u64,
     /// The limit on open file descriptors.
-    pub most: u64,
+    #[serde(rename = "most")]
+    pub limit: u64,
 }
 
 /// The expiry of a certificate.
@@ -177,9 +181,11 @@ pub struct CertificateExpiry {
     /// The certificate's subject.
     pub subject: String,
     /// Whether this is the node's own certificate rather than that of an issuing CA.
-    pub own: bool,
+    #[serde(rename = "own")]
+    pub is_leaf: bool,
     /// The last second of validity, counted from the Unix epoch.
-    pub ends_s: i64,
+    #[serde(rename = "ends_s")]
+    pub not_after_s: i64,
 }
 
 /// A node's view of a peer that is not fully healthy.
@@ -191,11 +197,13 @@ pub struct PeerReport {
     /// The time spent in that state, in milliseconds.
     pub since_ms: u64,
     /// The failure to connect to the peer's data plane. `None` if connected or during the first attempt.
-    pub unreached: Option<ConnectFailure>,
+    #[serde(rename = "unreached")]
+    pub connect_failure: Option<ConnectFailure>,
     /// The number of times the peer was recently lost.
     pub losses: u32,
     /// The number of consecutive probes that succeeded only indirectly, because gossip datagrams did not get through.
-    pub detours: u32,
+    #[serde(rename = "detours")]
+    pub indirect_probes: u32,
     /// Milliseconds since the last gossip datagram from the peer.
     pub silent_ms: u64,
 }
@@ -205,9 +213,11 @@ pub struct PeerReport {
 pub struct ConnectFailure {
     pub address: String,
     /// The error of the last attempt.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub error: String,
     /// The time for which the address has been unreachable, in milliseconds.
-    pub for_ms: u64,
+    #[serde(rename = "for_ms")]
+    pub duration_ms: u64,
 }
 
 /// The state of anti-entropy between a node and the other owners of its partitions.
@@ -216,7 +226,8 @@ pub struct RepairState {
     /// Milliseconds since the least recent comparison, or `None` if some comparisons have not happened yet.
     pub verified_ms: Option<u64>,
     /// For each peer, the number of partitions that cannot converge because one side rejects the other's records.
-    pub refused: Vec<(NodeName, u64)>,
+    #[serde(rename = "refused")]
+    pub rejected: Vec<(NodeName, u64)>,
     /// For each peer, the number of partitions whose comparison has failed many times in a row.
     pub stuck: Vec<(NodeName, u64)>,
 }
@@ -256,7 +267,8 @@ pub struct TrafficInterval {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyState {
     /// The record.
-    pub held: KeyContent,
+    #[serde(rename = "held")]
+    pub content: KeyContent,
     /// The owners for which this node holds a hint about the key.
     pub hints: Vec<NodeName>,
     /// The node's wall clock, which determines expiry, in milliseconds since the Unix epoch.
@@ -309,11 +321,13 @@ pub struct Explained {
     /// The node that coordinated the request.
     pub coordinator: NodeName,
     /// Microseconds from the request's arrival to this reply.
-    pub took_us: u64,
+    #[serde(rename = "took_us")]
+    pub elapsed_us: u64,
     /// A human-readable summary of the time spent in each stage on the coordinator.
     pub stages: String,
     /// The requests that the coordinator sent to peers, in order.
-    pub asked: Vec<PeerCall>,
+    #[serde(rename = "asked")]
+    pub peer_calls: Vec<PeerCall>,
 }
 
 /// A request from a coordinator to a peer.
@@ -321,11 +335,14 @@ pub struct Explained {
 pub struct PeerCall {
     pub node: NodeName,
     /// The request type.
-    pub verb: String,
+    #[serde(rename = "verb")]
+    pub kind: String,
     /// The send time, in microseconds after the client's request arrived.
-    pub asked_us: u64,
+    #[serde(rename = "asked_us")]
+    pub sent_us: u64,
     /// The response time on the same scale, or `None` if the peer had not responded when the request finished.
-    pub answered_us: Option<u64>,
+    #[serde(rename = "answered_us")]
+    pub responded_us: Option<u64>,
     /// The error, if the request to the peer failed.
     pub error: Option<String>,
 }
@@ -363,22 +380,26 @@ mod tests {
             uptime_s: 1,
             wall_ms: 2,
             not_ready: vec!["x".to_owned()],
-            storage: StorageState { health: "ok".to_owned(), keys: 3, bytes: 4, damaged: 5, ..StorageState::default() },
+            storage: StorageState { health: "ok".to_owned(), keys: 3, bytes: 4, corrupt: 5, ..StorageState::default() },
             disk: Some(DiskSpace { free: 6, total: 7 }),
-            files: Some(OpenFiles { open: 8, most: 9 }),
+            files: Some(OpenFiles { open: 8, limit: 9 }),
             settings: vec![("a".to_owned(), "b".to_owned())],
-            overruled: Vec::new(),
-            certificates: vec![CertificateExpiry { subject: "s".to_owned(), own: true, ends_s: 1 }],
+            overridden: Vec::new(),
+            certificates: vec![CertificateExpiry { subject: "s".to_owned(), is_leaf: true, not_after_s: 1 }],
             peers: vec![PeerReport {
                 name: name("p"),
                 state: MemberState::Failed,
                 since_ms: 10,
-                unreached: Some(ConnectFailure { address: "a".to_owned(), why: "w".to_owned(), for_ms: 11 }),
+                connect_failure: Some(ConnectFailure {
+                    address: "a".to_owned(),
+                    error: "w".to_owned(),
+                    duration_ms: 11,
+                }),
                 losses: 12,
-                detours: 13,
+                indirect_probes: 13,
                 silent_ms: 14,
             }],
-            repair: RepairState { verified_ms: Some(15), refused: vec![(name("p"), 16)], stuck: Vec::new() },
+            repair: RepairState { verified_ms: Some(15), rejected: vec![(name("p"), 16)], stuck: Vec::new() },
             siblings: Some(SiblingWarning { namespace: "d".to_owned(), siblings: 17, ago_ms: 18 }),
             hints: 19,
             tasks: Vec::new(),
@@ -403,16 +424,16 @@ mod tests {
         assert_eq!(hex(&ExamineReply::Hour(vec![interval])), "010101020304050600000000");
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
         let version = StoredVersion { dot, stamp: Stamp::default(), expires_at: Some(4), bytes: None };
-        let held = KeyContent::Record { digest: 5, versions: vec![version] };
-        let state = KeyState { held, hints: vec![name("n")], wall_ms: 6 };
+        let content = KeyContent::Record { digest: 5, versions: vec![version] };
+        let state = KeyState { content, hints: vec![name("n")], wall_ms: 6 };
         assert_eq!(hex(&ExamineReply::Key(state)), "02020501010203000104 0001016e06".replace(' ', ""));
-        let asked = PeerCall { node: name("n"), verb: "v".to_owned(), asked_us: 1, answered_us: Some(2), error: None };
+        let call = PeerCall { node: name("n"), kind: "v".to_owned(), sent_us: 1, responded_us: Some(2), error: None };
         let explained = Explained {
             outcome: ExplainedOutcome::Put(Vec::new()),
             coordinator: name("c"),
-            took_us: 3,
+            elapsed_us: 3,
             stages: "s".to_owned(),
-            asked: vec![asked],
+            peer_calls: vec![call],
         };
         let explained = Reply::Examined(ExamineReply::Explained(Box::new(explained)));
         assert_eq!(hex(&explained), "1b030100 0163030173 01016e017601010200".replace(' ', ""));

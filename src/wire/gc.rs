@@ -39,7 +39,7 @@ pub enum GcStep {
     Confirm(Vec<TreeId>),
     /// Store the members' checkpoints, so that a store that is later rolled back can be detected.
     Commit(Vec<(NodeId, Checkpoint)>),
-    /// Remove the records of a tree that died before the watermark.
+    /// Remove the records of a tree that were deleted or expired before the watermark.
     Purge {
         tree: TreeId,
         /// The agreed watermark, in milliseconds since the Unix epoch.

@@ -118,7 +118,7 @@ pub enum MemberState {
     Alive,
     /// The member has missed probes and is suspected to be down.
     Suspect,
-    /// The member has been declared down.
+    /// The member has been declared dead.
     Failed,
     /// The member has announced that it left.
     Left,

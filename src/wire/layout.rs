@@ -10,7 +10,8 @@ pub enum LayoutRequest {
     /// Any caller: return the node's layout and what the current change is waiting for.
     Show,
     /// Nodes only: announce a decided layout. The reply is a report.
-    Tell(Box<Layout>),
+    #[serde(rename = "Tell")]
+    Announce(Box<Layout>),
     /// Nodes only: reply with a report once all work under layouts older than this version has finished. From then on,
     /// the node rejects requests from coordinators with an older layout.
     Confirm(u64),
@@ -60,7 +61,8 @@ pub enum LayoutReply {
     /// The voter accepted the proposal.
     Accepted,
     /// The voter rejected the prepare or the proposal.
-    Refused(VoteRejection),
+    #[serde(rename = "Refused")]
+    Rejected(VoteRejection),
     /// The layout that was decided for the requested change.
     Changed(Box<Layout>),
     /// The reason why the change is not possible.

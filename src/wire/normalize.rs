@@ -13,9 +13,9 @@ use crate::wire::rpc::Request;
 /// A request without the differences between protocol versions.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Normalized {
-    /// `PutOutcome`, `Set`, `Until` or `Retry`.
+    /// `Put`, `Set`, `Until` or `Retry`.
     Write(ClientWrite),
-    /// `Apply`, `Replace` or `Together`.
+    /// `Apply`, `Replace` or `ReplaceBatch`.
     Merge {
         /// The records to merge into the replica.
         writes: Vec<ReplicaWrite>,
@@ -64,11 +64,13 @@ impl Request {
             }
             Self::Apply(writes) => Normalized::Merge { writes, traces: Vec::new(), reports_uncovered: false },
             Self::Replace(writes) => Normalized::Merge { writes, traces: Vec::new(), reports_uncovered: true },
-            Self::Together(writes) => {
+            Self::ReplaceBatch(writes) => {
                 let (traces, writes) = writes.into_iter().unzip();
                 Normalized::Merge { writes, traces, reports_uncovered: true }
             }
-            Self::Fetch { slots, digest_only } => Normalized::Fetch { keys: slots, digest_only, confirmed: false },
+            Self::Fetch { storage_keys: keys, digest_only } => {
+                Normalized::Fetch { keys, digest_only, confirmed: false }
+            }
             Self::Digests(keys) => {
                 Normalized::Fetch { keys: without_traces(keys), digest_only: true, confirmed: false }
             }

@@ -55,7 +55,8 @@ pub enum AwaitedBy {
     Nobody,
     /// Garbage collection waits for the request, because it may hold a record.
     GarbageCollection,
-    /// Garbage collection and ownership changes both wait for the request, because it uses the layout that was current on arrival.
+    /// Garbage collection and ownership changes both wait for the request, because it uses the layout that was current
+    /// on arrival.
     OwnershipChanges,
 }
 
@@ -117,8 +118,8 @@ impl Request {
             Self::Layout(_) => (1, RequestKind::Layout, Nobody, Members, 0),
             Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
             Self::Replace(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
-            Self::Together(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
-            Self::Fetch { slots: storage_keys, .. } => {
+            Self::ReplaceBatch(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
+            Self::Fetch { storage_keys, .. } => {
                 (1, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1))
             }
             Self::Digests(storage_keys) => {

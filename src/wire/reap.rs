@@ -8,9 +8,9 @@ use crate::model::version::Context;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::replica::StorageKeyRef;
 
-/// A request for one phase of reaping.
+/// A request for one phase of the removal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ReapOrder {
+pub struct ReapRequest {
     /// The digest of the caller's cluster view, which must match the responder's.
     pub view: u64,
     /// `None` in the first phase, in which an owner confirms that it durably holds exactly this record, and any other
@@ -29,10 +29,12 @@ pub struct ReapOrder {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeadRecord {
     /// The record's storage key.
-    pub slot: StorageKeyRef,
+    #[serde(rename = "slot")]
+    pub storage_key: StorageKeyRef,
     pub digest: u64,
     /// The record's causal context.
-    pub seen: Context,
+    #[serde(rename = "seen")]
+    pub context: Context,
 }
 
 /// Identifies one run of a node's process on one storage epoch. An agreement is valid only within that run and epoch.
@@ -44,9 +46,9 @@ pub struct ProcessEpoch {
     pub epoch: Epoch,
 }
 
-/// The result of one phase of reaping.
+/// The result of one phase of the removal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ReapAnswer {
+pub struct ReapReply {
     /// The responder's process epoch.
     #[serde(rename = "life")]
     pub process_epoch: ProcessEpoch,

@@ -24,10 +24,10 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Returns whether the store's current checkpoint `now` is behind this checkpoint or has diverged from it.
-    pub fn is_ahead_of(&self, now: &Self) -> bool {
-        let other_start = self.starts == now.starts && self.start_id != now.start_id;
-        other_start || (self.starts, self.sequence) > (now.starts, now.sequence)
+    /// Returns whether the store's `current` checkpoint is behind this checkpoint or has diverged from it.
+    pub fn is_ahead_of(&self, current: &Self) -> bool {
+        let other_start = self.starts == current.starts && self.start_id != current.start_id;
+        other_start || (self.starts, self.sequence) > (current.starts, current.sequence)
     }
 }
 
@@ -38,14 +38,16 @@ pub struct LastSeen {
     #[serde(rename = "landmark")]
     pub checkpoint: Option<Checkpoint>,
     /// Up to two records that the peer's store has held since that checkpoint. They are not remembered across restarts.
-    pub held: Vec<SeenWrite>,
+    #[serde(rename = "held")]
+    pub writes: Vec<SeenWrite>,
 }
 
 /// A record that a store was observed to hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenWrite {
     /// The record's storage key.
-    pub slot: StorageKeyRef,
+    #[serde(rename = "slot")]
+    pub storage_key: StorageKeyRef,
     /// The dots that the record covered.
     pub dots: Vec<Dot>,
 }
@@ -96,7 +98,7 @@ mod tests {
         let keys = vec![(Blob::copy(b"k"), vec![(dot, Stamp(4))])];
         let storage_key = StorageKeyRef { bucket: crate::model::types::Bucket(7), key: Blob::copy(b"k") };
         let checkpoint = Some(Checkpoint { starts: 1, start_id: 2, sequence: 3 });
-        let last_seen = LastSeen { checkpoint, held: vec![SeenWrite { slot: storage_key, dots: vec![dot] }] };
+        let last_seen = LastSeen { checkpoint, writes: vec![SeenWrite { storage_key, dots: vec![dot] }] };
         assert_eq!(hex(&last_seen), "010102030107016b01010203");
         assert_eq!(
             hex(&DroppedRequest { partition: PartitionId(7), copies: Copies::settled(3), keys }),
@@ -108,13 +110,13 @@ mod tests {
 
     #[test]
     fn rollback_and_divergence_are_detected() {
-        let at = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
-        let now = at(3, 7, 5);
-        for seen in [at(3, 7, 5), at(3, 7, 4), at(2, 9, 8)] {
-            assert!(!seen.is_ahead_of(&now), "{seen:?}");
+        let checkpoint = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
+        let current = checkpoint(3, 7, 5);
+        for observed in [checkpoint(3, 7, 5), checkpoint(3, 7, 4), checkpoint(2, 9, 8)] {
+            assert!(!observed.is_ahead_of(&current), "{observed:?}");
         }
-        for seen in [at(3, 7, 6), at(3, 8, 0), at(4, 1, 0)] {
-            assert!(seen.is_ahead_of(&now), "{seen:?}");
+        for observed in [checkpoint(3, 7, 6), checkpoint(3, 8, 0), checkpoint(4, 1, 0)] {
+            assert!(observed.is_ahead_of(&current), "{observed:?}");
         }
     }
 }

@@ -19,7 +19,8 @@ pub struct StorageKeyRef {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaWrite {
     /// The record's storage key.
-    pub slot: StorageKeyRef,
+    #[serde(rename = "slot")]
+    pub storage_key: StorageKeyRef,
     /// The encoded record (see [`crate::model::record`]).
     pub record: Blob,
     /// The owners for which the receiver is a fallback node. The receiver stores a hint for each.
@@ -32,11 +33,13 @@ pub struct ReplicaWrite {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReserveRequest {
     /// The key.
-    pub slot: StorageKeyRef,
+    #[serde(rename = "slot")]
+    pub storage_key: StorageKeyRef,
     /// The condition that must hold on this replica.
     pub condition: Condition,
     /// The writer's causal context.
-    pub seen: Context,
+    #[serde(rename = "seen")]
+    pub context: Context,
     /// The request IDs of the writer's preceding writes.
     pub after: Vec<RequestId>,
     /// The request ID of this write, so that its own earlier attempt does not fail the condition.
@@ -59,7 +62,7 @@ pub struct PageRequest {
     pub limit: u32,
 }
 
-/// A request for a page of records that omits the dead ones.
+/// A request for a page of records that omits deleted and expired records.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LivePageRequest {
     pub page: PageRequest,
@@ -69,14 +72,14 @@ pub struct LivePageRequest {
     pub with_deletes: bool,
 }
 
-/// A page of records that omits the dead ones.
+/// A page of records that omits deleted and expired records.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LivePage {
     /// The namespaced keys and their records, in order.
     pub items: Vec<(Blob, Blob)>,
     /// The last key examined, if the partition has more records.
     pub resume: Option<Blob>,
-    /// The number of dead records that were omitted.
+    /// The number of deleted and expired records that were omitted.
     pub skipped: u32,
 }
 

@@ -22,7 +22,7 @@ use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Exp
 use crate::wire::gc::{GcReply, GcRequest};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
-use crate::wire::reap::{ReapAnswer, ReapOrder};
+use crate::wire::reap::{ReapReply, ReapRequest};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 pub use crate::wire::replica::{
     Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef,
@@ -73,7 +73,8 @@ pub enum Request {
     /// Peers only: return this replica's records for the given keys.
     Fetch {
         /// The keys.
-        slots: Vec<StorageKeyRef>,
+        #[serde(rename = "slots")]
+        storage_keys: Vec<StorageKeyRef>,
         /// Whether to return digests instead of records.
         digest_only: bool,
     },
@@ -84,7 +85,8 @@ pub enum Request {
     /// Peers only: cancel a reservation. Sent by releases before protocol 3, and ignored.
     Release {
         /// The key.
-        slot: StorageKeyRef,
+        #[serde(rename = "slot")]
+        storage_key: StorageKeyRef,
         /// The ID of the reservation.
         token: u64,
     },
@@ -101,7 +103,8 @@ pub enum Request {
     /// [`Reply::Unchanged`] shortly before the deadline.
     Watch {
         /// The digest of the caller's view.
-        known: u64,
+        #[serde(rename = "known")]
+        digest: u64,
     },
     /// Peers only: compare the roots of hash trees.
     SyncRoots(Vec<TreeRoot>),
@@ -112,7 +115,7 @@ pub enum Request {
     /// Administrators only: start an anti-entropy repair, or report its progress.
     Repair(RepairRequest),
     /// Peers only: remove tombstones key by key. Sent by releases before protocol 3, and always rejected.
-    Reap(ReapOrder),
+    Reap(ReapRequest),
     /// Peers only: reply once all work that was in progress when this request arrived has finished.
     #[serde(rename = "Settle")]
     Drain,
@@ -132,7 +135,8 @@ pub enum Request {
     /// Protocol 2, peers only: report whether a write was recently replaced on this replica.
     WasReplaced {
         /// The key.
-        slot: StorageKeyRef,
+        #[serde(rename = "slot")]
+        storage_key: StorageKeyRef,
         /// The request ID of the write.
         request: RequestId,
     },
@@ -144,7 +148,8 @@ pub enum Request {
     Backup(BackupRequest),
     /// Protocol 2, peers only: [`Request::Replace`] batched across several client requests, each record with the trace
     /// ID of its request. The reply is [`Reply::Replaced`].
-    Together(Vec<(TraceId, ReplicaWrite)>),
+    #[serde(rename = "Together")]
+    ReplaceBatch(Vec<(TraceId, ReplicaWrite)>),
     /// Protocol 2: long-poll for changes to the keys with a prefix.
     Changes(ChangesRequest),
     /// Protocol 2, peers only: return record digests, batched across several client requests, each key with the trace
@@ -172,7 +177,7 @@ pub enum Request {
     Gc(GcRequest),
     /// Protocol 3, peers only: return the node's wall clock.
     Clock,
-    /// Protocol 3, peers only: like [`Request::FetchPage`], but without the dead records.
+    /// Protocol 3, peers only: like [`Request::FetchPage`], but without deleted and expired records.
     FetchLivePage(LivePageRequest),
 }
 
@@ -224,8 +229,8 @@ pub enum Reply {
     SyncRecords(RecordsPage),
     /// The progress of a repair.
     Repair(Box<RepairProgress>),
-    /// The result of one phase of dropping dead records.
-    Reap(ReapAnswer),
+    /// The result of one phase of [`Request::Reap`].
+    Reap(ReapReply),
     /// The responder's last observation of the caller's store.
     #[serde(rename = "Landmark")]
     Checkpoint(LastSeen),
@@ -250,19 +255,19 @@ pub enum Reply {
     Votes(Vec<Result<Vote, ServeError>>),
     /// The result of a submitted operation.
     Applied(Applied),
-    /// The fence is in place.
+    /// The reply to [`Request::Fence`]: the node now rejects all ballots up to the given one.
     Fenced(Fenced),
     /// The result of a step in a round of garbage collection.
     Gc(GcReply),
     /// The wall clock, in milliseconds since the Unix epoch.
     Clock(u64),
-    /// A page of a partition without its dead records.
+    /// A page of a partition without its deleted and expired records.
     LivePage(LivePage),
 }
 
 impl From<ExplainableRequest> for Request {
-    fn from(work: ExplainableRequest) -> Self {
-        match work {
+    fn from(request: ExplainableRequest) -> Self {
+        match request {
             ExplainableRequest::Get(get) => Self::Get(get),
             ExplainableRequest::Put(put) => Self::Put(put),
             ExplainableRequest::Set(put) => Self::Set(put),
@@ -319,7 +324,7 @@ mod tests {
         assert_eq!(hex(&Request::Members), "0b");
         assert_eq!(hex(&Request::Keys(KeyOrder::Use { id: [1; 8], force: true })), "0c02010101010101010101");
         assert_eq!(hex(&Reply::Gossip(GossipReply::Sync(Blob::copy(b"s")))), "0b010173");
-        assert_eq!(hex(&Request::Watch { known: 300 }), "0eac02");
+        assert_eq!(hex(&Request::Watch { digest: 300 }), "0eac02");
         assert_eq!(hex(&Reply::Unchanged), "0f");
         assert_eq!(hex(&Reply::Fetch(vec![Ok(Fetched::Digest(1))])), "0601000201");
         assert_eq!(hex(&Reply::Error(ServeError::Invalid("x".into()))), "08000178");
@@ -331,20 +336,20 @@ mod tests {
         assert_eq!(hex(&Request::Repair(repair)), "120000");
         assert_eq!(hex(&Reply::SyncSums(vec![1])), "110101");
         assert_eq!(hex(&Request::Drain), "14");
-        let order = ReapOrder { view: 1, process_epoch: None, keys: Vec::new(), checkpoints: Vec::new() };
+        let order = ReapRequest { view: 1, process_epoch: None, keys: Vec::new(), checkpoints: Vec::new() };
         assert_eq!(hex(&Request::Reap(order)), "1301000000");
-        let tasks = TasksRequest { order: crate::wire::tasks::TaskOrder::List, everywhere: true };
+        let tasks = TasksRequest { order: crate::wire::tasks::TaskOrder::List, all_nodes: true };
         assert_eq!(hex(&Request::Tasks(tasks)), "180001");
         assert_eq!(hex(&Reply::Tasks(Box::default())), "18000000");
         let process_epoch = crate::wire::reap::ProcessEpoch { process: 1, epoch: crate::model::types::Epoch(2) };
         let checkpoint = Checkpoint { starts: 3, start_id: 4, sequence: 5 };
-        assert_eq!(hex(&Reply::Reap(ReapAnswer { process_epoch, agreed: vec![true], checkpoint })), "1401020101030405");
+        assert_eq!(hex(&Reply::Reap(ReapReply { process_epoch, agreed: vec![true], checkpoint })), "1401020101030405");
         assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");
         assert_eq!(hex(&Reply::Checkpoint(LastSeen::default())), "150000");
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         let request = RequestId { client: 1, sequence: 2 };
-        assert_eq!(hex(&Request::WasReplaced { slot: storage_key, request }), "1b01016b0102");
+        assert_eq!(hex(&Request::WasReplaced { storage_key, request }), "1b01016b0102");
         assert_eq!(hex(&Reply::WasReplaced(true)), "1a01");
         assert_eq!(hex(&Reply::Replaced(vec![Ok(None)])), "19010000");
         let Request::Put(put) = put() else { panic!("not a put") };
@@ -355,11 +360,11 @@ mod tests {
         assert_eq!(hex(&Reply::Backup(BackupReply::Lineage(None))), "1c0000");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         assert_eq!(hex(&Request::Digests(vec![(TraceId(300), storage_key.clone())])), "2101ac0201016b");
-        let write = ReplicaWrite { slot: storage_key, record: Blob::copy(b"r"), hints: Vec::new(), reservation: None };
-        assert_eq!(hex(&Request::Together(vec![(TraceId(300), write)])), "1f01ac0201016b01720000");
+        let write = ReplicaWrite { storage_key, record: Blob::copy(b"r"), hints: Vec::new(), reservation: None };
+        assert_eq!(hex(&Request::ReplaceBatch(vec![(TraceId(300), write)])), "1f01ac0201016b01720000");
         let namespace = Namespace::new("n").unwrap();
         let prefix = Blob::copy(b"p");
-        let changes = ChangesRequest { namespace, prefix, known: None, reading: None, keys_only: true };
+        let changes = ChangesRequest { namespace, prefix, position: None, record_scan: None, keys_only: true };
         assert_eq!(hex(&Request::Changes(changes)), "20016e0170000001");
     }
 
@@ -371,10 +376,10 @@ mod tests {
         }
 
         #[test]
-        fn corrupt_messages_never_panic(at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+        fn corrupt_messages_never_panic(index in any::<prop::sample::Index>(), byte in any::<u8>()) {
             let mut bytes = postcard::to_stdvec(&put()).unwrap();
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
+            let index = index.index(bytes.len());
+            bytes[index] = byte;
             drop(blob::decode::<Request>(&Bytes::from(bytes)));
         }
     }

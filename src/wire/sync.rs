@@ -34,7 +34,8 @@ pub enum RootVerdict {
     /// The trees differ.
     Differs,
     /// The responder has not built the tree yet, or is busy with this partition.
-    Later,
+    #[serde(rename = "Later")]
+    NotReady,
     /// The responder does not own this tree.
     NotOwner,
 }
@@ -61,7 +62,8 @@ pub struct RecordsRequest {
     pub until: Option<Blob>,
     /// The caller's records in these leaves and this range, as pairs of the key's hash in the tree and the record's
     /// digest.
-    pub held: Vec<(u64, u64)>,
+    #[serde(rename = "held")]
+    pub digests: Vec<(u64, u64)>,
 }
 
 /// The differences between the responder's records and the caller's, in both directions.
@@ -151,11 +153,11 @@ mod tests {
     fn encoding_is_stable() {
         let tree = TreeId { partition: PartitionId(7), copies: Copies::settled(3) };
         assert_eq!(hex(&TreeRoot { tree, root: 300 }), "070303ac02");
-        let verdicts = [RootVerdict::Equal, RootVerdict::Differs, RootVerdict::Later, RootVerdict::NotOwner];
+        let verdicts = [RootVerdict::Equal, RootVerdict::Differs, RootVerdict::NotReady, RootVerdict::NotOwner];
         assert_eq!(hex(&verdicts), "00010203");
         assert_eq!(hex(&SumsRequest { tree, level: 1, nodes: vec![2] }), "070303010102");
         let after = Some(Blob::copy(b"k"));
-        let request = RecordsRequest { tree, leaves: vec![5], after, until: None, held: vec![(1, 2)] };
+        let request = RecordsRequest { tree, leaves: vec![5], after, until: None, digests: vec![(1, 2)] };
         assert_eq!(hex(&request), "070303010501016b00010102");
         let records = vec![(Blob::copy(b"k"), Blob::copy(b"r"))];
         let page = RecordsPage { records, covered: None, wanted: vec![9] };

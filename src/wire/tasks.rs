@@ -12,7 +12,8 @@ pub struct TasksRequest {
     /// The operation to perform.
     pub order: TaskOrder,
     /// Whether the node forwards the request to all connected nodes, including non-members, and merges their replies.
-    pub everywhere: bool,
+    #[serde(rename = "everywhere")]
+    pub all_nodes: bool,
 }
 
 /// An operation on tasks.
@@ -141,7 +142,7 @@ mod tests {
     #[test]
     fn encoding_is_stable() {
         let order = TaskOrder::Pause("c".to_owned());
-        assert_eq!(hex(&TasksRequest { order, everywhere: true }), "01016301");
+        assert_eq!(hex(&TasksRequest { order, all_nodes: true }), "01016301");
         let task = Task {
             id: "c".to_owned(),
             kind: TaskKind::Copy,

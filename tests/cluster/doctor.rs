@@ -138,7 +138,11 @@ async fn diagnostics_require_admin() {
     let admin = cluster.client().await;
     let explanation = admin.explain_set(key.clone(), Bytes::from_static(b"v"), SetOptions::default()).await.unwrap();
     explanation.outcome.unwrap();
-    assert!(explanation.explained.asked.iter().any(|peer| peer.answered_us.is_some()), "{:?}", explanation.explained);
+    assert!(
+        explanation.explained.peer_calls.iter().any(|peer| peer.responded_us.is_some()),
+        "{:?}",
+        explanation.explained
+    );
     let explanation = admin.explain_get(key, GetOptions::default()).await.unwrap();
     assert_eq!(explanation.outcome.unwrap().value().unwrap().unwrap(), "v");
 }

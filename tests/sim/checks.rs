@@ -135,7 +135,7 @@ mod tests {
     /// Returns the context of a read that has seen `count` writes.
     fn context(count: u64) -> CausalContext {
         let context = Context::from_entries(vec![(dot(count).actor, count)]).unwrap();
-        let bytes = postcard::to_stdvec(&KeyContext { position: 1, context, wrote: Vec::new() }).unwrap();
+        let bytes = postcard::to_stdvec(&KeyContext { position: 1, context, request_ids: Vec::new() }).unwrap();
         URL_SAFE_NO_PAD.encode(bytes).parse().unwrap()
     }
 

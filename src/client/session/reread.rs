@@ -115,7 +115,7 @@ fn join(left: Found, right: Found, last_wins: bool) -> Found {
     // A write that was coordinated twice has two dots, which only its request ID links. If one result knows all request
     // IDs of the other, the other's siblings are duplicates or superseded, and are ignored.
     let has_all_request_ids = |left: &Found, right: &Found| {
-        let (left, right) = (&left.context.0.wrote, &right.context.0.wrote);
+        let (left, right) = (&left.context.0.request_ids, &right.context.0.request_ids);
         !right.is_empty() && right.iter().all(|write| left.contains(write))
     };
     let dots = |found: &Found| found.siblings.iter().map(|sibling| sibling.dot).collect::<Vec<_>>();
@@ -138,7 +138,7 @@ fn join(left: Found, right: Found, last_wins: bool) -> Found {
 
     let mut context = left.context;
     context.0.context.merge(&right.context.0.context);
-    right.context.0.wrote.into_iter().for_each(|write| context.0.record_write(write));
+    right.context.0.request_ids.into_iter().for_each(|write| context.0.record_write(write));
     Found { siblings, context }
 }
 
@@ -165,7 +165,7 @@ mod tests {
             stamp: Stamp(*counter),
         };
         let request_ids = request_ids.iter().map(|sequence| RequestId { client: 1, sequence: *sequence }).collect();
-        let context = CausalContext(KeyContext { position: 0, context, wrote: request_ids });
+        let context = CausalContext(KeyContext { position: 0, context, request_ids });
         Found { siblings: values.iter().map(sibling).collect(), context }
     }
 

@@ -263,7 +263,7 @@ impl Peers {
         let link = &self.get(node)?.link;
         let LinkState::Down { since, error } = link.state() else { return None };
         let address = link.addresses().into_iter().next().unwrap_or_default();
-        Some(ConnectFailure { address, why: PeerError::from(error).reason, for_ms: millis(since.elapsed()) })
+        Some(ConnectFailure { address, error: PeerError::from(error).reason, duration_ms: millis(since.elapsed()) })
     }
 
     /// Returns the recorder of peer calls for explained requests.
@@ -310,7 +310,7 @@ impl Peers {
         digest_only: bool,
         options: CallOptions,
     ) -> Result<Vec<Result<Fetched, ServeError>>, PeerError> {
-        match self.request(node, Request::Fetch { slots: storage_keys, digest_only }, options).await? {
+        match self.request(node, Request::Fetch { storage_keys, digest_only }, options).await? {
             Reply::Fetch(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         }

@@ -39,9 +39,9 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
         not_ready: crate::node::readiness::not_ready_reasons(core),
         storage: storage(core).await,
         disk: core.process.host.disk(),
-        files: usage.map(|usage| OpenFiles { open: usage.open_files, most: usage.open_files_max }),
+        files: usage.map(|usage| OpenFiles { open: usage.open_files, limit: usage.open_files_max }),
         settings: settings(core),
-        overruled: views::override_warnings(&view),
+        overridden: views::override_warnings(&view),
         certificates: certificates(&core.peers.endpoint().chain(), core.env.wall_ms()),
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
@@ -65,10 +65,10 @@ async fn storage(core: &Core) -> StorageState {
     StorageState {
         engine: core.replica.engine_name().to_owned(),
         health: health.to_owned(),
-        why: reason.to_owned(),
+        reason: reason.to_owned(),
         keys: size.keys.saturating_sub(core.replica.hint_budget().total()),
         bytes: size.bytes,
-        damaged: core.activity.corrupt_records(&core.meters),
+        corrupt: core.activity.corrupt_records(&core.meters),
         risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).chain(storage_alerts(core)).collect(),
     }
 }
@@ -101,8 +101,8 @@ fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
     let is_overdue = |link: &&ChainLink| now_s > renewal_deadline(link.not_before_s, link.not_after_s);
     let to_report = |link: &ChainLink| CertificateExpiry {
         subject: link.subject.clone(),
-        own: link.is_leaf,
-        ends_s: link.not_after_s,
+        is_leaf: link.is_leaf,
+        not_after_s: link.not_after_s,
     };
     chain.iter().filter(is_overdue).map(to_report).collect()
 }
@@ -134,7 +134,7 @@ fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
         let from_connection_state = || PeerSummary {
             node,
             state: if unreached.is_some() { MemberState::Failed } else { MemberState::Alive },
-            since_ms: unreached.as_ref().map_or(0, |disconnection| disconnection.for_ms),
+            since_ms: unreached.as_ref().map_or(0, |disconnection| disconnection.duration_ms),
             indirect_acks: 0,
             silent_ms: 0,
         };
@@ -145,7 +145,15 @@ fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
         let is_healthy =
             state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < INDIRECT_PROBES_MIN;
         let name = view.name_of(node);
-        (!is_healthy).then_some(PeerReport { name, state, since_ms, unreached, losses, detours, silent_ms })
+        (!is_healthy).then_some(PeerReport {
+            name,
+            state,
+            since_ms,
+            connect_failure: unreached,
+            losses,
+            indirect_probes: detours,
+            silent_ms,
+        })
     };
 
     // Only members of the layout are reported, because a node that owns no data is not missed.

@@ -46,9 +46,9 @@ impl ExplainGuard<'_> {
         let since_arrival = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
         let to_peer_call = |call: RecordedCall| PeerCall {
             node: self.core.views.name_of(call.node),
-            verb: call.label.to_owned(),
-            asked_us: since_arrival(call.started),
-            answered_us: call.completed.as_ref().map(|(at, _)| since_arrival(*at)),
+            kind: call.label.to_owned(),
+            sent_us: since_arrival(call.started),
+            responded_us: call.completed.as_ref().map(|(at, _)| since_arrival(*at)),
             error: call.completed.and_then(|(_, error)| error),
         };
 
@@ -56,9 +56,9 @@ impl ExplainGuard<'_> {
         Reply::Examined(ExamineReply::Explained(Box::new(Explained {
             outcome: reply.into(),
             coordinator: self.core.own_name(),
-            took_us: since_arrival(Instant::now()),
+            elapsed_us: since_arrival(Instant::now()),
             stages: stages.to_string(),
-            asked: calls.into_iter().map(to_peer_call).collect(),
+            peer_calls: calls.into_iter().map(to_peer_call).collect(),
         })))
     }
 }

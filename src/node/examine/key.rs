@@ -37,7 +37,7 @@ pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Res
         None => Vec::new(),
     };
 
-    Ok(KeyState { held: content(&base.locator, &storage_key, record), hints, wall_ms: base.env.wall_ms() })
+    Ok(KeyState { content: content(&base.locator, &storage_key, record), hints, wall_ms: base.env.wall_ms() })
 }
 
 fn content(locator: &KeyLocator, storage_key: &StorageKey, record: Option<bytes::Bytes>) -> KeyContent {

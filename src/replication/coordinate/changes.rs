@@ -100,11 +100,11 @@ async fn wait_for_changes(
     scope: RequestScope<'_>,
     deadline: Instant,
 ) -> Result<ChangesReply, ServeError> {
-    let ChangesRequest { namespace: _, prefix: _, known, reading, keys_only } = &request;
+    let ChangesRequest { namespace: _, prefix: _, position: known, record_scan: reading, keys_only } = &request;
     let Some(known) = known else {
         return Ok(ChangesReply {
             items: Vec::new(),
-            onward: Continuation::Told(current_cursor(coordinator)),
+            continuation: Continuation::Journal(current_cursor(coordinator)),
             lacks_deletes: false,
         });
     };
@@ -119,7 +119,7 @@ async fn wait_for_changes(
     }
 
     let node_cursor = known.cursor(coordinator.id);
-    let mut offset = node_cursor.filter(|node_cursor| !node_cursor.unread).map(|node_cursor| node_cursor.place);
+    let mut offset = node_cursor.filter(|node_cursor| !node_cursor.needs_scan).map(|node_cursor| node_cursor.offset);
     loop {
         let mut changed = std::pin::pin!(coordinator.replica.journal().changed());
         // Register before polling the journal, so that no change is missed.
@@ -132,9 +132,9 @@ async fn wait_for_changes(
         let more = page.more;
         let (items, node_cursor) = poll.read_journal(page).await?;
         if !items.is_empty() || Instant::now() >= deadline {
-            return Ok(ChangesReply { items, onward: Continuation::Told(node_cursor), lacks_deletes: false });
+            return Ok(ChangesReply { items, continuation: Continuation::Journal(node_cursor), lacks_deletes: false });
         }
-        offset = Some(node_cursor.place);
+        offset = Some(node_cursor.offset);
         if more {
             continue;
         }
@@ -149,7 +149,7 @@ async fn wait_for_changes(
 /// Returns this node's current cursor.
 fn current_cursor(base: &Base) -> NodeCursor {
     let (offset, watermark) = base.replica.changes_now();
-    NodeCursor { node: base.id, reach: Some(watermark), place: offset, unread: false }
+    NodeCursor { node: base.id, watermark: Some(watermark), offset, needs_scan: false }
 }
 
 /// One watch request that is being served.
@@ -196,20 +196,20 @@ impl WatchPoll<'_> {
     }
 
     fn node_cursor(&self, watermark: Watermark, offset: JournalOffset) -> NodeCursor {
-        NodeCursor { node: self.coordinator.id, reach: Some(watermark), place: offset, unread: false }
+        NodeCursor { node: self.coordinator.id, watermark: Some(watermark), offset, needs_scan: false }
     }
 
     /// Tells the client to start a scan. The client records the journal offset before any record is reported, so a
     /// write that replaces a scanned record is reported even if the scan is interrupted and restarted.
     fn begin_scan(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
         let then = current_cursor(self.coordinator);
-        let scan_start = node_cursor.filter(|node_cursor| node_cursor.unread).map(|node_cursor| node_cursor.place);
+        let scan_start = node_cursor.filter(|node_cursor| node_cursor.needs_scan).map(|node_cursor| node_cursor.offset);
         let scan_start = scan_start.filter(|offset| self.coordinator.replica.changes_since(*offset, b"").is_some());
-        let then = NodeCursor { place: scan_start.unwrap_or(then.place), ..then };
+        let then = NodeCursor { offset: scan_start.unwrap_or(then.offset), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
         ChangesReply {
             items: Items::new(),
-            onward: Continuation::Read(RecordScan { then, cursor }),
+            continuation: Continuation::Scan(RecordScan { final_cursor: then, cursor }),
             lacks_deletes: false,
         }
     }
@@ -224,7 +224,7 @@ impl WatchPoll<'_> {
                 // A proposal belongs to no node's sequence of writes. Every owner that accepts it reports it, so it is
                 // known once all nodes have reported well beyond its stamp.
                 let reported = |node: &NodeId| {
-                    let watermark = self.known.cursor(*node).and_then(|cursor| cursor.reach);
+                    let watermark = self.known.cursor(*node).and_then(|cursor| cursor.watermark);
                     watermark.is_some_and(|watermark| {
                         version.stamp.wall_ms().saturating_add(REPLAY_MS) <= watermark.stamp.wall_ms()
                     })
@@ -242,7 +242,7 @@ impl WatchPoll<'_> {
         let watermark_ms = self
             .known
             .cursor(self.coordinator.id)
-            .and_then(|node_cursor| node_cursor.reach)
+            .and_then(|node_cursor| node_cursor.watermark)
             .map_or(0, |watermark| watermark.stamp.wall_ms());
         let replay_from = watermark_ms.saturating_sub(REPLAY_MS).max(self.known.since.wall_ms());
         let latest = state.latest_stamp().unwrap_or_default().wall_ms();
@@ -253,7 +253,7 @@ impl WatchPoll<'_> {
     async fn scan(&self, record_scan: RecordScan) -> Result<ChangesReply, ServeError> {
         let coordinator = self.coordinator;
         let started = Instant::now();
-        let RecordScan { then, mut cursor } = record_scan;
+        let RecordScan { final_cursor: then, mut cursor } = record_scan;
         let mut items = Items::new();
 
         while cursor.bucket.0 < coordinator.locator.buckets().count() {
@@ -289,9 +289,12 @@ impl WatchPoll<'_> {
 
         coordinator.pace.throttle(&coordinator.meters, started.elapsed()).await;
         let is_done = cursor.bucket.0 >= coordinator.locator.buckets().count();
-        let continuation =
-            if is_done { Continuation::Told(then) } else { Continuation::Read(RecordScan { then, cursor }) };
-        Ok(ChangesReply { items, onward: continuation, lacks_deletes: self.lacks_deletes() })
+        let continuation = if is_done {
+            Continuation::Journal(then)
+        } else {
+            Continuation::Scan(RecordScan { final_cursor: then, cursor })
+        };
+        Ok(ChangesReply { items, continuation, lacks_deletes: self.lacks_deletes() })
     }
 
     /// Checks whether tombstones written since the client's watermark may already have been collected.
@@ -299,7 +302,7 @@ impl WatchPoll<'_> {
         let known_stamp = self
             .known
             .cursor(self.coordinator.id)
-            .and_then(|node_cursor| node_cursor.reach)
+            .and_then(|node_cursor| node_cursor.watermark)
             .map_or(self.known.since, |watermark| watermark.stamp);
         let age = self.coordinator.env.wall_ms().saturating_sub(known_stamp.wall_ms());
         self.coordinator.reap_after.is_some_and(|after| age >= millis(after))

@@ -38,7 +38,7 @@ async fn send_to_owners(coordinator: Arc<Coordinator>, storage_key: StorageKey) 
         owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).accepts_writes())
     {
         let record = Blob(record.clone());
-        let write = ReplicaWrite { slot: key_ref(&storage_key), record, hints: Vec::new(), reservation: None };
+        let write = ReplicaWrite { storage_key: key_ref(&storage_key), record, hints: Vec::new(), reservation: None };
         if let Err(error) = coordinator.peers.apply(owner, vec![write], options).await {
             tracing::debug!(node = %owner, error = error.reason, "failed to send a deduplicated record to an owner");
         }

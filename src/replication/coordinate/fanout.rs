@@ -318,7 +318,7 @@ struct OutgoingWrite {
 impl OutgoingWrite {
     fn write(&self) -> ReplicaWrite {
         ReplicaWrite {
-            slot: key_ref(&self.replication.location.storage_key),
+            storage_key: key_ref(&self.replication.location.storage_key),
             record: Blob(self.replication.minted.record.clone()),
             hints: self.hint.into_iter().collect(),
             reservation: None,
@@ -363,7 +363,7 @@ impl OutboxItem for OutgoingWrite {
             Reply::Replaced(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         };
-        let results = send_batch(peers, node, "apply", Request::Together(writes), &message, outcomes).await;
+        let results = send_batch(peers, node, "apply", Request::ReplaceBatch(writes), &message, outcomes).await;
         message.into_iter().zip(results).for_each(|(item, result)| item.replication.on_response(node, result));
     }
 }

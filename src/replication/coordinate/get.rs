@@ -145,7 +145,7 @@ pub(crate) fn to_get_result(
 
     let mut wrote = state.requests_seen();
     request_ids::trim(&mut wrote);
-    let context = KeyContext { position: location.position, context: state.context().clone(), wrote };
+    let context = KeyContext { position: location.position, context: state.context().clone(), request_ids: wrote };
     KeyRead { siblings, context }
 }
 
@@ -805,7 +805,7 @@ async fn repair_one(
     }
 
     let record = Blob(merged.clone());
-    let write = ReplicaWrite { slot: key_ref(storage_key), record, hints: Vec::new(), reservation: None };
+    let write = ReplicaWrite { storage_key: key_ref(storage_key), record, hints: Vec::new(), reservation: None };
     let outcomes = base.peers.apply(node, vec![write], options).await?;
     outcomes.into_iter().find_map(Result::err).map_or(Ok(()), |error| Err(PeerError::from(error)))
 }

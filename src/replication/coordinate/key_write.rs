@@ -195,7 +195,7 @@ impl KeyWrite {
             seen: item.context.context,
             replaces_all: self.replaces,
             request: request_id,
-            after: item.context.wrote,
+            after: item.context.request_ids,
             expires_at,
             value: item.value.map(|value| value.0),
             was_replaced: false,

@@ -68,6 +68,6 @@ pub(super) async fn read_first(
     if let Ok(Some(Ok(found))) = read {
         item.context.position = found.context.position;
         item.context.context.merge(&found.context.context);
-        found.context.wrote.into_iter().for_each(|write| item.context.record_write(write));
+        found.context.request_ids.into_iter().for_each(|write| item.context.record_write(write));
     }
 }

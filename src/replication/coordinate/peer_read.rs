@@ -97,7 +97,7 @@ async fn was_replaced(
     options: CallOptions,
 ) -> Option<bool> {
     let Some(request) = request.filter(|_| !peers.state(node).uses_first_protocol()) else { return Some(false) };
-    let message = Request::WasReplaced { slot: key_ref(storage_key), request };
+    let message = Request::WasReplaced { storage_key: key_ref(storage_key), request };
     match peers.request(node, message, options).await {
         Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
         _ => None,

@@ -46,7 +46,7 @@ pub(crate) async fn merge(
     request: MergeRequest,
     scope: RequestScope<'_>,
 ) -> Result<BackupReply, ServeError> {
-    let MergeRequest { namespace, items, w, returns } = request;
+    let MergeRequest { namespace, items, w, is_same_cluster: returns } = request;
     if items.len() > limits::RESTORED_RECORDS_MAX {
         let text = format!("{} records in one request, the limit is {}", items.len(), limits::RESTORED_RECORDS_MAX);
         return Err(ServeError::Limit(text));
@@ -105,7 +105,7 @@ pub(crate) async fn merge(
             return Err(quorum_error(base, Verb::Write, needed[0], stored_by, &misses, true));
         }
     }
-    Ok(BackupReply::Merged { left_out })
+    Ok(BackupReply::Merged { skipped: left_out })
 }
 
 /// Merges records into one owner. Returns one outcome per record, in order.
@@ -127,7 +127,7 @@ async fn send(
     let write = |record: &RestoredRecord| {
         let storage_key = key_ref(&record.storage_key);
         let record = Blob(record.record.clone());
-        ReplicaWrite { slot: storage_key, record, hints: Vec::new(), reservation: None }
+        ReplicaWrite { storage_key, record, hints: Vec::new(), reservation: None }
     };
     let writes: Vec<ReplicaWrite> = records.map(write).collect();
     let count = writes.len();

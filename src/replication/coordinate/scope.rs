@@ -21,7 +21,7 @@ impl TraceIds {
 
     pub(crate) fn batched(message: &Traced) -> Self {
         let batched = match &message.request {
-            Request::Together(writes) => writes.iter().map(|(trace, _)| *trace).collect(),
+            Request::ReplaceBatch(writes) => writes.iter().map(|(trace, _)| *trace).collect(),
             Request::Digests(storage_keys) => storage_keys.iter().map(|(trace, _)| *trace).collect(),
             Request::Accept(proposals) => proposals.iter().map(|(trace, _)| *trace).collect(),
             Request::Confirm { keys, .. } => keys.iter().map(|(trace, _)| *trace).collect(),

@@ -107,7 +107,7 @@ async fn has_delivered(peers: &Peers, member: NodeId) -> Result<(), String> {
         return Err("still has undelivered hints".to_owned());
     }
 
-    let report = match send(Request::Tasks(TasksRequest { order: TaskOrder::List, everywhere: false })).await? {
+    let report = match send(Request::Tasks(TasksRequest { order: TaskOrder::List, all_nodes: false })).await? {
         Reply::Tasks(report) => report,
         other => return Err(unexpected(other).reason),
     };

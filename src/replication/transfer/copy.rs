@@ -185,7 +185,8 @@ async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[GainedTree]
     for owner in owners {
         let name = view.name_of(owner);
         let sent =
-            request_by_name(base, &name, LayoutRequest::Tell(Box::new(view.layout().clone())), CONFIRM_TIMEOUT).await;
+            request_by_name(base, &name, LayoutRequest::Announce(Box::new(view.layout().clone())), CONFIRM_TIMEOUT)
+                .await;
         let response = match sent {
             Ok(_) => request_by_name(base, &name, LayoutRequest::Confirm(view.version()), CONFIRM_TIMEOUT).await,
             Err(error) => Err(error),

@@ -151,7 +151,7 @@ impl Leader {
 
     async fn collect_reports(&mut self, rebalancer: &Arc<Rebalancer>, layout: &Layout) {
         let own_name = rebalancer.own_name();
-        let request = LayoutRequest::Tell(Box::new(layout.clone()));
+        let request = LayoutRequest::Announce(Box::new(layout.clone()));
         let members: Vec<NodeName> =
             layout.members().into_keys().filter(|name| !layout.is_dead(name)).cloned().collect();
         let request_report =

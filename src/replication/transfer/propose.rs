@@ -222,7 +222,7 @@ impl Attempt<'_> {
             && let Some((name, response)) = responses.next().await
         {
             match response {
-                Ok(LayoutReply::Refused(rejection)) => self.on_rejection(&name, rejection).await,
+                Ok(LayoutReply::Rejected(rejection)) => self.on_rejection(&name, rejection).await,
                 Ok(reply) => {
                     granted += usize::from(is_granted(&reply));
                     replies.push(reply);
@@ -268,7 +268,9 @@ pub(super) async fn announce(rebalancer: &Arc<Rebalancer>, before: &Layout, deci
 }
 
 async fn send_layout(base: &Base, name: &NodeName, layout: &Layout) {
-    if let Err(error) = request_by_name(base, name, LayoutRequest::Tell(Box::new(layout.clone())), VOTE_TIMEOUT).await {
+    if let Err(error) =
+        request_by_name(base, name, LayoutRequest::Announce(Box::new(layout.clone())), VOTE_TIMEOUT).await
+    {
         tracing::debug!(member = %name, error = error.reason, "failed to send the layout to a member; it will poll for it");
     }
 }

@@ -17,10 +17,10 @@ impl Rebalancer {
         request: LayoutRequest,
         deadline: Instant,
     ) -> Result<LayoutReply, ServeError> {
-        let rejected = LayoutReply::Refused;
+        let rejected = LayoutReply::Rejected;
         Ok(match request {
             LayoutRequest::Show => LayoutReply::Show(Box::new(self.show())),
-            LayoutRequest::Tell(layout) => {
+            LayoutRequest::Announce(layout) => {
                 self.adopt(*layout).await?;
                 LayoutReply::Report(self.report())
             }

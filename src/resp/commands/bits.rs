@@ -58,11 +58,11 @@ pub(in crate::resp) async fn bitcount(scope: CommandScope, args: Args) -> Comman
 
     let unit = if by_bit { 1 } else { 8 };
     let bits = byte_range(ends.0, ends.1, bytes.len() * 8 / unit);
-    Ok(Reply::count(count(&bytes, bits.start * unit..bits.end * unit)))
+    Ok(Reply::count(count_set_bits(&bytes, bits.start * unit..bits.end * unit)))
 }
 
 /// Counts the set bits in a range of bit offsets.
-fn count(bytes: &[u8], bits: Range<usize>) -> usize {
+fn count_set_bits(bytes: &[u8], bits: Range<usize>) -> usize {
     let ones = |byte: u8| usize::try_from(byte.count_ones()).unwrap_or(0);
     let total: usize = bytes[bits.start / 8..bits.end.div_ceil(8)].iter().map(|byte| ones(*byte)).sum();
     // Subtract the bits of the first and last bytes that lie outside the range.
@@ -82,7 +82,7 @@ mod tests {
         let naive = |part: Range<usize>| part.filter(|bit| bytes[bit / 8] & 0x80 >> (bit % 8) != 0).count();
         for start in 0..=24 {
             for end in start..=24 {
-                assert_eq!(count(&bytes, start..end), naive(start..end), "{start}..{end}");
+                assert_eq!(count_set_bits(&bytes, start..end), naive(start..end), "{start}..{end}");
             }
         }
     }

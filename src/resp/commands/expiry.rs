@@ -85,12 +85,12 @@ impl ExpireConditions {
         Ok(conditions)
     }
 
-    fn allows(self, before: Option<u64>, expires_ms: i64) -> bool {
-        let before = before.map(|before| i64::try_from(before).unwrap_or(i64::MAX));
-        !(self.nx && before.is_some()
-            || self.xx && before.is_none()
-            || self.gt && before.is_none_or(|before| expires_ms <= before)
-            || self.lt && before.is_some_and(|before| expires_ms >= before))
+    fn allows(self, current_expiry: Option<u64>, expires_ms: i64) -> bool {
+        let current_expiry = current_expiry.map(|current_expiry| i64::try_from(current_expiry).unwrap_or(i64::MAX));
+        !(self.nx && current_expiry.is_some()
+            || self.xx && current_expiry.is_none()
+            || self.gt && current_expiry.is_none_or(|current_expiry| expires_ms <= current_expiry)
+            || self.lt && current_expiry.is_some_and(|current_expiry| expires_ms >= current_expiry))
     }
 }
 
@@ -117,12 +117,12 @@ fn set_expiry<'a>(args: &'a [Bytes], unit: ExpiryUnit, name: &'static str) -> Pa
     update(move |context, current| {
         let invalid = || CommandError::err(format!("invalid expire time in '{name}' command"));
         let expires_ms = unit.to_unix_ms(context.now_ms, amount).ok_or_else(invalid)?;
-        let before = current.expires_at;
-        if current.value.is_none() || !conditions.allows(before, expires_ms) {
+        let current_expiry = current.expires_at;
+        if current.value.is_none() || !conditions.allows(current_expiry, expires_ms) {
             return Ok((Write::Nothing, Reply::boolean(false)));
         }
-        let until = u64::try_from(expires_ms).ok().filter(|until| *until > context.now_ms);
-        let write = until.map_or(Write::Delete, |until| Write::Expiry(Expiry::At(until)));
+        let future_ms = u64::try_from(expires_ms).ok().filter(|future_ms| *future_ms > context.now_ms);
+        let write = future_ms.map_or(Write::Delete, |future_ms| Write::Expiry(Expiry::At(future_ms)));
         Ok((write, Reply::boolean(true)))
     })
 }
@@ -135,19 +135,19 @@ pub(in crate::resp) fn persist(_: &[Bytes]) -> Parsed<'_> {
 }
 
 pub(in crate::resp) async fn ttl(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |end, now| (end - now).saturating_add(500) / 1_000).await
+    expiry_reply(&scope, &args[1], |expires_ms, now| (expires_ms - now).saturating_add(500) / 1_000).await
 }
 
 pub(in crate::resp) async fn pttl(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |end, now| end - now).await
+    expiry_reply(&scope, &args[1], |expires_ms, now| expires_ms - now).await
 }
 
 pub(in crate::resp) async fn expiretime(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |end, _| end.saturating_add(500) / 1_000).await
+    expiry_reply(&scope, &args[1], |expires_ms, _| expires_ms.saturating_add(500) / 1_000).await
 }
 
 pub(in crate::resp) async fn pexpiretime(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |end, _| end).await
+    expiry_reply(&scope, &args[1], |expires_ms, _| expires_ms).await
 }
 
 /// Replies with `format(expiry, now)`, or -1 if the key has no expiry, or -2 if the key does not exist.
@@ -157,6 +157,6 @@ async fn expiry_reply(scope: &CommandScope, key: &Bytes, format: fn(i64, i64) ->
     Ok(Reply::Integer(match (state.value, state.expires_at) {
         (None, _) => -2,
         (_, None) => -1,
-        (_, Some(end)) => format(number(end), number(scope.now_ms())).max(0),
+        (_, Some(expires_ms)) => format(number(expires_ms), number(scope.now_ms())).max(0),
     }))
 }

@@ -9,7 +9,7 @@ use crate::model::collection::{Value, ValueKind, by_score};
 use crate::net::Permission;
 use crate::resp::args::{float, integer, is, limit};
 use crate::resp::commands::lists::End;
-use crate::resp::commands::scores::{Scored, members, scored, store};
+use crate::resp::commands::scores::{Scored, members_reply, scored, store};
 use crate::resp::commands::{lists, scores};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -56,17 +56,17 @@ struct JoinOptions {
 }
 
 /// Parses `numkeys key...`. Returns the keys and the remaining arguments.
-fn keys<'a>(args: &'a [Bytes], command: &str) -> Result<(&'a [Bytes], &'a [Bytes]), CommandError> {
+fn parse_keys<'a>(args: &'a [Bytes], command: &str) -> Result<(&'a [Bytes], &'a [Bytes]), CommandError> {
     let count = integer(&args[0])?;
-    let needed = || CommandError::err(format!("at least 1 input key is needed for '{command}' command"));
-    let count = usize::try_from(count).ok().filter(|count| *count > 0).ok_or_else(needed)?;
+    let no_keys = || CommandError::err(format!("at least 1 input key is needed for '{command}' command"));
+    let count = usize::try_from(count).ok().filter(|count| *count > 0).ok_or_else(no_keys)?;
     args[1..].split_at_checked(count).ok_or(CommandError::SYNTAX)
 }
 
 /// Reads the members and scores of each key. The members of a plain set have score 1.
 async fn read(scope: &CommandScope, keys: &[Bytes]) -> Result<Vec<Vec<Scored>>, CommandError> {
-    let state = scope.read_all(keys).await?;
-    let members = state.into_iter().map(|state| match state.value {
+    let states = scope.read_all(keys).await?;
+    let members = states.into_iter().map(|state| match state.value {
         Some(set) if set.kind() == ValueKind::Set => {
             Ok(set.members().map(|member| (1.0, set.part(member.name))).collect())
         }
@@ -93,9 +93,9 @@ impl JoinOptions {
                     rest
                 }
                 [aggregate, rest @ ..] if is(arg, "aggregate") && operation != SetOperation::Diff => {
-                    let known = [("sum", Aggregate::Sum), ("min", Aggregate::Min), ("max", Aggregate::Max)];
-                    let known = known.into_iter().find(|(name, _)| is(aggregate, name));
-                    join_options.aggregate = known.ok_or(CommandError::SYNTAX)?.1;
+                    let choices = [("sum", Aggregate::Sum), ("min", Aggregate::Min), ("max", Aggregate::Max)];
+                    let choices = choices.into_iter().find(|(name, _)| is(aggregate, name));
+                    join_options.aggregate = choices.ok_or(CommandError::SYNTAX)?.1;
                     rest
                 }
                 rest if is(arg, "withscores") && !stores => {
@@ -108,7 +108,7 @@ impl JoinOptions {
         Ok(join_options)
     }
 
-    fn apply(&self, sets: Vec<Vec<Scored>>, apply: SetOperation) -> Vec<Scored> {
+    fn apply(&self, sets: Vec<Vec<Scored>>, operation: SetOperation) -> Vec<Scored> {
         let mut joined: BTreeMap<Bytes, f64> = BTreeMap::new();
         for (index, (members, weight)) in sets.into_iter().zip(&self.weights).enumerate() {
             let members = members.into_iter().map(|(score, member)| (member, nan_to_zero(score * weight)));
@@ -117,7 +117,7 @@ impl JoinOptions {
                 continue;
             }
 
-            match apply {
+            match operation {
                 SetOperation::Union => members.for_each(|(member, score)| {
                     joined.entry(member).and_modify(|old| *old = self.aggregate.combine(*old, score)).or_insert(score);
                 }),
@@ -150,7 +150,7 @@ async fn run_operation(
     stores: bool,
     command: &str,
 ) -> Result<(Vec<Scored>, bool), CommandError> {
-    let (keys, options) = keys(args, command)?;
+    let (keys, options) = parse_keys(args, command)?;
     let sets = read(scope, keys).await?;
     let join_options = JoinOptions::parse(options, keys.len(), operation, stores)?;
     Ok((join_options.apply(sets, operation), join_options.with_scores))
@@ -158,7 +158,7 @@ async fn run_operation(
 
 async fn reply_with_result(scope: &CommandScope, args: &Args, operation: SetOperation, command: &str) -> CommandResult {
     let (result, with_scores) = run_operation(scope, &args[1..], operation, false, command).await?;
-    Ok(members(result.into_iter(), with_scores))
+    Ok(members_reply(result.into_iter(), with_scores))
 }
 
 async fn store_result(scope: &CommandScope, args: &Args, operation: SetOperation, command: &str) -> CommandResult {
@@ -191,7 +191,7 @@ pub(in crate::resp) async fn zdiffstore(scope: CommandScope, args: Args) -> Comm
 }
 
 pub(in crate::resp) async fn zintercard(scope: CommandScope, args: Args) -> CommandResult {
-    let (keys, rest) = keys(&args[1..], "zintercard")?;
+    let (keys, rest) = parse_keys(&args[1..], "zintercard")?;
     let sets = read(&scope, keys).await?;
     let limit = limit(rest)?;
     let result = JoinOptions::defaults(keys.len()).apply(sets, SetOperation::Inter).len();
@@ -254,7 +254,7 @@ pub(in crate::resp) fn lmpop_update(args: &[Bytes]) -> Parsed<'_> {
     let MultiPop { keys, from_end, count, .. } = parse_pop(args, LIST_ENDS)?;
     update(move |_, current| {
         let mut items = lists::elements(current.value)?;
-        let popped = lists::take(&mut items, if from_end { End::Right } else { End::Left }, count);
+        let popped = lists::pop_from_end(&mut items, if from_end { End::Right } else { End::Left }, count);
         if popped.is_empty() {
             return Ok((Write::Nothing, Reply::NullArray));
         }
@@ -274,7 +274,7 @@ pub(in crate::resp) fn zmpop_update(args: &[Bytes]) -> Parsed<'_> {
     let MultiPop { keys, from_end, count, .. } = parse_pop(args, SCORE_ENDS)?;
     update(move |_, current| {
         let mut items = scored(current.value)?;
-        let popped = scores::take(&mut items, from_end, count);
+        let popped = scores::pop_from_end(&mut items, from_end, count);
         if popped.is_empty() {
             return Ok((Write::Nothing, Reply::NullArray));
         }

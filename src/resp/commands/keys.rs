@@ -68,7 +68,7 @@ pub(in crate::resp) fn del_update(_: &[Bytes]) -> Parsed<'_> {
 
 pub(in crate::resp) async fn exists(scope: CommandScope, args: Args) -> CommandResult {
     let states = scope.read_all(&args[1..]).await?;
-    Ok(Reply::count(states.iter().filter(|states| states.value.is_some()).count()))
+    Ok(Reply::count(states.iter().filter(|state| state.value.is_some()).count()))
 }
 
 pub(in crate::resp) async fn type_of(scope: CommandScope, args: Args) -> CommandResult {
@@ -168,15 +168,15 @@ pub(in crate::resp) fn page_reply(next: u32, found: Vec<Bytes>) -> Reply {
 
 /// Counts the keys. Beyond [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share of the hash space scanned so far.
 pub(in crate::resp) async fn dbsize(scope: CommandScope, _: Args) -> CommandResult {
-    let (counted, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
+    let (keys, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
     let buckets = scope.server.local.buckets();
-    let seen = next.unwrap_or(0);
-    Ok(Reply::count(if seen == 0 { counted.len() } else { extrapolate(counted.len(), seen, buckets) }))
+    let scanned_buckets = next.unwrap_or(0);
+    Ok(Reply::count(if scanned_buckets == 0 { keys.len() } else { extrapolate(keys.len(), scanned_buckets, buckets) }))
 }
 
-/// Estimates the total number of keys, given the number `found` in the first `seen` of all buckets.
-fn extrapolate(found: usize, seen: u32, buckets: u32) -> usize {
-    let total = found as u128 * u128::from(buckets) / u128::from(seen.max(1));
+/// Estimates the total number of keys, given the number `found` in the first `scanned_buckets` of all buckets.
+fn extrapolate(found: usize, scanned_buckets: u32, buckets: u32) -> usize {
+    let total = found as u128 * u128::from(buckets) / u128::from(scanned_buckets.max(1));
     usize::try_from(total).unwrap_or(usize::MAX)
 }
 
@@ -189,12 +189,12 @@ pub(in crate::resp) async fn randomkey(scope: CommandScope, _: Args) -> CommandR
     for from in [start, 0] {
         let mut next = Some(from);
         while let Some(from) = next {
-            let (keys, rest) =
+            let (keys, next_bucket) =
                 Pages::with_prefix(&scope, &[], Some(from)).read_to_bucket_boundary(RANDOMKEY_SAMPLE).await?;
             if !keys.is_empty() {
                 return Ok(Reply::Bulk(keys[rng.random_range(0..keys.len())].clone()));
             }
-            next = rest;
+            next = next_bucket;
         }
     }
     Ok(Reply::Null)
@@ -206,8 +206,9 @@ pub(in crate::resp) async fn flushdb(scope: CommandScope, args: Args) -> Command
 
 pub(in crate::resp) async fn flushall(scope: CommandScope, args: Args) -> CommandResult {
     let settings = &scope.server.settings;
-    let all = settings.databases.iter().chain(settings.prefixes.iter().map(|(_, namespace)| namespace)).collect();
-    flush(&scope, &args, all).await
+    let namespaces =
+        settings.databases.iter().chain(settings.prefixes.iter().map(|(_, namespace)| namespace)).collect();
+    flush(&scope, &args, namespaces).await
 }
 
 /// Deletes all keys of the namespaces, page by page. Keys that are written concurrently may survive.

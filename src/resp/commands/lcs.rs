@@ -12,7 +12,9 @@ use crate::resp::scope::CommandScope;
 /// The options of `LCS`.
 #[derive(Debug, Default)]
 struct LcsOptions {
+    /// `LEN`: report only the length.
     length: bool,
+    /// `IDX`: report the positions of the matches.
     matches: bool,
     /// `WITHMATCHLEN`: report the length of each match.
     with_lengths: bool,
@@ -48,9 +50,9 @@ impl LcsOptions {
 type Run = (usize, usize, usize);
 
 /// Returns the contiguous matches that make up the subsequence, last match first.
-fn runs(first: &[u8], other: &[u8]) -> Result<Vec<Run>, CommandError> {
+fn runs(first: &[u8], second: &[u8]) -> Result<Vec<Run>, CommandError> {
     // `common` holds the length of the longest common subsequence for each pair of prefixes.
-    let width = other.len() + 1;
+    let width = second.len() + 1;
     let cells = (first.len() + 1).saturating_mul(width);
     if cells.saturating_mul(size_of::<u32>()) > limits::VALUE_MAX {
         return Err(CommandError::from_static(
@@ -60,9 +62,9 @@ fn runs(first: &[u8], other: &[u8]) -> Result<Vec<Run>, CommandError> {
 
     let mut common = vec![0_u32; cells];
     for (row, byte) in (1..).zip(first) {
-        for (column, other) in (1..).zip(other) {
+        for (column, second_byte) in (1..).zip(second) {
             let index = row * width + column;
-            common[index] = if byte == other {
+            common[index] = if byte == second_byte {
                 common[index - width - 1] + 1
             } else {
                 common[index - width].max(common[index - 1])
@@ -71,12 +73,12 @@ fn runs(first: &[u8], other: &[u8]) -> Result<Vec<Run>, CommandError> {
     }
 
     let mut row = first.len();
-    let mut column = other.len();
+    let mut column = second.len();
     let mut length = 0;
     let mut runs = Vec::new();
 
     while row > 0 && column > 0 {
-        if first[row - 1] == other[column - 1] {
+        if first[row - 1] == second[column - 1] {
             (row, column, length) = (row - 1, column - 1, length + 1);
             continue;
         }
@@ -102,9 +104,9 @@ async fn read(scope: &CommandScope, key: &Bytes) -> Result<Bytes, CommandError> 
 }
 
 pub(in crate::resp) async fn lcs(scope: CommandScope, args: Args) -> CommandResult {
-    let (first, other) = (read(&scope, &args[1]).await?, read(&scope, &args[2]).await?);
+    let (first, second) = (read(&scope, &args[1]).await?, read(&scope, &args[2]).await?);
     let options = LcsOptions::parse(&args[3..])?;
-    let runs = runs(&first, &other)?;
+    let runs = runs(&first, &second)?;
     let length = Reply::count(runs.iter().map(|(.., length)| length).sum());
 
     if options.length {
@@ -115,9 +117,9 @@ pub(in crate::resp) async fn lcs(scope: CommandScope, args: Args) -> CommandResu
         return Ok(Reply::Bulk(parts.concat().into()));
     }
 
-    let entry = |(index, other, length): &Run| {
+    let entry = |(index, second_start, length): &Run| {
         let ends = |index: usize| Reply::Array(vec![Reply::count(index), Reply::count(index + length - 1)]);
-        let mut entry = vec![ends(*index), ends(*other)];
+        let mut entry = vec![ends(*index), ends(*second_start)];
         entry.extend(options.with_lengths.then(|| Reply::count(*length)));
         Reply::Array(entry)
     };

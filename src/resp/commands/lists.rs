@@ -32,7 +32,7 @@ pub(super) enum End {
 }
 
 /// Removes up to `count` elements from one end of a list.
-pub(super) fn take(list: &mut Vec<Bytes>, end: End, count: usize) -> Vec<Bytes> {
+pub(super) fn pop_from_end(list: &mut Vec<Bytes>, end: End, count: usize) -> Vec<Bytes> {
     let count = count.min(list.len());
     match end {
         End::Left => list.drain(..count).collect(),
@@ -102,7 +102,7 @@ fn pop<'a>(args: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
         }
 
         let mut list = elements(current.value)?;
-        let popped = take(&mut list, end, count.unwrap_or(1));
+        let popped = pop_from_end(&mut list, end, count.unwrap_or(1));
         let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::List(list)) };
         let reply =
             if count.is_some() { Reply::bulk_array(popped) } else { Reply::bulk_or_null(popped.into_iter().next()) };
@@ -131,7 +131,7 @@ fn rotate(args: &[Bytes], from: End, to: End) -> Parsed<'_> {
 
     update(move |_, current| {
         let mut list = elements(current.value)?;
-        let Some(element) = take(&mut list, from, 1).pop() else { return Ok((Write::Nothing, Reply::Null)) };
+        let Some(element) = pop_from_end(&mut list, from, 1).pop() else { return Ok((Write::Nothing, Reply::Null)) };
         match to {
             End::Left => list.insert(0, element.clone()),
             End::Right => list.push(element.clone()),
@@ -211,7 +211,7 @@ pub(in crate::resp) fn ltrim(args: &[Bytes]) -> Parsed<'_> {
 }
 
 pub(in crate::resp) fn linsert(args: &[Bytes]) -> Parsed<'_> {
-    let after = match () {
+    let offset = match () {
         () if is(&args[2], "before") => 0,
         () if is(&args[2], "after") => 1,
         () => return Err(CommandError::SYNTAX),
@@ -226,7 +226,7 @@ pub(in crate::resp) fn linsert(args: &[Bytes]) -> Parsed<'_> {
         let Some(index) = list.iter().position(|element| *element == args[3]) else {
             return Ok((Write::Nothing, Reply::Integer(-1)));
         };
-        list.insert(index + after, args[4].clone());
+        list.insert(index + offset, args[4].clone());
         let length = Reply::count(list.len());
         Ok((Write::Value(Value::List(list)), length))
     })

@@ -21,7 +21,7 @@ pub(super) struct Pages<'a> {
     /// The cursor of the next page, or `None` at the end.
     next: Option<ScanCursor>,
     started: Instant,
-    /// Whether to stop once a page ends early, as it does after many dead keys.
+    /// Whether to stop once a page ends early, as it does after skipping many deleted or expired keys.
     is_single_step: bool,
 }
 
@@ -76,7 +76,7 @@ impl<'a> Pages<'a> {
         let timeout = self.scope.server.settings.timeout;
         let mut keys: Vec<Bytes> = Vec::new();
         // The bucket at whose end to stop, once there are enough keys or time is running out.
-        let mut last = None;
+        let mut stop_bucket = None;
 
         // The last bucket from which keys were taken, or else the first that is read.
         let mut current = self.next.as_ref().map_or(Bucket(0), |cursor| cursor.bucket);
@@ -88,20 +88,20 @@ impl<'a> Pages<'a> {
             let is_short = page.len() < limit;
             for key in page {
                 let bucket = local.bucket(&self.namespace, &key);
-                if last.is_some_and(|last| last != bucket) {
+                if stop_bucket.is_some_and(|stop_bucket| stop_bucket != bucket) {
                     return Ok((keys, Some(bucket.0)));
                 }
                 keys.push(key);
                 current = bucket;
                 if keys.len() >= min_keys || self.started.elapsed() > timeout / 2 {
-                    last = Some(bucket);
+                    stop_bucket = Some(bucket);
                 }
             }
 
             // No key of a later bucket has been taken, so the next call can start that bucket from its beginning.
             if let Some(ScanCursor { bucket, .. }) = &self.next
                 && *bucket > current
-                && (last.is_some() || (self.is_single_step && is_short) || self.started.elapsed() > timeout / 2)
+                && (stop_bucket.is_some() || (self.is_single_step && is_short) || self.started.elapsed() > timeout / 2)
             {
                 return Ok((keys, Some(bucket.0)));
             }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::model::collection::Value;
 use crate::resp::args::{float, index_range, integer, is};
-use crate::resp::commands::scores::{Scored, members, read, scored, store};
+use crate::resp::commands::scores::{Scored, members_reply, read, scored, store};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
@@ -147,7 +147,7 @@ impl RangeOptions {
 
 async fn range(scope: &CommandScope, args: &Args, options: RangeOptions) -> CommandResult {
     let with_scores = options.with_scores;
-    Ok(members(select(scope, &args[1..4], options).await?.into_iter(), with_scores))
+    Ok(members_reply(select(scope, &args[1..4], options).await?.into_iter(), with_scores))
 }
 
 /// Returns the members in a range. `args` holds the key and the two bounds.

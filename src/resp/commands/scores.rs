@@ -185,7 +185,7 @@ pub(in crate::resp) fn zpopmax(args: &[Bytes]) -> Parsed<'_> {
 }
 
 /// Removes up to `count` members from one end of a sorted set.
-pub(super) fn take(sorted: &mut Vec<Scored>, from_end: bool, count: usize) -> Vec<Scored> {
+pub(super) fn pop_from_end(sorted: &mut Vec<Scored>, from_end: bool, count: usize) -> Vec<Scored> {
     let count = count.min(sorted.len());
     if from_end { sorted.drain(sorted.len() - count..).rev().collect() } else { sorted.drain(..count).collect() }
 }
@@ -199,7 +199,7 @@ fn pop(args: &[Bytes], from_end: bool) -> Parsed<'_> {
 
     update(move |_, current| {
         let mut sorted = scored(current.value)?;
-        let popped = take(&mut sorted, from_end, count.unwrap_or(1));
+        let popped = pop_from_end(&mut sorted, from_end, count.unwrap_or(1));
         let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::SortedSet(sorted)) };
 
         let pairs = popped.into_iter().map(|(score, member)| (Reply::Bulk(member), Reply::Double(score)));
@@ -218,7 +218,7 @@ pub(in crate::resp) async fn zrandmember(scope: CommandScope, args: Args) -> Com
     let mut sampled = sampled.into_iter().map(|index| sorted[index].clone());
     Ok(match count {
         None => Reply::bulk_or_null(sampled.next().map(|(_, member)| member)),
-        Some(_) => members(sampled, with_scores),
+        Some(_) => members_reply(sampled, with_scores),
     })
 }
 
@@ -231,7 +231,7 @@ pub(super) async fn store(scope: &CommandScope, key: &Bytes, mut members: Vec<Sc
 }
 
 /// Builds a reply that lists members, optionally with their scores.
-pub(super) fn members(members: impl Iterator<Item = Scored>, with_scores: bool) -> Reply {
+pub(super) fn members_reply(members: impl Iterator<Item = Scored>, with_scores: bool) -> Reply {
     if with_scores {
         return Reply::Pairs(members.map(|(score, member)| (Reply::Bulk(member), Reply::Double(score))).collect());
     }

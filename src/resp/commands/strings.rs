@@ -42,11 +42,11 @@ pub(in crate::resp) async fn getrange(scope: CommandScope, args: Args) -> Comman
 /// Resolves the byte range of `GETRANGE`. As in Redis, an end before the start of the string is clamped to 0, but two
 /// negative offsets in the wrong order give an empty range.
 pub(super) fn byte_range(first: i64, last: i64, length: usize) -> Range<usize> {
-    let is_before = last < 0 && last.saturating_add(i64::try_from(length).unwrap_or(i64::MAX)) < 0;
+    let ends_before_start = last < 0 && last.saturating_add(i64::try_from(length).unwrap_or(i64::MAX)) < 0;
     if first < 0 && last < 0 && first > last {
         0..0
     } else {
-        index_range(first, if is_before { 0 } else { last }, length)
+        index_range(first, if ends_before_start { 0 } else { last }, length)
     }
 }
 
@@ -89,7 +89,7 @@ impl SetOptions {
                 options.keeps_ttl = true;
             } else if let (Some(unit), [amount, rest @ ..], false) =
                 (ExpiryUnit::from_option(arg), rest, options.keeps_ttl)
-                && options.ttl.as_ref().is_none_or(|(before, _)| *before == unit)
+                && options.ttl.as_ref().is_none_or(|(previous_unit, _)| *previous_unit == unit)
             {
                 options.ttl = Some((unit, amount.clone()));
                 args = rest;

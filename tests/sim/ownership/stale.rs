@@ -199,8 +199,7 @@ async fn duplicate_of_replaced_write(simulation: Simulation) {
     let duplicate = record::encode(view.hash(), &storage_key.key, &duplicate);
     for (number, expected_versions) in [(1, 2), (4, 1)] {
         let storage_key = StorageKeyRef { bucket, key: Blob(storage_key.key.clone()) };
-        let write =
-            ReplicaWrite { slot: storage_key, record: Blob(duplicate.clone()), hints: Vec::new(), reservation: None };
+        let write = ReplicaWrite { storage_key, record: Blob(duplicate.clone()), hints: Vec::new(), reservation: None };
         let reply = cluster.request_as("node/n2", number, Request::Apply(vec![write])).await.unwrap();
         assert_eq!(reply, Reply::Apply(vec![Ok(())]));
         sleep(Duration::from_millis(500)).await;

@@ -58,7 +58,7 @@ async fn violations_after(simulation: Simulation, founders: usize, layout: Layou
     let faults = async {
         sleep(Duration::from_secs(1)).await;
         for number in cluster.running() {
-            let request = Request::Layout(LayoutRequest::Tell(Box::new(layout.clone())));
+            let request = Request::Layout(LayoutRequest::Announce(Box::new(layout.clone())));
             drop(cluster.request_as("node/n1", number, request).await.unwrap());
         }
         sleep(Duration::from_secs(2)).await;

@@ -157,7 +157,7 @@ impl Evaluator<'_> {
         }
         if self.base.versions().is_empty() {
             // If the reader saw any write, the key may have been deleted since and its tombstone dropped.
-            return read.wrote.is_empty();
+            return read.request_ids.is_empty();
         }
 
         // A ballot covers all lower ones, but the reader may have seen a proposal that lost. So a proposal must match
@@ -165,9 +165,9 @@ impl Evaluator<'_> {
         let ballot = Ballot::of(&read.context);
         let has_proposal = self.base.proposal().is_none_or(|proposal| {
             proposal.dot == ballot.dot()
-                || ballot < self.base.ballot() && request_ids::contains(&read.wrote, proposal.origin())
+                || ballot < self.base.ballot() && request_ids::contains(&read.request_ids, proposal.origin())
         });
-        has_proposal && self.base.unseen(&read.context, &read.wrote).all(|version| version.is_proposal())
+        has_proposal && self.base.unseen(&read.context, &read.request_ids).all(|version| version.is_proposal())
     }
 
     fn write(&mut self, write: &Write) -> Outcome {
@@ -276,7 +276,7 @@ mod tests {
     }
 
     fn is_current(state: &Siblings, read: &Siblings) -> bool {
-        let context = KeyContext { position: 0, context: read.context().clone(), wrote: read.requests_seen() };
+        let context = KeyContext { position: 0, context: read.context().clone(), request_ids: read.requests_seen() };
         run(state, &[write(99, Some(Condition::IfCurrent), context)], History::New).new.is_some()
     }
 

@@ -146,7 +146,7 @@ async fn deliver_message(
     if !sent.is_empty() {
         let write = |hint: &&Delivery| {
             let record = Blob(hint.record.clone().unwrap_or_default());
-            ReplicaWrite { slot: key_ref(&hint.storage_key), record, hints: Vec::new(), reservation: None }
+            ReplicaWrite { storage_key: key_ref(&hint.storage_key), record, hints: Vec::new(), reservation: None }
         };
         let writes = Request::Apply(sent.iter().map(write).collect());
 

@@ -103,8 +103,8 @@ impl Observations {
         let mut seen = Self::default();
         for response in responses {
             seen.checkpoints.extend(response.checkpoint);
-            seen.has_member_without_writes |= response.held.is_empty();
-            seen.writes.extend(response.held);
+            seen.has_member_without_writes |= response.writes.is_empty();
+            seen.writes.extend(response.writes);
         }
         seen
     }
@@ -376,7 +376,7 @@ pub(crate) async fn serve_checkpoint(
         {
             repairer.replica.write_checkpoints(epoch, &[(peer, reported)]).await?;
         }
-        Ok(LastSeen { checkpoint: known, held: last_seen_writes::last_seen_at(repairer, peer).await? })
+        Ok(LastSeen { checkpoint: known, writes: last_seen_writes::last_seen_at(repairer, peer).await? })
     };
     response.await.map_err(|error: StoreError| storage_error(&error))
 }

@@ -17,7 +17,7 @@ pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWr
     let PeerWrites { acknowledged, coordinated } = base.replica.last_seen_writes().get(node);
     let mut writes: Vec<SeenWrite> = acknowledged
         .into_iter()
-        .map(|(storage_key, dot)| SeenWrite { slot: key_ref(&storage_key), dots: vec![dot] })
+        .map(|(storage_key, dot)| SeenWrite { storage_key: key_ref(&storage_key), dots: vec![dot] })
         .collect();
 
     if let Some(storage_key) = coordinated {
@@ -25,7 +25,7 @@ pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWr
         let context = base.replica.context(&storage_key).await?.unwrap_or_default();
         let peer_entries = context.entries().iter().filter(|(actor, _)| actor.node == node);
         let dots = peer_entries.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();
-        writes.push(SeenWrite { slot: key_ref(&storage_key), dots });
+        writes.push(SeenWrite { storage_key: key_ref(&storage_key), dots });
     }
     Ok(writes)
 }
@@ -33,7 +33,7 @@ pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWr
 /// Checks whether this store lacks any of the writes that other members saw in it.
 pub(super) async fn lacks_any(base: &Base, writes: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
-    for SeenWrite { slot: storage_key, dots } in writes {
+    for SeenWrite { storage_key, dots } in writes {
         let Ok(storage_key) = base.locator.storage_key_of(storage_key.clone()) else { continue };
         let tree = base.locator.tree_of(&view, &storage_key);
         // A record that this node does not own may have been removed legitimately.

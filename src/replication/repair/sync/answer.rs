@@ -48,7 +48,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
         {
             RootVerdict::Differs
         }
-        _ => RootVerdict::Later,
+        _ => RootVerdict::NotReady,
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn records(
     begin(repairer, peer, request.tree)?;
     let catching_up = || ServeError::Unavailable("this node is catching up and may hold deleted records".to_owned());
     let epoch = repairer.replica.offer_epoch(request.tree).ok_or_else(catching_up)?;
-    check_limit(request.held.len(), limits::SYNC_DIGESTS_MAX)?;
+    check_limit(request.digests.len(), limits::SYNC_DIGESTS_MAX)?;
     check_limit(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
 
     // This fails only if the semaphore is closed, which never happens.
@@ -89,7 +89,7 @@ pub(crate) async fn records(
         after: bytes(request.after),
         until: bytes(request.until),
     };
-    let mut peer_digests = PeerDigests::new(&request.held);
+    let mut peer_digests = PeerDigests::new(&request.digests);
 
     let mut records = Vec::new();
     let mut size = 0;

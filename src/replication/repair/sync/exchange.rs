@@ -115,9 +115,9 @@ impl Exchange<'_> {
 
     /// Compares the current root of one tree.
     pub(crate) async fn compare_root(&self, tree: TreeId) -> Result<RootVerdict, SyncError> {
-        let Some(root) = self.repairer.replica.current_root(tree) else { return Ok(RootVerdict::Later) };
+        let Some(root) = self.repairer.replica.current_root(tree) else { return Ok(RootVerdict::NotReady) };
         let verdicts = self.roots(vec![TreeRoot { tree, root }]).await?;
-        Ok(verdicts.first().copied().unwrap_or(RootVerdict::Later))
+        Ok(verdicts.first().copied().unwrap_or(RootVerdict::NotReady))
     }
 
     /// Compares a tree outside the schedule, and synchronizes it if it differs.
@@ -130,7 +130,7 @@ impl Exchange<'_> {
             RootVerdict::Equal => Ok(Transferred::default()),
             RootVerdict::Differs => self.run(tree).await,
             RootVerdict::NotOwner => Err(SyncError::Peer("the peer does not own the partition".to_owned())),
-            RootVerdict::Later => {
+            RootVerdict::NotReady => {
                 Err(SyncError::Peer("one side is busy or has not built its hash tree yet".to_owned()))
             }
         }
@@ -240,7 +240,7 @@ impl Exchange<'_> {
             leaves: range.leaves.to_list(),
             after: range.after.clone().map(Blob),
             until: range.until.clone().map(Blob),
-            held: local.iter().map(|local| (local.tree_key, local.digest)).collect(),
+            digests: local.iter().map(|local| (local.tree_key, local.digest)).collect(),
         };
 
         match self.call_peer(Request::SyncRecords(request), PAGE_TIMEOUT).await? {
@@ -318,7 +318,7 @@ impl Exchange<'_> {
                 bytes += storage_key.key.len() + record.len();
                 let storage_key = key_ref(storage_key);
                 let record = Blob(record);
-                writes.push(ReplicaWrite { slot: storage_key, record, hints: Vec::new(), reservation: None });
+                writes.push(ReplicaWrite { storage_key, record, hints: Vec::new(), reservation: None });
                 if bytes >= limits::SYNC_BYTES {
                     sent += self.apply(std::mem::take(&mut writes), failed).await?;
                     bytes = 0;

@@ -103,7 +103,7 @@ pub(crate) fn repair_state(repairer: &Repairer) -> RepairState {
     let named = |counts: BTreeMap<NodeId, u64>| {
         counts.into_iter().map(|(peer, count)| (view.name_of(peer), count)).collect::<Vec<_>>()
     };
-    RepairState { verified_ms, refused: named(rejected), stuck: named(stuck) }
+    RepairState { verified_ms, rejected: named(rejected), stuck: named(stuck) }
 }
 
 /// Returns the anti-entropy status for each peer.

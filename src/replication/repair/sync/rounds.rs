@@ -130,7 +130,7 @@ async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
     let repairer = exchange.repairer;
     let peer = exchange.peer;
     let Some(guard) = repairer.sync.locks.try_lock(tree.partition) else {
-        return reschedule(&repairer.sync, peer, tree, None, RootVerdict::Later);
+        return reschedule(&repairer.sync, peer, tree, None, RootVerdict::NotReady);
     };
     let began = Instant::now();
     let work = repairer.in_flight.begin();
@@ -184,7 +184,7 @@ fn reschedule(sync: &SyncState, peer: NodeId, tree: TreeId, root: Option<u128>, 
     let mut schedule = sync.schedule();
     match verdict {
         RootVerdict::Equal => schedule.verified(peer, tree, root, now, interval_jitter),
-        RootVerdict::Later => schedule.retry_soon(peer, tree, now, retry_jitter),
+        RootVerdict::NotReady => schedule.retry_soon(peer, tree, now, retry_jitter),
         RootVerdict::Differs | RootVerdict::NotOwner => schedule.postpone(peer, tree, now, retry_jitter),
     }
 }
