@@ -156,7 +156,12 @@ impl DiskFile for File {
     }
 
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.read_exact_at(buffer, offset)
+        match self.read_exact_at(buffer, offset) {
+            // If the direct read fails too, for whatever reason, the original error stands.
+            #[cfg(target_os = "linux")]
+            Err(error) if is_media_error(&error) => read_direct(self, offset, buffer).or(Err(error)),
+            result => result,
+        }
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -169,5 +174,51 @@ impl DiskFile for File {
 
     fn truncate(&self, length: u64) -> io::Result<()> {
         self.set_len(length)
+    }
+}
+
+/// Reads a range without the page cache.
+///
+/// Linux caches files in folios of many blocks, and one bad block makes every cached read of its folio fail. A direct
+/// read can still recover the neighboring blocks.
+#[cfg(target_os = "linux")]
+fn read_direct(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+    use std::os::fd::AsRawFd;
+
+    // The flag must not be set on `file` itself, which other threads use for unaligned I/O.
+    let flags = rustix::fs::OFlags::DIRECT.bits().cast_signed();
+    let direct =
+        OpenOptions::new().read(true).custom_flags(flags).open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+
+    // The offset, the length and the buffer's address must all be aligned.
+    let skipped = usize::try_from(offset % BLOCK as u64).map_err(io::Error::other)?;
+    let end = skipped + buffer.len();
+    let mut padded = vec![0; end.next_multiple_of(BLOCK) + BLOCK];
+    let start = padded.as_ptr().addr().wrapping_neg() % BLOCK;
+    let aligned = &mut padded[start..start + end.next_multiple_of(BLOCK)];
+    if direct.read_at(aligned, offset - skipped as u64)? < end {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    buffer.copy_from_slice(&aligned[skipped..end]);
+    Ok(())
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn direct_reads_handle_unaligned_ranges() {
+        // The default temporary directory may be a tmpfs, which older kernels cannot read directly.
+        let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let content: Vec<u8> = (0..=250).cycle().take(3 * BLOCK + 100).collect();
+        file.write_all_at(&content, 0).unwrap();
+
+        for range in [0..BLOCK, 7..20, BLOCK - 1..2 * BLOCK + 1, 3 * BLOCK + 50..content.len()] {
+            let mut buffer = vec![0; range.len()];
+            read_direct(&file, range.start as u64, &mut buffer).unwrap();
+            assert_eq!(buffer, content[range]);
+        }
+        assert!(read_direct(&file, content.len() as u64 - 1, &mut [0; 2]).is_err());
     }
 }
