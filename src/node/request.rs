@@ -71,7 +71,7 @@ impl<'a> Caller<'a> {
     /// Returns the root span of the request on this node.
     pub(super) fn span(&self, Traced { trace, request, .. }: &Traced) -> Span {
         tracing::debug_span!(
-            "request", request = %trace, label = request.label(), namespace = request.namespace().map(display),
+            "request", request = %trace, verb = request.label(), namespace = request.namespace().map(display),
             from = %self.label
         )
     }
