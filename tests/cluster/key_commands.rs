@@ -46,7 +46,7 @@ async fn set_replaces_and_get_fails_on_siblings() {
     assert!(put.contains(", dot ") && put.contains("\ncontext "), "{put}");
     let got = try_cli(&cluster, &["get", "k"], "");
     assert_eq!((got.stdout.len(), got.status.code()), (0, Some(1)));
-    for part in ["k has 2 values", "1  ", "--sibling NUMBER", "set k VALUE"] {
+    for part in ["k has 2 siblings", "1  ", "--sibling NUMBER", "set k VALUE"] {
         assert!(stderr(&got).contains(part), "{part}: {}", stderr(&got));
     }
     assert_eq!(cli(&cluster, &["get", "k", "--sibling", "2"], "").len(), "three".len());

@@ -294,7 +294,7 @@ async fn different_clusters_never_merge() -> Result<(), ClientError> {
     let settings = [alone.as_slice(), &["--listen-quic", "127.0.0.1:0"]].concat();
     let (_node, log) = start_with_seeds(&cluster, "n7", &settings);
     eventually("the seed rejects the node", async || {
-        std::fs::read_to_string(&log).unwrap().contains("this is cluster dev, not other")
+        std::fs::read_to_string(&log).unwrap().contains("this node belongs to cluster dev, not other")
     })
     .await;
     // Same cluster name, different CA: the TLS handshake fails.

@@ -112,7 +112,7 @@ async fn mismatched_certificate_is_rejected_with_file_name() {
     node_dir.issue(&Env::real(), "n1", 10);
     let other = Authority::create(&Env::real(), &"shop".parse().unwrap(), 10).unwrap();
     std::fs::write(node_dir.path("ca.crt"), other.cert_pem()).unwrap();
-    assert_contains(&node_dir.startup_error(2, "").await, &["n1.crt", "authority"]);
+    assert_contains(&node_dir.startup_error(2, "").await, &["n1.crt", "was not issued by the CA"]);
 }
 
 #[tokio::test]
@@ -177,7 +177,7 @@ async fn foreign_ca_is_rejected() {
     let error =
         dynamomini::client::Client::builder(material).node(cluster.field(0, "quic")).connect().await.unwrap_err();
     assert!(matches!(error, ClientError::Refused(_)), "{error:?}");
-    assert_contains(&error.to_string(), &["authority"]);
+    assert_contains(&error.to_string(), &["different CA"]);
 
     let text = std::fs::read_to_string(other.client_config()).unwrap();
     let mixed = text.replace(other.field(0, "quic"), cluster.field(0, "quic"));
@@ -185,5 +185,5 @@ async fn foreign_ca_is_rejected() {
     std::fs::write(&config, mixed).unwrap();
     let output = run(&["get", "--config", config.to_str().unwrap(), "k"]).await;
     assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
-    assert_contains(&stderr(&output), &["authority"]);
+    assert_contains(&stderr(&output), &["different CA"]);
 }

@@ -114,7 +114,7 @@ async fn replication_factor_grows_under_load_and_persists() {
     let (status, rejected) = try_cli(&cluster, "cluster copies default 1 --yes").await;
     assert!(status == Some(1) && rejected["refused"].to_string().contains("would be on one node"), "{rejected}");
     let (status, rejected) = try_cli(&cluster, "cluster plan copies elsewhere 2").await;
-    assert!(status == Some(1) && rejected.to_string().contains("there is no namespace elsewhere"), "{rejected}");
+    assert!(status == Some(1) && rejected.to_string().contains("namespace elsewhere does not exist"), "{rejected}");
     eventually("all cleanup tasks are done", async || {
         let listed = cli(&cluster, "tasks list").await;
         listed["tasks"].as_array().unwrap().iter().all(|task| task["state"] == "done")

@@ -184,7 +184,8 @@ async fn node_reports_rejection_by_seed_and_exits_on_sigterm() {
     let mut node = StandaloneNode::new(&format!("seeds = [\"{}\"]", cluster.field(0, "quic")));
     node.issue(&Env::real(), 30);
     node.start();
-    wait_until_blocked_on(&node.admin, &["waiting for a seed to provide the cluster description", "authority"]).await;
+    wait_until_blocked_on(&node.admin, &["waiting for a seed to provide the cluster description", "different CA"])
+        .await;
     let mut process = node.process.take().unwrap();
     send_signal(process.id(), Signal::TERM);
     assert!(process.wait().unwrap().success());
@@ -257,7 +258,7 @@ async fn node_reports_rejection_by_peers_to_systemd() {
     let mut wrapper = command("env", &["DYNAMOMINI_NAMESPACES_DEFAULT_N=2"]);
     wrapper.env("NOTIFY_SOCKET", &socket);
     node.start_wrapped(wrapper);
-    wait_until_blocked_on(&node.admin, &["not connected to n1 (n1: ", "authority"]).await;
+    wait_until_blocked_on(&node.admin, &["not connected to n1 (n1: ", "different CA"]).await;
     systemd.wait_for("STATUS=waiting: namespace default: ").await;
 }
 

@@ -173,7 +173,11 @@ async fn command_prints_changes_and_resumes() {
         (&"users/1".into(), &true.into(), &"ann".into())
     );
     client.remove("users/1").await.unwrap();
-    let deleted = watcher.object().await;
+    // Delivery is at least once, so the set may be reported again before the delete.
+    let mut deleted = watcher.object().await;
+    while deleted["siblings"][0]["value"] == "ann" {
+        deleted = watcher.object().await;
+    }
     assert_eq!((&deleted["key"], &deleted["found"]), (&"users/1".into(), &false.into()));
     assert_eq!(watcher.interrupt().await, "");
 
