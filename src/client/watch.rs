@@ -2,7 +2,7 @@
 //!
 //! 1. A new watch fetches the current cursor of every node. A resumed watch takes the cursors from its token.
 //! 2. The watch long-polls all nodes concurrently. Every owner of a key reports its changes, so no change depends on a
-//! single node. `RecentChanges` drops the duplicates.
+//!    single node. `RecentChanges` drops the duplicates.
 //! 3. Each response advances its node's cursor. The cursors of all nodes form the [`Resume`] token.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -30,7 +30,8 @@ pub mod redis;
 #[cfg(feature = "cli")]
 pub mod show;
 
-#[cfg(all(test, feature = "cli"))]
+#[cfg(test)]
+#[cfg(feature = "cli")]
 mod tests;
 
 pub use problem::{ConfigError, Problem};

@@ -195,7 +195,7 @@ impl Connection {
 
         shared.counters.frames_sent.increment();
         match timeout_at(deadline, ticket.reply()).await {
-            Ok(Some(Ok((status, body)))) => shared.into_result(status, body),
+            Ok(Some(Ok((status, body)))) => shared.to_result(status, body),
             Ok(Some(Err(error))) => Err(error),
             Ok(None) => Err(shared.unanswered_error("the connection was dropped")),
             Err(_) => Err(shared.on_request_timeout()),
@@ -315,7 +315,7 @@ impl Connection {
         shared.counters.bytes_received.count(reply.len());
         let (_, status) = frame::take_reply(&mut reply).map_err(|error| shared.unanswered_error(error.to_string()))?;
         shared.answered.store(true, Ordering::Relaxed);
-        shared.into_result(status, reply)
+        shared.to_result(status, reply)
     }
 
     /// Returns the lane for the next request, opening it on first use.
@@ -511,7 +511,7 @@ impl ConnectionShared {
     }
 
     /// Converts a reply's status and body into the caller's result.
-    fn into_result(&self, status: Status, body: Bytes) -> Result<Bytes, NetError> {
+    fn to_result(&self, status: Status, body: Bytes) -> Result<Bytes, NetError> {
         match status {
             Status::Done => Ok(body),
             Status::Expired => Err(self.not_sent_error("the deadline passed before the request was started")),

@@ -19,7 +19,6 @@ pub enum Durability {
 }
 
 /// The choice of storage engine and its settings.
-#[expect(clippy::large_enum_variant, reason = "a node has only one of these values")]
 #[derive(Debug, Clone)]
 pub enum StoreConfig {
     /// An in-memory store that is lost when the engine is closed. Intended for tests and experiments.

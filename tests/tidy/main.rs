@@ -19,11 +19,12 @@ const DOCUMENTS: &[&str] = &["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "do
 fn read_files(path: &str, extension: &str) -> Vec<Source> {
     let absolute = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     if absolute.is_file() {
-        let read = || Source::new(path, fs::read_to_string(&absolute).unwrap());
+        let read = || Source::new(path, fs::read_to_string(&absolute).expect("the file must be UTF-8"));
         return path.ends_with(extension).then(read).into_iter().collect();
     }
     let entries = fs::read_dir(&absolute).unwrap_or_else(|error| panic!("failed to list {path}: {error}"));
-    let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    let names = entries.map(|entry| entry.expect("the directory must be readable").file_name());
+    let mut names: Vec<String> = names.map(|name| name.to_string_lossy().into_owned()).collect();
     names.sort();
     names.iter().flat_map(|name| read_files(&format!("{path}/{name}"), extension)).collect()
 }

@@ -55,8 +55,8 @@ fn can_create_lab() -> bool {
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
         // The test harness captures `eprintln!` and discards it for a passing test, but not direct writes.
-        writeln!(io::stderr(), "########## SKIPPED: a lab cannot be created here: {} ##########", reason.trim())
-            .unwrap();
+        let banner = format!("########## SKIPPED: a lab cannot be created here: {} ##########\n", reason.trim());
+        io::stderr().write_all(banner.as_bytes()).unwrap();
     }
     output.status.success()
 }
