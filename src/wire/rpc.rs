@@ -33,6 +33,14 @@ use crate::wire::sync::{
 };
 use crate::wire::tasks::{TasksReport, TasksRequest};
 
+/// The earlier name of [`KeyRead`].
+#[deprecated(note = "use `KeyRead`")]
+pub type GetDone = KeyRead;
+
+/// The earlier name of [`PutAck`].
+#[deprecated(note = "use `PutAck`")]
+pub type PutDone = PutAck;
+
 /// The earlier name of [`StorageKeyRef`].
 #[deprecated(note = "use `StorageKeyRef`")]
 pub type SlotRef = StorageKeyRef;

@@ -12,6 +12,7 @@ use crate::lists;
 /// is internal and may change.
 const PROMISED: &[&str] = &[
     "client",
+    "cluster",
     "layout::Change",
     "layout::Layout",
     "layout::Next",
@@ -85,6 +86,26 @@ fn is_promised(path: &str) -> bool {
     PROMISED.iter().any(|promised| inside(&promised))
 }
 
+/// Rewrites a line to use the released names of renamed and moved items.
+fn with_released_names(line: &str) -> String {
+    // These compile only as long as the old names are aliases of the new ones.
+    #[expect(deprecated, reason = "the deprecated aliases are under test")]
+    const _: () = {
+        use dynamomini::ring::{Counts, PartitionCounts};
+        use dynamomini::wire::examine::{ExamineReply, Examined};
+        use dynamomini::wire::rpc::{GetDone, KeyRead, PutAck, PutDone};
+        let _: fn((Counts, Examined, GetDone, PutDone)) -> (PartitionCounts, ExamineReply, KeyRead, PutAck) = |old| old;
+    };
+    const RENAMED: [(&str, &str); 5] = [
+        ("::PartitionCounts", "::Counts"),
+        ("::ExamineReply", "::Examined"),
+        ("::KeyRead", "::GetDone"),
+        ("::PutAck", "::PutDone"),
+        ("dynamomini::model::types::", "dynamomini::types::"),
+    ];
+    RENAMED.iter().fold(line.to_owned(), |line, (new, old)| line.replace(new, old))
+}
+
 /// Returns the first path into this crate in a line, without the crate name.
 fn item(line: &str) -> &str {
     let Some((_, path)) = line.split_once("dynamomini::") else { return "" };
@@ -122,7 +143,7 @@ fn items(json: &Path) -> BTreeSet<String> {
             .iter()
             .any(|word| line.contains(word))
     };
-    let lines = api.items().map(ToString::to_string);
+    let lines = api.items().map(|item| with_released_names(&item.to_string()));
     let is_stable = |line: &String| {
         let implementer =
             line.split_once(" for ").filter(|_| line.starts_with("impl")).map_or(line.as_str(), |(_, name)| name);

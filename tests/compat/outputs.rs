@@ -217,8 +217,8 @@ async fn released_outputs_are_still_produced() {
     (0..cluster.size()).for_each(|node| record_routes(cluster.field(node, "admin"), &mut found));
     cluster.kill(2).await;
     eventually("n3 is reported as down", async || {
-        let members = program(&["members", "--config", &cluster.client_config()]).output().unwrap();
-        String::from_utf8_lossy(&members.stdout).contains("failed")
+        let members = program(&["members", "--json", "--config", &cluster.client_config()]).output().unwrap();
+        String::from_utf8_lossy(&members.stdout).contains("\"failed\"")
     })
     .await;
     for entry in DEGRADED_COMMANDS {

@@ -99,6 +99,10 @@ pub enum RingError {
     },
 }
 
+/// The earlier name of [`PartitionCounts`].
+#[deprecated(note = "use `PartitionCounts`")]
+pub type Counts = PartitionCounts;
+
 /// The initial partition count of the cluster, and the count that placement currently uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionCounts {

@@ -74,7 +74,7 @@ async fn majority_dies(simulation: Simulation, during: Option<Stage>) {
     }
     sleep(Duration::from_secs(20)).await;
     let error = cluster.change_layout(1, remove(3)).await.unwrap_err();
-    assert!(error.contains("no majority of the 5 members") && error.contains("--without-majority"), "{error}");
+    assert!(error.contains("no majority of the 5 voting members") && error.contains("--without-majority"), "{error}");
     remove_majority(&cluster).await;
     wait_until_stable(&cluster).await;
     if during.is_none() {
