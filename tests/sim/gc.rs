@@ -7,7 +7,7 @@ use dynamomini::client::{CausalContext, Client, PutOptions};
 use dynamomini::common::limits;
 use dynamomini::model::record;
 use dynamomini::placement::layout::Change;
-use dynamomini::storage::{Mutation, StorageKey};
+use dynamomini::storage::{Durability, Mutation, StorageKey};
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use dynamomini::wire::gc::GcReport;
@@ -73,6 +73,45 @@ fn single_node_collects_many_keys_within_15_minutes() {
         sleep(5 * MINUTE + Duration::from_secs(10)).await;
         assert_eq!(cluster.counter(1, "reaped").await, 9_000);
         assert_eq!(tombstone_counts(&cluster).await[&1], 0);
+    });
+}
+
+/// Node 1 loses a live record that is older than its frontier. The other owners restart at the same time and ask node 1
+/// which of their versions it has collected.
+#[test]
+fn lost_record_is_not_reported_as_collected() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup {
+            nodes: 3,
+            reap_after: Some(REAP_AFTER),
+            durability: Some(Durability::EveryBatch),
+            ..Setup::default()
+        };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        sleep(Duration::from_secs(10)).await;
+        let client = cluster.client(1).await;
+        let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        client.put("live", "value", all).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+
+        // These keys cover every partition, so their collection moves all frontiers past the live key.
+        set_expiring(&mut cluster.listeners.connection(1), (0..500).map(|number| number.to_string()), "v").await;
+        sleep(REAP_AFTER).await;
+        wait_until_collected(&cluster).await;
+        client.close().await;
+
+        for number in 1..=3 {
+            cluster.power_cut(number);
+        }
+        let disk = &cluster.host(1).disk;
+        disk.corrupt_key(disk.storage_keys().iter().find(|stored| stored.key.ends_with(b"\0live")).unwrap());
+        for number in 1..=3 {
+            cluster.start_node(number).await;
+        }
+        sleep(2 * MINUTE).await;
+
+        assert!(cluster.counter(1, "records_damaged").await > 0, "node 1 did not lose the record");
+        assert_eq!(read(&cluster.client(2).await, "live", Consistency::All).await.0, ["value"]);
     });
 }
 

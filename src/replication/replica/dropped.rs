@@ -6,7 +6,8 @@
 //! all owners have collected it.
 //!
 //! Nothing is claimed about later versions, which may be acknowledged writes that other owners have lost. The frontier
-//! is kept in the store that it describes, so a rolled-back or wiped store claims less, but never anything false.
+//! is kept in the store that it describes, so a rolled-back or wiped store claims less, but never anything false. A
+//! store that has lost records to corruption may still have its frontiers, so it claims nothing until it is repaired.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
@@ -44,6 +45,11 @@ impl Replica {
         if !Owners::of(view, tree).read.contains(&self.node) {
             let text = format!("this node is not one of the {copies} owners of partition {partition}");
             return Err(ServeError::Invalid(text));
+        }
+
+        // An error would block the caller's catch-up, which this node's own repair may be waiting for.
+        if self.has_lost_records() {
+            return Ok(DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] });
         }
 
         let epoch = self.epoch();
