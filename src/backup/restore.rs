@@ -44,6 +44,9 @@ pub(crate) struct Selection {
     /// The backup's start time, which identifies it even if `number` is `None`.
     #[serde(rename = "begun_ms")]
     pub(crate) started_ms: u64,
+    /// Whether to restore keys that the original cluster appears to have deleted and garbage-collected.
+    #[serde(default)]
+    pub(crate) include_deleted: bool,
 }
 
 impl Selection {
@@ -97,7 +100,9 @@ pub(crate) async fn restore(
     let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
         let Batch { namespace, items, last, bytes } = batch?;
         let (sent, bytes) = (u64::try_from(items.len())?, u64::try_from(bytes)?);
-        let request = BackupRequest::Merge(MergeRequest { namespace, items, w, is_same_cluster: same_cluster });
+        // Nodes use this flag only to skip collected keys.
+        let is_same_cluster = same_cluster && !selection.include_deleted;
+        let request = BackupRequest::Merge(MergeRequest { namespace, items, w, is_same_cluster });
         let BackupReply::Merged { skipped: left_out } = client.backup(node_index, &request).await? else {
             bail!("a node sent an unexpected response type; upgrade the node or this program");
         };

@@ -40,6 +40,10 @@ pub(super) struct Args {
     /// Skip corrupt data. Keys in an unreadable part of an incremental backup are restored from earlier backups.
     #[arg(long)]
     force: bool,
+    /// Also restore keys whose tombstones are gone. Use this after all copies of some keys were lost, because the
+    /// cluster cannot tell those keys from deleted ones.
+    #[arg(long)]
+    include_deleted: bool,
     #[command(flatten)]
     encoding: KeyEncoding,
     #[command(flatten)]
@@ -48,11 +52,11 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { path, run: number, prefix, force, encoding, connect } = self;
+        let Self { path, run: number, prefix, force, include_deleted, encoding, connect } = self;
         let namespace = connect.namespace()?;
         let mut reader = BackupReader::open(&path, number, force)?;
         let prefix = encoding.decode(&prefix)?.to_vec();
-        let selection = Selection { number, namespace, prefix, started_ms: reader.metadata.begun_ms };
+        let selection = Selection { number, namespace, prefix, started_ms: reader.metadata.begun_ms, include_deleted };
         let checkpoint_dir = path.is_dir().then_some(path.as_path());
 
         let (report, elapsed) = connect.run(context, async |client, config| {
@@ -73,7 +77,9 @@ impl Args {
             let mut text = format!("{} restored in {:.1} s\n", output::count(keys, "key"), elapsed.as_secs_f64());
             if deleted_since > 0 {
                 let keys = output::count(deleted_since, "key");
-                text.push_str(&format!("skipped {keys} that the cluster has deleted since the backup\n"));
+                text.push_str(&format!(
+"skipped {keys} that the cluster has deleted since the backup; if data was lost instead, repeat \
+                     the restore with --include-deleted\n"));
             }
             for corruption in &reader.corruptions {
                 text.push_str(&format!("skipped {}: {}\n", corruption.file, corruption.reason));
