@@ -79,8 +79,19 @@ pub(crate) async fn get(
         rpc::check_key(key)?;
         let location = coordinator.locator.locate(&request.namespace, key);
         let level = ReadLevel::choose(coordinator, &view, &request, client_kind, location.position, needed)?;
-        let state =
-            read(coordinator, ring(&view, &request.namespace)?, policy, &location.storage_key, level, scope).await?;
+        let ring = ring(&view, &request.namespace)?;
+        let mut result = read(coordinator, ring, policy, &location.storage_key, level, scope).await;
+        if level.is_confirmed() && matches!(result, Err(ServeError::Quorum(_))) {
+            // During a rolling upgrade, the majority of upgraded owners can disappear while the read is in flight. The
+            // read then uses the older owners, as a read that started now would.
+            let owners = Owners::at(&view, &request.namespace, location.position);
+            let majority = consensus::majority(&view, &request.namespace, policy, owners);
+            if consensus::availability(coordinator, owners, majority) == Availability::OldOwners {
+                let level = ReadLevel::choose(coordinator, &view, &request, client_kind, location.position, needed)?;
+                result = Box::pin(read(coordinator, ring, policy, &location.storage_key, level, scope)).await;
+            }
+        }
+        let state = result?;
 
         let wall_ms = coordinator.env.wall_ms();
         if client_kind == ClientKind::Native {
