@@ -1,6 +1,9 @@
 //! Garbage collection of tombstones on real Redis servers. Deleted keys are not resurrected by a node that was down or
 //! by an older dump.
 
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
@@ -8,8 +11,8 @@ use dynamomini::types::Consistency;
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use dynamomini::wire::gc::GcReport;
 
-use crate::inprocess::{Cluster, Setup, Storage};
-use crate::processes::{counter, eventually, has_redis};
+use crate::inprocess::{ADMIN, Cluster, Setup, Storage};
+use crate::processes::{counter, eventually, has_redis, output, program, stderr};
 
 const KEYS: usize = 60;
 /// The node that is stopped or rolled back.
@@ -169,4 +172,47 @@ async fn redis_rollback_under_running_node_resurrects_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_of_redis_and_node_files_resurrects_nothing() {
     rollback_scenario(false).await;
+}
+
+/// Once its tombstone is gone, a deleted key looks exactly like a key that was lost on every replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_skips_collected_keys_unless_told_to_include_them() {
+    if !has_redis() {
+        return;
+    }
+    let (cluster, client) = start_filled().await;
+    let dir = tempfile::tempdir().unwrap();
+    let admin = cluster.authority.issue(&[ADMIN]);
+    let config = format!(
+        "nodes = [{:?}]\ntimeout_ms = 30000\n[cluster]\nname = {:?}\n[tls]\nca = 'ca.crt'\ncert = 'admin.crt'\nkey = 'admin.key'\n",
+        cluster.address(0),
+        client.view().info().cluster.as_str(),
+    );
+    for (name, contents) in [
+        ("client.toml", &config),
+        ("ca.crt", &cluster.authority.root),
+        ("admin.crt", &admin.chain),
+        ("admin.key", &admin.key),
+    ] {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.path().join(name)).unwrap();
+        file.write_all(contents.as_bytes()).unwrap();
+    }
+    let backup = async |arguments: &[&str]| {
+        let mut command =
+            program(&[&["backup"], arguments, &["backups", "--json", "--config", "client.toml"]].concat());
+        command.current_dir(dir.path());
+        let result = output(command).await;
+        assert!(result.status.success(), "{arguments:?}: {}", stderr(&result));
+        let stdout = String::from_utf8(result.stdout).unwrap();
+        serde_json::from_str::<serde_json::Value>(stdout.lines().last().unwrap()).unwrap()
+    };
+
+    backup(&["create"]).await;
+    delete(&client).await;
+    wait_until_collected(&cluster, &client).await;
+
+    assert_eq!(backup(&["restore"]).await["left_out"], deleted());
+    assert!(!client.get(key(1)).await.unwrap().exists());
+    assert_eq!(backup(&["restore", "--include-deleted"]).await["left_out"], 0);
+    assert!(client.get(key(1)).await.unwrap().exists());
 }

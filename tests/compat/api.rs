@@ -96,12 +96,14 @@ fn with_released_names(line: &str) -> String {
         use dynamomini::wire::rpc::{GetDone, KeyRead, PutAck, PutDone};
         let _: fn((Counts, Examined, GetDone, PutDone)) -> (PartitionCounts, ExamineReply, KeyRead, PutAck) = |old| old;
     };
-    const RENAMED: [(&str, &str); 5] = [
+    const RENAMED: [(&str, &str); 6] = [
         ("::PartitionCounts", "::Counts"),
         ("::ExamineReply", "::Examined"),
         ("::KeyRead", "::GetDone"),
         ("::PutAck", "::PutDone"),
         ("dynamomini::model::types::", "dynamomini::types::"),
+        // This function has become `const`, which breaks no caller.
+        ("pub const fn dynamomini::types::Copies::settled", "pub fn dynamomini::types::Copies::settled"),
     ];
     RENAMED.iter().fold(line.to_owned(), |line, (new, old)| line.replace(new, old))
 }

@@ -78,8 +78,9 @@ impl Args {
             if deleted_since > 0 {
                 let keys = output::count(deleted_since, "key");
                 text.push_str(&format!(
-"skipped {keys} that the cluster has deleted since the backup; if data was lost instead, repeat \
-                     the restore with --include-deleted\n"));
+                    "skipped {keys} that the cluster has deleted since the backup; if data was lost instead, repeat \
+                     the restore with --include-deleted\n"
+                ));
             }
             for corruption in &reader.corruptions {
                 text.push_str(&format!("skipped {}: {}\n", corruption.file, corruption.reason));
