@@ -16,7 +16,7 @@ use crate::net::TlsMaterial;
 /// Flags that select the cluster, the credentials and the coordinator.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Connect {
-    /// Send all requests to the node with this name, even for keys that it does not own.
+    /// Use only the node with this name. Reads and writes go to it even for keys that it does not own.
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
     #[command(flatten)]

@@ -20,7 +20,7 @@ use crate::wire::sync::SyncStatus;
 
 STATE     up, not ready or down; reasons are printed below the table
 KEYS      the number of stored keys, including tombstones
-VERIFIED  the age of the node's oldest anti-entropy comparison, or - until all partitions were compared (see `repair`)
+VERIFIED  the time since anti-entropy checked the node's least recently checked partition; - until all were checked
 PEERS     how many of the other nodes the node is connected to
 GOSSIP    how many of the members that the node knows are alive
 

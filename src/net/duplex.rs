@@ -55,7 +55,7 @@ impl Duplex {
 
         quic.set_max_concurrent_bi_streams(VarInt::from_u32(limits::LANES_MAX + limits::BULK_STREAMS_MAX));
         quic.set_max_concurrent_uni_streams(VarInt::from_u32(limits::BULK_STREAMS_MAX));
-        // One side's requests, even while they are unread, must leave enough flow control window for its replies.
+        // Requests and replies share the flow control window. Enlarge it so that unread requests cannot block replies.
         let in_bulk = limits::FRAME_MAX as u64;
         let on_lanes = u64::from(limits::LANES_MAX * limits::STREAM_RECEIVE_WINDOW);
         let window = u64::from(limits::RECEIVE_WINDOW) + in_bulk + on_lanes;

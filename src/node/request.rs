@@ -29,7 +29,8 @@ pub(crate) struct Caller<'a> {
     /// The caller's QUIC connection. `None` for a client of another listener.
     pub(crate) peer: Option<&'a Peer>,
     pub(crate) arrived: Instant,
-    /// The time at which the request was sent. `None` if no other node can have received it as well.
+    /// The time at which the request was sent. `None` for a request that originated on this node, which cannot have
+    /// been retried on another node.
     pub(crate) sent: Option<Instant>,
     pub(crate) deadline: Instant,
     /// The size of the request.

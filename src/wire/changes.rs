@@ -18,7 +18,7 @@ use crate::wire::data::{KeyRead, ScanCursor};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Watermark {
     pub epoch: Epoch,
-    /// The number of the process start, as stored in the high bits of dot counters.
+    /// The node's restart counter, as stored in the high bits of dot counters.
     pub start: u64,
     /// The timestamp on the node's clock.
     pub stamp: Stamp,
@@ -51,8 +51,8 @@ pub struct NodeCursor {
     /// The offset at which to continue, if the node's journal still contains it.
     #[serde(rename = "place")]
     pub offset: JournalOffset,
-    /// Whether the node must scan its records first, because its journal did not go back far enough and the scan has
-    /// not finished.
+    /// Whether a record scan must finish before the journal is read. It is set when the journal no longer reaches back
+    /// to the watch's position.
     #[serde(rename = "unread")]
     pub needs_scan: bool,
 }
@@ -64,7 +64,8 @@ const SLACK_MS: u64 = 10_000;
 /// The position of a watch: its start time and a cursor for each node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchPosition {
-    /// The start time of the watch. Writes coordinated earlier are not reported.
+    /// The start time of the watch. For a node without a watermark, writes more than `SLACK_MS` before this time are
+    /// not reported.
     pub since: Stamp,
     /// Sorted by node.
     node_cursors: Vec<NodeCursor>,

@@ -45,7 +45,8 @@ pub struct RetryRequest {
     pub replaces: bool,
     /// The expiry as in [`WriteMode::until`].
     pub until: Option<Option<u64>>,
-    /// The time since the first attempt was sent. Owners must remember that far back to rule out that it was applied.
+    /// The time since the first attempt was sent. An owner can rule out that an earlier attempt was applied only if its
+    /// deduplication history covers this period.
     pub age_ms: u64,
 }
 
@@ -96,7 +97,7 @@ pub struct KeyContext {
     pub context: Context,
     /// The request IDs of the writes that were read and of the reader's own writes, latest last; at most
     /// [`limits::SUPERSEDED_MAX`]. A write that was coordinated twice has two dots, and the context may cover only one.
-    /// The request ID supersedes the other too, on whichever replica it is stored.
+    /// Listing the request ID supersedes both versions, whichever replicas store them.
     #[serde(rename = "wrote")]
     pub request_ids: Vec<RequestId>,
 }

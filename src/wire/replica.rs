@@ -91,6 +91,7 @@ pub enum Fetched {
     Record(Blob),
     /// The record's digest.
     Digest(u64),
-    /// The replica does not confirm its record. Sent only in reply to `Request::Confirm`.
+    /// The replica cannot confirm that its record is current, for example because it has promised a higher ballot. Sent
+    /// only in reply to `Request::Confirm`.
     Unconfirmed,
 }

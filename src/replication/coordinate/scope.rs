@@ -45,7 +45,8 @@ pub(crate) struct RequestScope<'a> {
     pub(crate) trace: TraceId,
     /// The time at which the request arrived.
     pub(crate) arrived: Instant,
-    /// The time at which the request was sent. `None` if no other node can have received it as well.
+    /// The time at which the request was sent. `None` for a request that originated on this node, which cannot have
+    /// been retried on another node.
     pub(crate) sent: Option<Instant>,
     pub(crate) deadline: Instant,
     /// This node's layout version when the request arrived.

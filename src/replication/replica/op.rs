@@ -14,13 +14,13 @@ use crate::wire::rpc::ServeError;
 
 /// The maximum number of storage keys that one operation touches.
 pub(crate) const KEYS_MAX: usize = 128;
-/// The maximum number of records in a purge, which also writes a frontier.
+/// The maximum number of records in a purge. One storage key is reserved for the purge's frontier.
 pub(crate) const PURGED_KEYS_MAX: usize = KEYS_MAX - 1;
 /// The maximum number of records that one operation strips.
 pub(crate) const STRIPPED_KEYS_MAX: usize = KEYS_MAX;
 /// The maximum total size of the records in one operation.
 const OP_BYTES_MAX: usize = 1024 * 1024;
-const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with hints for all must fit");
+const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with a hint for every replica must fit");
 const _: () = assert!(limits::PROPOSALS_PER_MESSAGE_MAX <= KEYS_MAX, "the proposals of a message must fit");
 
 /// The channel for an operation's result. The operation takes effect even if the receiver has been dropped.
@@ -41,9 +41,9 @@ pub(crate) enum Op {
     Cleanup(Cleanup, ReplyTo<bool>),
     /// Remove dead records permanently, and return their number.
     Purge(Purge, ReplyTo<usize>),
-    /// Strip the values from those of these records that have expired by the given time, and return their number.
+    /// Remove the values that have expired by the given time from these records. Returns the number of records changed.
     Strip(Vec<StorageKey>, u64, ReplyTo<usize>),
-    /// Remove versions that the other owners have collected.
+    /// Remove versions that the other owners have garbage-collected.
     Forget(Forget, ReplyTo<bool>),
     /// Vote on a prepare.
     Prepare(StorageKey, Ballot, ReplyTo<Result<PrepareVote, ServeError>>),
@@ -72,11 +72,11 @@ pub(crate) enum PrepareVote {
         record: Option<Bytes>,
         confirmed: bool,
     },
-    /// Only ballots above this one are promised.
+    /// The prepare was rejected. A retry must use a ballot higher than this one.
     Rejected(Ballot),
 }
 
-/// Versions that the other owners have collected.
+/// Versions that the other owners have garbage-collected.
 #[derive(Debug)]
 pub(crate) struct Forget {
     pub(crate) storage_key: StorageKey,
@@ -87,7 +87,7 @@ pub(crate) struct Forget {
 #[derive(Debug)]
 pub(crate) struct Cleanup {
     pub(crate) storage_key: StorageKey,
-    /// The digest of the record that was handed over. Any other record stays.
+    /// The digest of the record that was handed over. The record is kept if its digest has changed.
     pub(crate) digest: u64,
     /// The nodes for which this node may have a hint. A record with a hint stays.
     pub(crate) hint_targets: Vec<NodeId>,
@@ -98,7 +98,8 @@ pub(crate) struct Cleanup {
 pub(crate) struct Purge {
     /// The key of the frontier that covers the records.
     pub(crate) frontier: StorageKey,
-    /// At most [`PURGED_KEYS_MAX`] keys, each with the digest of its dead record. Any other record stays.
+    /// At most [`PURGED_KEYS_MAX`] keys, each with the digest of its dead record. The record is kept if its digest has
+    /// changed.
     pub(crate) records: Vec<(StorageKey, u64)>,
 }
 
@@ -122,8 +123,9 @@ pub(crate) struct Mint {
     pub(crate) was_replaced: bool,
     /// Whether the other owners' records were read and merged first.
     pub(crate) has_read_peers: bool,
-    /// Whether to reject the write if the store has lost data by the time it is planned. Replicating such a record
-    /// could resurrect versions that the other owners have collected.
+    /// Whether to reject the write if the store has lost data by the time the write loop processes the write.
+    /// Replicating such a record
+    /// could resurrect versions that the other owners have garbage-collected.
     pub(crate) needs_caught_up: bool,
     /// The hint keys for the owners, if this node is a fallback node for all of them.
     pub(crate) hints: Vec<StorageKey>,
@@ -140,10 +142,11 @@ impl Mint {
 /// then made further writes, which the delayed copy must not replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OverwriteCutoff {
-    /// A wall-clock time. Before it, the overwrite replaces all versions; after it, only those written by that time.
+    /// The cutoff, in milliseconds since the Unix epoch. An overwrite that is applied by this time replaces all
+    /// versions. If it is applied later, it replaces only the versions written up to the cutoff.
     pub(crate) until_ms: u64,
-    /// Whether the request was already late when it arrived. If not, it also replaces the writes that were queued ahead
-    /// of it on this node, however long they waited.
+    /// Whether the request arrived after the cutoff. If it arrived in time, the overwrite also replaces the writes that
+    /// were queued ahead of it on this node, even those applied after the cutoff.
     pub(crate) arrived_late: bool,
 }
 
@@ -237,9 +240,11 @@ pub(crate) struct RemoveHint {
     pub(crate) target: NodeId,
     /// The hint's digest when the record was read for delivery. A hint that was renewed since then is kept.
     pub(crate) hint_digest: u64,
-    /// The digest of the delivered record, or `None` if there was no record. A newer record is kept, with a hint.
+    /// The digest of the delivered record, or `None` if there was no record. If the record has changed since its
+    /// delivery and this is its last hint, both are kept.
     pub(crate) delivered: Option<u64>,
-    /// All owners, if this node is not one of them. The record is then deleted with its last hint, even if it is
+    /// The record's owners, if this node is a fallback node that may delete the record. The record is then deleted with
+    /// its last hint, even if it is
     /// corrupt.
     pub(crate) drop_with: Option<Vec<NodeId>>,
 }

@@ -21,7 +21,7 @@ use crate::wire::rpc::ServeError;
 
 /// This replica's record of a key, as its own proposer reads it.
 pub(crate) struct LocalRecord {
-    /// Taken before the read.
+    /// The key's change counter from before the read, used to detect concurrent changes.
     pub(crate) ticket: Ticket,
     /// The encoded record, or its header.
     pub(crate) bytes: Option<Bytes>,
@@ -52,7 +52,8 @@ impl Replica {
         Ok(LocalRecord { ticket, bytes: stored.value, state })
     }
 
-    /// Checks whether this replica confirms a record that was read and verified after the ticket was taken.
+    /// Checks that the record is unchanged since `ticket` was taken and that no higher ballot has been promised. The
+    /// caller must have verified the record.
     pub(crate) fn confirms(&self, key: &StorageKey, ticket: Ticket, record: Option<&Bytes>) -> bool {
         let ballot = record.map_or(Ballot::NONE, |record| record::ballot(record));
         self.acceptor.confirm(key, ticket, ballot).is_ok()

@@ -282,7 +282,7 @@ impl Log {
                     self.retire_cleaned(&mut shared.write());
                     return Ok(());
                 }
-                Err(error) => tracing::warn!(%error, "failed to update the head of a log file; starting a new file"),
+                Err(error) => tracing::warn!(%error, "failed to update the header of a log file; starting a new file"),
             }
         }
         self.current = None;

@@ -252,7 +252,7 @@ impl Exchange<'_> {
     /// Merges a received page into the local replica. Returns the number of records merged.
     async fn merge_received(&self, tree: TreeId, page: &RecordsPage, failed: &mut Failures) -> u64 {
         let repairer = self.repairer;
-        // These writes can skip the sync, because the node flushes its store before it reports that it has caught up or
+        // These writes can skip fsync, because the node flushes its store before it reports that it has caught up or
         // finished copying.
         let unsynced = self.purpose == Purpose::Copy || repairer.replica.gate().catching_up().is_some();
 

@@ -1,12 +1,13 @@
 //! Anti-entropy: continuously compares each of this node's hash trees with the other owners, and repairs differences.
 //!
 //! 1. `check` builds the trees from the store and keeps them correct.
-//! 2. `rounds` takes the comparisons that `schedule` says are due, and sends their roots to the peer.
+//! 2. `schedule` decides which trees are due for comparison, and `rounds` sends their root hashes to the peer.
 //! 3. If a root differs, `exchange` finds the differing records and transfers them in both directions. `answer` is the
 //!    peer's side of that exchange.
 //!
 //! The least recently compared tree goes first. Exchanges run one at a time, each followed by a pause proportional to
-//! its duration. A reconnected peer or a rescanned partition only changes the order. Records held as a fallback node
+//! its duration. When a peer reconnects or a partition is rescanned, comparisons are reordered but do not run faster.
+//! Records held as a fallback node
 //! are not compared, because hinted handoff delivers them.
 
 pub(crate) mod answer;
@@ -114,7 +115,8 @@ pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeI
     equal
 }
 
-/// Sends a peer the records of a tree that it lacks. On success, the peer has all of this node's records in the tree.
+/// Sends a peer the records that it is missing from a tree. On success, the peer has all of this node's records in the
+/// tree.
 pub(crate) async fn hand_over(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::HandOver }).sync_once(tree).await
 }

@@ -1,8 +1,9 @@
-//! Migration of the fjall store of release d87af99 to the log, at the first start.
+//! Migrates a fjall store of release d87af99 to the log format, at the first start after an upgrade.
 //!
 //! The records are copied to `log.new`, read back and compared. Only then is that directory renamed to `log` and the
-//! database removed. A small *guard* database takes its place in `db`. Its owner text makes the old release refuse to
-//! start, instead of creating an empty store. An interrupted migration resumes at the next start:
+//! database removed. A small *guard* database takes its place in `db`. The guard holds a mismatched store identity, so
+//! the old release refuses to start instead of creating an empty store. An interrupted migration resumes at the next
+//! start:
 //!
 //! | first match | state | action |
 //! |---|---|---|
@@ -236,7 +237,8 @@ impl Migration<'_> {
         self.rename("db.sign", "db")
     }
 
-    /// Returns the guard's owner text, which the old release prints in its error. Existing stores are recognized by
+    /// Returns the guard's identity string, which the old release prints in its error. Existing stores are recognized
+    /// by
     /// this text, so it must not change.
     fn guard_owner(&self) -> String {
         format!("{}{UNSALTED_OWNER_SUFFIX}, which needs a later version of this program", self.identity)
