@@ -86,15 +86,8 @@
 //! | 1000 | 2.02 s, 2.76 s | 3.50 s, 4.20 s | 10 |
 //!
 //! Like Linux, simulated hosts rate-limit port-unreachable errors to about one per second per peer.
-//! `docs/performance.md` has measurements of real processes. The other presets give these results over 200 runs each
-//! (`presets::figures`):
-//!
-//! | preset, members, network | killed process (median, worst) | unresponsive host (median, worst) |
-//! |---|---|---|
-//! | local, 5, latency below 2 ms | 1.16 s, 1.68 s | 1.72 s, 2.18 s |
-//! | wan, 16, 150 ms round trip and 1% loss in each direction | 5.70 s, 8.42 s | 9.42 s, 11.92 s |
-//!
-//! On the WAN network, no healthy member was suspected in 600 s.
+//! `docs/performance.md` has the figures for the other presets and for real processes. With the `wan` preset on a
+//! 150 ms network with 1% loss, no healthy member was suspected in 600 s.
 //!
 //! With 40% loss on every path for 300 s, no member was falsely declared dead in 10 runs with 16 members, 5 runs with
 //! 32 and one run with 128.
