@@ -191,7 +191,9 @@ async fn scan_returns_stable_keys_once_during_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batch_results_are_in_request_order() {
-    let cluster = Cluster::start(Setup { nodes: 5, ..Setup::default() }).await;
+    // A busy machine may need a long time to replicate this many keys.
+    let cluster =
+        Cluster::start(Setup { nodes: 5, replica_timeout: Duration::from_secs(30), ..Setup::default() }).await;
     let client = cluster.client().await;
     let keys: Vec<Bytes> = (0..2_500).map(|number| Bytes::from(format!("k{number}"))).collect();
     let puts = keys.iter().map(|key| batch(key.clone(), key.clone())).collect();

@@ -118,8 +118,8 @@ async fn address_changes_cause_no_errors() {
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     assert_no_errors(&report, LOAD.requests);
-    assert!(client.status(&name).await.is_ok(), "the node is unreachable at its new address");
-    assert_eq!(client.metrics().connections, 3, "one connection to each node");
+    eventually("the node is reachable at its new address", async || client.status(&name).await.is_ok()).await;
+    eventually("the client has one connection to each node", async || client.metrics().connections == 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

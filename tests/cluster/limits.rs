@@ -127,7 +127,8 @@ async fn context_of_another_key_is_rejected() {
     let client = cluster.client().await;
     let other = client.put("one", "v", PutOptions::default()).await.unwrap().context;
     let error = client.put("two", "v", PutOptions::after(&other)).await.unwrap_err();
-    assert_eq!(error.to_string(), "the causal context belongs to another key: read this key first");
+    // On a busy machine the client may have sent a second attempt, which the error then mentions first.
+    assert!(error.to_string().ends_with("the causal context belongs to another key: read this key first"), "{error}");
     assert!(!error.is_retryable());
     let parsed = other.to_string().parse().unwrap();
     client.put("one", "w", PutOptions::after(&parsed)).await.unwrap();

@@ -180,7 +180,7 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     if !has_redis() {
         return;
     }
-    let (cluster, client) = start_filled().await;
+    let (mut cluster, client) = start_filled().await;
     let dir = tempfile::tempdir().unwrap();
     let admin = cluster.authority.issue(&[ADMIN]);
     let config = format!(
@@ -210,6 +210,15 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     backup(&["create"]).await;
     delete(&client).await;
     wait_until_collected(&cluster, &client).await;
+
+    // Running nodes remember recently replaced writes, which they would not do for lost keys.
+    for index in 0..3 {
+        cluster.stop(index).await;
+        cluster.start_node(index).await;
+        eventually("the node serves reads", async || has_expected_keys(&cluster, index).await).await;
+    }
+    cluster.wait_until_connected().await;
+    let client = cluster.client().await;
 
     assert_eq!(backup(&["restore"]).await["left_out"], deleted());
     assert!(!client.get(key(1)).await.unwrap().exists());
