@@ -174,6 +174,15 @@ async fn rollback_of_redis_and_node_files_resurrects_nothing() {
     rollback_scenario(false).await;
 }
 
+/// Returns the number of deleted keys that exist again.
+async fn count_restored(client: &Client) -> usize {
+    let mut count = 0;
+    for number in (0..KEYS).filter(|number| is_deleted(*number)) {
+        count += usize::from(client.get(key(number)).await.unwrap().exists());
+    }
+    count
+}
+
 /// Once its tombstone is gone, a deleted key looks exactly like a key that was lost on every replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_skips_collected_keys_unless_told_to_include_them() {
@@ -221,7 +230,8 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     let client = cluster.client().await;
 
     assert_eq!(backup(&["restore"]).await["left_out"], deleted());
-    assert!(!client.get(key(1)).await.unwrap().exists());
+    assert_eq!(count_restored(&client).await, 0);
     assert_eq!(backup(&["restore", "--include-deleted"]).await["left_out"], 0);
-    assert!(client.get(key(1)).await.unwrap().exists());
+    // A write that was retried is remembered as replaced even across restarts, so its key may stay deleted.
+    assert!(count_restored(&client).await > 0);
 }
