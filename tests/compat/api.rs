@@ -1,6 +1,7 @@
 //! Checks that the client library still has every function, type, field, variant and implementation of each release.
 
 use std::collections::BTreeSet;
+use std::convert::identity;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -94,7 +95,10 @@ fn with_released_names(line: &str) -> String {
         use dynamomini::ring::{Counts, PartitionCounts};
         use dynamomini::wire::examine::{ExamineReply, Examined};
         use dynamomini::wire::rpc::{GetDone, KeyRead, PutAck, PutDone};
-        let _: fn((Counts, Examined, GetDone, PutDone)) -> (PartitionCounts, ExamineReply, KeyRead, PutAck) = |old| old;
+        let _: fn(Counts) -> PartitionCounts = identity;
+        let _: fn(Examined) -> ExamineReply = identity;
+        let _: fn(GetDone) -> KeyRead = identity;
+        let _: fn(PutDone) -> PutAck = identity;
     };
     const RENAMED: [(&str, &str); 6] = [
         ("::PartitionCounts", "::Counts"),
