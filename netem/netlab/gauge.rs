@@ -1,7 +1,7 @@
 //! The `gauge` subcommand: measures a link's actual loss, duplication, reordering and delay with numbered, timestamped
 //! datagrams.
 //!
-//! It works with both backends, so that the emulator can be compared with the kernel. The sender and receiver are
+//! The gauge supports both backends, so the emulator can be compared with the kernel. The sender and receiver are
 //! threads of one process and share a clock. If the machine stalls, datagrams are sent late and in a burst, which
 //! distorts ordering and queueing. Such a case is retried, and the attempt with the fewest late datagrams is reported.
 

@@ -1,6 +1,6 @@
 //! The model of one link direction, which decides whether and when each packet arrives.
 //!
-//! It follows the steps of the kernel's netem in order: duplication, loss, corruption, queue limit, reordering, delay
+//! The steps follow the kernel's netem: duplication, loss, corruption, queue limit, reordering, delay
 //! and rate. The model is deterministic for a given seed. The packets themselves are held by the `Fabric`.
 
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The position file: a small file next to the store that records the store's last known position.
 //!
-//! It is replaced atomically. [`super::epoch`] uses it to detect a store that was rolled back or replaced.
+//! The file is replaced atomically. [`super::epoch`] uses it to detect a store that was rolled back or replaced.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! The fast path for a get, which needs no task or timer of its own.
 //!
-//! It applies to a single key whose record is in this node's memory and that needs at most one other replica's digest.
+//! The fast path applies to one key whose record is in memory and that needs at most one other replica's digest.
 //! The get is then just a callback on the message that requests that digest. If the digest differs, fails or is slow,
 //! the get continues on the normal path in a task.
 

@@ -1,6 +1,6 @@
 //! The file system interface of the embedded engine: positional reads and writes, and syncs.
 //!
-//! It is a trait so that simulations can run the same engine on a disk with injected faults.
+//! The disk is a trait so that simulations can run the same engine on a disk with injected faults.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};

@@ -54,7 +54,7 @@ enum ChangeKind {
     Join,
     JoinTwo,
     Leave,
-    /// Three of six nodes leave at once, so many partitions get entirely new owners.
+    /// Three of six nodes leave at once, which gives many partitions entirely new owners.
     LeaveThree,
     Replace,
     /// The replication factor of the default namespace changes, while a second namespace stays the same.
