@@ -30,6 +30,17 @@ pub struct Settings {
     pub timeout: Duration,
 }
 
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            databases: vec![Namespace::default()],
+            prefixes: Vec::new(),
+            users: None,
+            timeout: Duration::from_secs(5),
+        }
+    }
+}
+
 /// The listener's shared state.
 #[derive(Debug)]
 pub(super) struct Server {

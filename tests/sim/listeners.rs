@@ -9,7 +9,6 @@ use std::time::Duration;
 use dynamomini::common::env::Env;
 use dynamomini::node::Node;
 use dynamomini::resp::{Settings, StreamListener};
-use dynamomini::types::Namespace;
 
 use crate::linearizability::workload::Servers;
 use crate::resp_client::Connection;
@@ -25,8 +24,7 @@ pub(crate) struct Listeners(Rc<RefCell<BTreeMap<usize, StreamListener>>>);
 
 impl Listeners {
     pub(crate) fn open(&self, number: usize, node: &Node, env: &Env) {
-        let databases = vec![Namespace::default()];
-        let settings = Settings { databases, prefixes: Vec::new(), users: None, timeout: COMMAND_TIMEOUT };
+        let settings = Settings { timeout: COMMAND_TIMEOUT, ..Settings::default() };
         self.open_with(number, node, settings, env);
     }
 

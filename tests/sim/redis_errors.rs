@@ -24,7 +24,7 @@ async fn start(simulation: Simulation, nodes: usize) -> Cluster {
 }
 
 fn settings() -> Settings {
-    Settings { databases: vec![Namespace::default()], prefixes: Vec::new(), users: None, timeout: COMMAND_TIMEOUT }
+    Settings { timeout: COMMAND_TIMEOUT, ..Settings::default() }
 }
 
 async fn assert_fails(client: &mut Connection, command: &str, prefix: &str) {
