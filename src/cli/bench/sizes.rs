@@ -7,7 +7,7 @@ use rand::{Rng, RngExt};
 use rand_distr::{Distribution, Zipf};
 
 use crate::cli::bench::random;
-use crate::model::types::Invalid;
+use crate::model::types::{Invalid, parse_size};
 
 /// The skew of `zipf:LOW..HIGH`. Out of 1,000 sizes, the smallest 100 get about 70% of the draws.
 const THETA: f64 = 0.99;
@@ -68,15 +68,7 @@ impl FromStr for Sizes {
 }
 
 fn size(text: &str) -> Option<usize> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit.trim() {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        _ => return None,
-    };
-    number.parse::<usize>().ok()?.checked_mul(unit)
+    usize::try_from(parse_size(text)?).ok()
 }
 
 impl fmt::Display for Sizes {

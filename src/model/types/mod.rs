@@ -3,6 +3,7 @@
 //! Names and partition counts are validated on construction. This module performs no I/O.
 
 mod partition;
+mod rate_limit;
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use partition::{Bucket, PartitionId, Partitions};
+pub use rate_limit::RateLimit;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::common::limits;
@@ -50,6 +52,20 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, Invalid> {
     let span = unit_ms.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
     span.map(Duration::from_millis)
         .ok_or_else(|| Invalid::new("duration", text, "a whole number and one of ms, s, m, h, d, w, such as 30s or 7d"))
+}
+
+/// Parses a number of bytes: an integer, optionally followed by one of the units B, KiB, MiB or GiB.
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
+    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (number, unit) = text.split_at(digits);
+    let unit = match unit.trim() {
+        "" | "B" => 1,
+        "KiB" => 1 << 10,
+        "MiB" => 1 << 20,
+        "GiB" => 1 << 30,
+        _ => return None,
+    };
+    number.parse::<u64>().ok()?.checked_mul(unit)
 }
 
 /// Defines a validated name type that is cheap to clone.
