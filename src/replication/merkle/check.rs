@@ -1,8 +1,9 @@
 //! Rescans one partition page by page to build or verify its trees, concurrently with writes.
 //!
-//! No lock is held while a page is read, so the page may show a record before or after a concurrent write. For keys
-//! written meanwhile, the state reported to the [`Forest`] overrides the page. Each page is therefore exact at the
-//! moment it is applied. Later writes to keys that the scan has passed are applied to the new trees as well.
+//! No lock is held while a page is read, so the page may show a record before or after a concurrent write. For a key
+//! that is written during the read, the state that the writer reports to the [`Forest`] overrides the page. Each page
+//! is therefore exact at the moment it is applied. Later writes to keys that the scan has passed are applied to the new
+//! trees as well.
 
 use std::collections::BTreeMap;
 

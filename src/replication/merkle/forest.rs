@@ -130,8 +130,8 @@ impl Forest {
         }
     }
 
-    /// Discards all trees. In-flight batches were announced against the discarded trees, so their outcomes will
-    /// invalidate their partitions again.
+    /// Discards all trees. Batches that are in flight were announced against the discarded trees, so their partitions
+    /// are invalidated again when those batches complete.
     pub fn clear(&mut self) {
         self.live.fill(None);
         self.rescan = None;
@@ -186,7 +186,8 @@ impl Forest {
 
     /// Reports that a batch was definitely not stored.
     pub fn rejected(&mut self, handle: &PendingBatch) {
-        // If the forest was cleared after the announcement, a scan may since have used the announced, stale digests.
+        // If the forest was cleared after the announcement, a scan may have used the announced digests, which are now
+        // stale.
         let changes = self.pending.remove(&handle.0).into_iter().flatten();
         changes
             .filter(|change| !change.readable)

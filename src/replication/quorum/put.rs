@@ -174,7 +174,7 @@ impl PutQuorum {
         Some(self.waiting.swap_remove(index))
     }
 
-    /// Returns whether the quorum would be met if `more` were acknowledged as well.
+    /// Returns whether the quorum would be met if the sends in `more` were also acknowledged.
     fn is_met_with(&self, more: &[SendTo]) -> bool {
         self.shortfall(more) == 0
     }
@@ -184,8 +184,8 @@ impl PutQuorum {
         self.shortfall(&self.waiting) <= spare
     }
 
-    /// Returns the number of acknowledgements that would still be missing after `more`. During an ownership change,
-    /// this is the larger shortfall of the two owner sets.
+    /// Returns the number of acknowledgements that would still be missing if the sends in `more` were also
+    /// acknowledged. During an ownership change, this is the larger shortfall of the two owner sets.
     fn shortfall(&self, more: &[SendTo]) -> usize {
         if self.groups.is_empty() {
             return self.needed.saturating_sub(self.acked.len() + more.len());

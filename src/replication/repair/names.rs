@@ -1,7 +1,7 @@
 //! Drops the request IDs of retried writes (`replica::dedup`) once no duplicate of those writes can exist.
 //!
-//! A duplicate is either a request in flight, or a version that only another node has. The IDs that are present at the
-//! start of a pass are dropped after these steps:
+//! A duplicate is either a request in flight, or a version that is stored only on another node. Each pass drops the IDs
+//! that existed when the pass began, after these steps:
 //!
 //! 1. Wait for the longest request deadline, after which no client retries.
 //! 2. Check that every member responds, so that none is stalled with a queued duplicate, and wait for the longest
@@ -31,8 +31,8 @@ use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Hints younger than this do not block a pass, because some always exist under load.
 const HINT_AGE: Duration = Duration::from_secs(60);
-/// The timeout for step 4. Without it, one record that an owner rejects would block the pass, and with it the warning,
-/// forever.
+/// The timeout for step 4. Without it, a single record that an owner rejects would block the pass forever, and the
+/// warning about accumulating IDs would never be logged.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Runs the loop that drops request IDs.

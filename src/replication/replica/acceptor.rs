@@ -3,8 +3,8 @@
 //! The accepted proposal of a key is its stored record, so only promises are kept here. A promise is removed as soon as
 //! a proposal with at least its ballot is stored.
 //!
-//! The write loop votes on prepares and accepts. Readers and the local proposer look at a record outside of that loop,
-//! so they take a [`Ticket`] first, which tells them later whether the record has changed in between.
+//! The write loop votes on prepares and accepts. Readers and the local proposer read a record outside of that loop, so
+//! they first take a [`Ticket`], with which they can later detect whether the record has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::model::types::Epoch;
 use crate::model::version::{Ballot, Stamp};
 use crate::storage::StorageKey;
 
-/// The distance from the highest known ballot to a new ceiling.
+/// The amount by which a new ceiling exceeds the highest known ballot. A large margin makes ceiling writes rare.
 pub(crate) const CEILING_MARGIN: u64 = 1 << 32;
 /// The highest ballot that the wall clock can seed, which leaves headroom for later ballots.
 const SEED_MAX: u64 = 1 << 61;
@@ -149,7 +149,7 @@ impl Acceptor {
     pub(crate) fn confirm(&self, key: &StorageKey, ticket: Ticket, accepted: Ballot) -> Result<(), Unconfirmed> {
         let state = self.state();
         if accepted == Ballot::NONE && !state.corrupt.contains(key) {
-            // The initial state is chosen by definition, whatever was promised since.
+            // A key without a proposal is in its initial state, which counts as chosen regardless of any promises.
             return Ok(());
         }
         state.check_unchanged(key, ticket)?;
@@ -175,7 +175,8 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Withdraws a promise of [`Self::promise_locally`] whose proposal no owner has stored or will store.
+    /// Withdraws a promise made by [`Self::promise_locally`]. The caller must know that no owner has stored or will
+    /// store the proposal.
     pub(crate) fn withdraw(&self, key: &StorageKey, ballot: Ballot) {
         let mut state = self.state();
         if state.promises.get(key) == Some(&ballot) {
@@ -183,8 +184,8 @@ impl Acceptor {
         }
     }
 
-    /// Votes on a prepare. Returns whether the record with ballot `accepted` was confirmed before the promise, or else
-    /// the ballot to exceed.
+    /// Votes on a prepare. On success, returns whether the stored record, whose ballot is `accepted`, could be
+    /// confirmed before this promise was made. On rejection, returns the ballot that a retry must exceed.
     pub(super) fn prepare(&self, key: &StorageKey, accepted: Ballot, ballot: Ballot) -> Result<bool, Ballot> {
         let mut state = self.state();
         state.highest = state.highest.max(ballot);
@@ -206,8 +207,9 @@ impl Acceptor {
         ballot: Ballot,
     ) -> Result<(), Ballot> {
         let mut state = self.state();
-        // Plain Paxos would ignore the base. But a proposal between base and ballot may have been confirmed to a reader
-        // after its competitor's proposer had crashed and forgotten its promise.
+        // Classic Paxos would ignore the base. Here, a stored proposal with a ballot between `base` and `ballot` causes
+        // a rejection, because a reader may already have seen that proposal confirmed. That can happen if the proposer
+        // of `ballot` crashed and forgot its own promise.
         let follows = accepted <= base || accepted == ballot;
         if !follows || ballot < state.promised(key) || ballot <= state.fence {
             return Err(state.floor(key, accepted));
@@ -217,8 +219,8 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Votes on a proposal that skipped phase 1. It passes if this owner could first accept the base and then promise
-    /// the ballot.
+    /// Votes on a proposal that skipped phase 1. The proposal is accepted if this owner could have accepted the base
+    /// and then promised the ballot.
     pub(super) fn accept_unprepared(
         &self,
         key: &StorageKey,
@@ -265,7 +267,8 @@ impl Acceptor {
         let mut state = self.state();
         if state.corrupt.len() < limits::PROMISES_MAX {
             state.corrupt.insert(key.detached());
-            // A delayed proposal that is older than the lost one must not end this state.
+            // Promise a new ballot, so that a delayed proposal that is older than the lost one cannot be accepted and
+            // clear the mark.
             let ballot = state.highest.plus(1);
             state.promise(key, ballot);
         }
@@ -283,7 +286,7 @@ impl Acceptor {
         state.highest = state.highest.max(ballot);
     }
 
-    /// Assumes that any key may have a promise up to this ballot, until the next recovery pass completes.
+    /// Treats every key as if it had a promise for this ballot, until the next recovery pass completes.
     pub(crate) fn forget_up_to(&self, ballot: Ballot) {
         self.state().forget_up_to(ballot);
     }
@@ -319,7 +322,8 @@ impl Acceptor {
         }
         state.promises.retain(|_, ballot| *ballot > pending.ballot);
         state.corrupt.retain(|key| !pending.corrupt.contains(key));
-        // A record that was read before the exchange may be older than one of these promises.
+        // Invalidate all tickets, because a record that was read before the exchange may be older than one of the
+        // removed promises.
         state.changes.iter_mut().for_each(|changes| *changes = changes.wrapping_add(1));
     }
 }

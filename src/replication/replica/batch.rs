@@ -118,8 +118,8 @@ pub(crate) struct BatchPlan {
 }
 
 impl BatchPlan {
-    /// Returns the keys that the batch writes, without those that it drops. The flag is set if watchers must be
-    /// notified in any case: the record replaces another one, or is a new proposal.
+    /// Returns the keys that the batch writes, excluding deleted keys. The flag is set if the record replaces another
+    /// record or is a new proposal, in which case watchers must always be notified.
     pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
         let written = self.entries.iter().filter(|(_, entry)| entry.dirty && !entry.drop && !entry.is_only_stripped());
         written.map(|(storage_key, entry)| (storage_key, entry.before != PreviousRecord::Absent || entry.is_accepted))
@@ -162,7 +162,7 @@ impl BatchEntry {
         self.state.as_ref().and(self.record.as_deref()).and_then(record::digest)
     }
 
-    /// Checks whether the batch changes nothing but the presence of expired values, which no reader can notice.
+    /// Checks whether the batch only removes expired values from the record, which is invisible to readers.
     fn is_only_stripped(&self) -> bool {
         let is_same = self.digest().is_some_and(|digest| self.before == PreviousRecord::Digest(digest));
         is_same && self.record.as_deref().is_some_and(record::is_stripped)
@@ -413,8 +413,8 @@ impl Planner<'_, '_> {
 
         let mut seen = Cow::Borrowed(&mint.seen);
         if Ballot::of(&seen) > state.ballot() {
-            // Only consensus may raise a key's ballot; a client could send any number. The proposal that the writer has
-            // read is still replaced wherever it is, because `after` lists its request.
+            // Only consensus may raise a key's ballot, and a client could send any number. The write still replaces the
+            // proposal that the client has read, because `after` lists that proposal's request ID.
             seen.to_mut().limit(Actor::REGISTER, state.ballot().0);
         }
         if is_late {
@@ -448,7 +448,7 @@ impl Planner<'_, '_> {
             self.context.send_times.record(request, mint.cutoff.until_ms.min(self.context.wall_ms));
         }
         if !state.holds(request) {
-            // Only the record may show that this request was replaced, and it does not list old requests forever.
+            // Add the request to the deduplication table, because the record lists only its most recent request IDs.
             self.replaced.push(self.fingerprint(&mint.storage_key, request));
         }
 
@@ -557,9 +557,9 @@ impl Planner<'_, '_> {
         let vote = match unprepared {
             None => acceptor.accept(key, accepted, *base, ballot),
             Some(Unprepared { age_ms, .. }) => {
-                // The proposer skipped phase 1, so reject the proposal if this replica's promise would have changed it:
-                // the replica has versions that the proposer lacks, or cannot rule out that a request was applied
-                // before.
+                // The proposer skipped phase 1, so reject the proposal if this replica's response to a prepare would
+                // have changed the outcome. That is the case if the replica has versions that the proposer lacks, or
+                // cannot rule out that one of the requests was already applied.
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
                 let is_new =
@@ -572,13 +572,14 @@ impl Planner<'_, '_> {
             }
         };
         match vote {
-            // If the merge fails, the batch stores what was accepted before, and fulfils no further promise.
+            // If the merge fails, reset the pending ballot to the previously accepted one, so that the batch does not
+            // clear the promise.
             Ok(()) => {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
                 self.entry(key)?.is_accepted = true;
-                // Not needed for this vote, but it lets this node propose later without writing first, even if its disk
-                // is full by then.
+                // Raising the ceiling is not needed for this vote. It lets this node propose later without a write,
+                // even if its disk is full by then.
                 self.promised = self.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
                 self.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
@@ -616,8 +617,8 @@ impl Planner<'_, '_> {
         }
 
         let entry = self.entry(&apply.storage_key)?;
-        // Digests decide where they exist. A stripped record then equals its original, and two replicas that stripped
-        // the same state under different digests still converge.
+        // Compare digests if the local record has one. A stripped record then equals its original, and two replicas
+        // that stripped the same state under different digests still converge.
         let is_same = match entry.digest() {
             Some(digest) => record::digest(&apply.record) == Some(digest),
             None => entry.state.as_ref() == Some(&incoming),
@@ -636,8 +637,8 @@ impl Planner<'_, '_> {
             _ => (incoming, None),
         };
         let is_intact = entry.before != PreviousRecord::Unreadable;
-        // A delayed duplicate has a dot that is new here. A known dot returns only if the proposal that replaced it
-        // lost.
+        // Only versions with unknown dots can be delayed duplicates. A version with a known dot reappears only if the
+        // proposal that replaced it was not chosen.
         let is_new = |version: &Version| entry.state.as_ref().is_none_or(|local| !local.context().covers(version.dot));
         let deduplicated = state.forget_replaced(|version| {
             is_intact && is_new(version) && dedup.was_replaced(hash, &apply.storage_key, version.request)
@@ -667,8 +668,8 @@ impl Planner<'_, '_> {
         let has_hint = |owner: &NodeId| *owner != removal.target && self.is_hinted(*owner, &removal.storage_key);
         let is_last = removal.drop_with.as_ref().is_some_and(|owners| !owners.iter().any(has_hint));
         let digest = self.entries.get(&removal.storage_key).and_then(|entry| record::digest(entry.record.as_ref()?));
-        // The record changed for another owner, whose hint is already gone. Keep this hint, or the record would never
-        // be removed.
+        // The record has changed since it was delivered, and no other hint refers to it. Keep this hint, because the
+        // record is removed only together with its last hint.
         if is_last && removal.delivered.is_some() && digest != removal.delivered {
             return;
         }
@@ -742,7 +743,8 @@ impl Planner<'_, '_> {
         let local_actor = self.actor();
         let entry = self.entries.get_mut(storage_key)?;
         let count = entry.state.as_ref()?.context().count(local_actor);
-        // A client can put any count into a context, and the floor of all keys must not follow an absurd one.
+        // A client can put any counter into a context. An implausibly high counter must not raise the floor, which all
+        // keys share.
         if entry.dirty || entry.drop || entry.before != PreviousRecord::Digest(digest) || count > limits::REAP_COUNT_MAX
         {
             return None;

@@ -1,22 +1,22 @@
 //! Deduplication: remembers which requests were replaced on this replica, so that a delayed duplicate has no effect.
 //!
 //! A retried request can be coordinated twice, and one of its two versions can arrive long after the other was
-//! replaced. Records recognize most such duplicates themselves, because they list recent request IDs. This table holds
-//! the IDs that no longer fit there. A version with a remembered ID is dropped from the record while its dot counts as
-//! seen, which removes it from every replica. A coordinator that receives a write with a remembered ID reports it as
-//! already applied.
+//! replaced. Most such duplicates are recognized from the record alone, because a record lists its recent request IDs.
+//! This table holds the IDs that no longer fit into the record. A version whose ID is in the table is dropped from the
+//! record while its dot stays in the context, which removes the version from every replica. A coordinator that receives
+//! a write whose ID is in the table reports the write as already applied.
 //!
 //! # Why every duplicate is caught
 //!
-//! 1. Only a retried request has duplicates. Every attempt but the first carries a retry flag, and its coordinator
-//!    informs the other owners before it writes. If the first attempt is the one that succeeds, the client sends one
-//!    more, and reports success only after a flagged attempt succeeds. So the coordinator of an acknowledged write
-//!    knows about the retry, and so does every owner that responded to it.
+//! 1. Only a retried request has duplicates. Every attempt but the first carries a retry flag, and the coordinator of a
+//!    flagged attempt informs the other owners before it writes. If the first attempt succeeds after a retry was sent,
+//!    the client sends another attempt, and reports success only after a flagged attempt succeeds. The coordinator of
+//!    an acknowledged write therefore knows about the retry, and so does every owner that responded to it.
 //! 2. Those owners store a *retry marker* no later than the write itself ([`DedupTable::plan_update`]).
-//! 3. They hold the write, so they see it being replaced, and store its ID in the batch that replaces it.
+//! 3. Those owners store the write, so they notice when it is replaced, and they store its ID in the same batch.
 //! 4. Stored IDs are removed only after repair has proven that no duplicate is left.
-//! 5. A duplicate eventually reaches every owner, so it meets one that has its ID, unless all of those have lost their
-//!    disks or given up the key.
+//! 5. A duplicate eventually reaches every owner, including an owner that has its ID, unless all such owners have lost
+//!    their disks or no longer own the key.
 //!
 //! A write can be replaced before its retry marker arrives. To cover that gap, the IDs of *all* replaced requests stay
 //! in memory for a limited time. This is also the only protection with clients and nodes of release 0.1.0, which have
@@ -30,7 +30,8 @@
 //! - If the store may have lost data, its epoch changes, and only the IDs that are still stored remain.
 //! - A corrupt record may have been the only copy of the replacing version, so the batch that overwrites it invalidates
 //!   all IDs for its key.
-//! - If keys are corrupt too, the missing records are unknown, so all IDs stored before that discovery are invalid.
+//! - If the corruption also affects keys, it is unknown which records are missing, so all IDs that were stored before
+//!   the corruption was detected are invalid.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -131,7 +132,7 @@ impl DedupTable {
         epoch == self.epoch
     }
 
-    /// Returns how far back the table is complete.
+    /// Returns the length of the period up to now for which the table is complete.
     pub(crate) fn history(&self) -> Duration {
         self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
     }

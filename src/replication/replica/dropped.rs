@@ -1,13 +1,14 @@
 //! Tells an owner whose store was rolled back which of its versions have been garbage-collected.
 //!
-//! The *frontier* of a namespace in a partition is the latest stamp of any record that this node collected there. A
-//! record is collected only after all owners' trees were found equal, so at that point this node had every version up
-//! to the frontier that any owner had. If such a version is now neither stored here nor covered by a stored context,
-//! all owners have collected it.
+//! The *frontier* of a namespace in a partition is the latest stamp of any record that this node has collected there. A
+//! record is collected only after all owners have synchronized their trees, so at that point this node had every
+//! version up to the frontier that any owner had. If such a version is now neither stored here nor covered by a stored
+//! context, all owners have collected it.
 //!
-//! Nothing is claimed about later versions, which may be acknowledged writes that other owners have lost. The frontier
-//! is kept in the store that it describes, so a rolled-back or wiped store claims less, but never anything false. A
-//! store that has lost records to corruption may still have its frontiers, so it claims nothing until it is repaired.
+//! Versions after the frontier are never reported, because they may be acknowledged writes that other owners have lost.
+//! The frontier is kept in the store that it describes, so a rolled-back or wiped store reports fewer versions, but
+//! never a wrong one. A store that has lost records to corruption may still have its frontiers, so it reports no
+//! versions until it is repaired.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
@@ -59,8 +60,8 @@ impl Replica {
         let storage_keys =
             storage_keys.ok_or_else(|| ServeError::Invalid(format!("some keys are not in partition {partition}")))?;
 
-        // Read the records after the frontiers. A record collected in between is then missing but not behind the
-        // frontier.
+        // Read the records after the frontiers. A record that is collected between the two reads is then missing, but
+        // its stamp is later than the frontier that was read, so it is not reported.
         let records = self.fetch(storage_keys.clone()).await?;
         let local = storage_keys.iter().zip(records).map(|(storage_key, record)| match record {
             None => Some(Siblings::new()),
@@ -103,8 +104,8 @@ fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = 
 /// Returns the versions that were collected, given this owner's record. An unreadable record (`None`) proves nothing.
 fn dropped(versions: &[(Dot, Stamp)], local: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
     let Some(local) = local else { return Vec::new() };
-    // A value that is proposed again keeps its stamp, so any local ballot shows that the key's proposals were not
-    // collected.
+    // A value that is proposed again keeps its stamp but gets a new ballot. If the local record has any ballot, the
+    // key's proposals have therefore not been collected.
     let is_known =
         |dot: Dot| local.context().covers(dot) || dot.actor == Actor::REGISTER && local.ballot() > Ballot::NONE;
     let is_collected = |(dot, stamp): &&(Dot, Stamp)| *stamp <= frontier && !is_known(*dot);

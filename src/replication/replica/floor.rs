@@ -1,10 +1,10 @@
 //! The lower bound for the counters of new dots.
 //!
-//! A record's context is the only memory of the dots that this node has assigned for its key. Before a record is
-//! removed, the floor is therefore raised to the record's counter, and stored in the same batch. New dots count from
+//! The dots that this node has assigned for a key are recorded only in the context of the key's record. Before a record
+//! is removed, the floor is therefore raised to the record's counter, and stored in the same batch. New counters start
 //! above the floor, so a dot never identifies two values.
 
-/// A counter that this node's dots did not exceed in any record that was removed in the current storage epoch.
+/// An upper bound on the counters of this node's dots in all records that were removed in the current storage epoch.
 #[derive(Debug, Default)]
 pub(crate) struct DotFloor(u64);
 

@@ -4,8 +4,9 @@
 //! - The *summaries* tell which trees have tombstones, so that the other trees are never scanned.
 //! - The *expiry queue* lists the large values that expire soon.
 //!
-//! The summaries and the queue only direct the work. An error in either can delay a removal, but cannot cause one. All
-//! times are milliseconds since the Unix epoch. This module is pure.
+//! The summaries and the queue are only hints for scheduling. An error in either can delay a removal, but cannot cause
+//! one. All times are milliseconds since the Unix epoch. A record's *time of death* is the time at which it was deleted
+//! or expires. This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 

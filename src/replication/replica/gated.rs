@@ -49,9 +49,9 @@ impl Replica {
         self.check_still_readable(epoch).map(|()| records)
     }
 
-    /// Returns the current epoch if the records of a tree may be sent to other nodes. They may not while the tree could
-    /// hold records that the other owners have collected. Call this before and after a read, and use the data only if
-    /// both results are equal.
+    /// Returns the current epoch if the records of a tree may be sent to other nodes. Sending is forbidden while the
+    /// tree could hold records that the other owners have collected. Call this before and after a read, and use the
+    /// data only if both results are equal.
     pub(crate) fn offer_epoch(&self, tree: TreeId) -> Option<Epoch> {
         let epoch = self.epoch();
         self.gate.may_offer(tree, epoch).then_some(epoch)

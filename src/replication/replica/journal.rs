@@ -181,8 +181,8 @@ impl JournalState {
     fn mark_watched(&mut self) {
         let now = Instant::now();
         if self.uncertain.is_some_and(|(_, until)| until <= now) {
-            // The uncertain batch may have been stored after watchers read its keys, so make them scan. Its versions
-            // are later than every watermark given out.
+            // The batch with the unknown outcome may have been stored after watchers read its keys, so force them to
+            // scan. The scan finds its versions, because their stamps are later than every watermark that was issued.
             self.uncertain = None;
             self.reset();
         }

@@ -124,8 +124,7 @@ pub(crate) struct Mint {
     /// Whether the other owners' records were read and merged first.
     pub(crate) has_read_peers: bool,
     /// Whether to reject the write if the store has lost data by the time the write loop processes the write.
-    /// Replicating such a record
-    /// could resurrect versions that the other owners have garbage-collected.
+    /// Replicating such a record could resurrect versions that the other owners have garbage-collected.
     pub(crate) needs_caught_up: bool,
     /// The hint keys for the owners, if this node is a fallback node for all of them.
     pub(crate) hints: Vec<StorageKey>,
@@ -244,8 +243,7 @@ pub(crate) struct RemoveHint {
     /// delivery and this is its last hint, both are kept.
     pub(crate) delivered: Option<u64>,
     /// The record's owners, if this node is a fallback node that may delete the record. The record is then deleted with
-    /// its last hint, even if it is
-    /// corrupt.
+    /// its last hint, even if the record is corrupt.
     pub(crate) drop_with: Option<Vec<NodeId>>,
 }
 
@@ -297,8 +295,8 @@ impl Op {
         matches!(self, Self::Mint(_, reply) if reply.is_closed())
     }
 
-    /// Checks whether the operation may complete before it is on disk. A lost cleanup of a record that moved to other
-    /// owners is simply repeated.
+    /// Checks whether the operation may complete before it is on disk. That is safe for a cleanup, which is simply
+    /// repeated if a crash undoes it.
     pub(crate) fn may_be_unsynced(&self) -> bool {
         match self {
             Self::Apply(applies, _) => applies.iter().all(|apply| apply.unsynced),

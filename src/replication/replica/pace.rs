@@ -43,15 +43,15 @@ const WINDOW: Duration = Duration::from_millis(500);
 const WINDOW_MAX: Duration = Duration::from_secs(2);
 /// The minimum number of samples for a percentile.
 const SAMPLES_MIN: u64 = 100;
-/// One request in this many may be slow.
+/// The latency is acceptable if at most one request in this many is slow.
 const SLOW_ONE_IN: u64 = 100;
-/// Background work is negligible if it takes less than one part in this many of the time.
+/// Background work is negligible if it takes less than the elapsed time divided by this number.
 const NEGLIGIBLE_ONE_IN: u32 = 100;
 /// The age at which baseline samples start to expire.
 const BASELINE_AGE: Duration = Duration::from_secs(5);
 /// The tolerated ratio of latency to the baseline.
 const SLOWDOWN_MAX: (u32, u32) = (5, 4);
-/// The longest sleep after one step, including the sleep owed by other tasks.
+/// The longest sleep after one step, including the time spent waiting for the sleeps of other tasks.
 const SLEEP_MAX: Duration = Duration::from_secs(2);
 
 /// The latency distribution of each monitored request kind.
@@ -75,7 +75,7 @@ struct PaceState {
     /// Whether the previous window had no requests.
     no_requests: bool,
     baseline: Baseline,
-    /// The times at which all owed sleep ends, for normal and for urgent work.
+    /// The times at which the last queued sleep ends, for normal and for urgent work.
     sleep_ends: [Option<Instant>; 2],
 }
 
@@ -133,7 +133,8 @@ impl Pace {
         self.state().adjust(Instant::now(), MONITORED.map(|kind| meters.requests(kind).read()), self.target);
     }
 
-    /// Sleeps after a step that took `worked`. The sleep is queued behind the sleep owed by other tasks.
+    /// Sleeps after a step that took `worked`. Sleeps do not overlap: this one starts when the sleeps of other tasks
+    /// end.
     pub(crate) async fn throttle(&self, meters: &Meters, worked: Duration) {
         self.throttle_with(Priority::Normal, meters, worked).await;
     }
@@ -146,8 +147,9 @@ impl Pace {
         }
     }
 
-    /// Runs a step on behalf of a remote caller, once the sleep owed by earlier steps is over. The step's own sleep
-    /// comes after the response, so a caller that rotates between nodes can use the share of each.
+    /// Runs a step on behalf of a remote caller, once the sleeps for earlier steps have ended. The sleep for this step
+    /// delays the next step instead of the response, so a caller that rotates between nodes can use the share of each
+    /// node.
     pub(crate) async fn run_throttled<T>(&self, meters: &Meters, work: impl Future<Output = T>) -> T {
         let sleep_ends = self.state().sleep_ends[0];
         if let Some(sleep_ends) = sleep_ends {

@@ -150,8 +150,8 @@ impl ReadGate {
         self.state().checkpoint.starts.saturating_sub(1).min(limits::STARTS_MAX) << limits::COUNTS_PER_START_BITS
     }
 
-    /// Checks whether a tree's records may be sent to peers in this epoch. They may not while the tree could hold
-    /// records that other owners have collected.
+    /// Checks whether a tree's records may be sent to peers in this epoch. Sending is forbidden while the tree could
+    /// hold records that other owners have collected.
     pub(super) fn may_offer(&self, tree: TreeId, epoch: Epoch) -> bool {
         let state = self.state();
         state.epoch == epoch

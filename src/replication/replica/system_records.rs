@@ -1,5 +1,4 @@
-//! Reads and writes a node's system records. [`system`](super::system) defines their keys and
-//! encoding.
+//! Reads and writes a node's system records. [`system`](super::system) defines their keys and encoding.
 
 use std::collections::BTreeMap;
 

@@ -151,8 +151,8 @@ impl Trees {
         self.expiry_queued.notified().await;
     }
 
-    /// Marks a partition for a rebuild after an unreadable record was found, because its tree may list data that cannot
-    /// be served.
+    /// Marks a partition for a rebuild after an unreadable record was found, because the partition's tree may include a
+    /// record that cannot be served.
     pub(crate) fn suspect(&self, partition: PartitionId) {
         let mut state = self.lock();
         let is_recent = state.suspected.get(&partition).is_some_and(|at| at.elapsed() < REBUILD_INTERVAL_MIN);

@@ -30,7 +30,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let Some(grace) = repairer.reap_after.map(grace_period) else { return };
     loop {
         pause(grace / 2).await;
-        // A round that purges includes the grace period, so the next one can follow at once.
+        // A round that purges has already waited for the grace period, so the next round can start immediately.
         while run_round(&repairer, grace).await {}
     }
 }

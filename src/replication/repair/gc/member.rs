@@ -27,7 +27,8 @@ use crate::wire::sync::TreeId;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of times that a sync step compares a tree with another owner.
 const SYNC_ATTEMPTS: u32 = 5;
-/// The number of those attempts that only compare roots. A difference is usually a write that is still in flight.
+/// The number of initial attempts that compare only the roots, because a difference is usually a write that is still in
+/// flight.
 const ROOT_ONLY_ATTEMPTS: u32 = 2;
 /// The longest random delay between attempts, which separates owners whose exchanges have collided.
 const SYNC_JITTER: Duration = Duration::from_millis(200);
@@ -155,7 +156,8 @@ impl Member<'_> {
         Ok(())
     }
 
-    /// Returns the trees that this node has synchronized with all other owners, or of which it holds nothing.
+    /// Returns the trees that are ready for collection on this node: owned trees that it has synchronized with all
+    /// other owners, and unowned trees in which it has no record.
     async fn sync(&self, trees: Vec<TreeId>) -> Result<Vec<TreeId>, ServeError> {
         self.check_trees(&trees, limits::SYNC_ROOTS_MAX)?;
         // A batch that was announced before the window opened is missing from the window, so the sync must include it.
@@ -241,16 +243,17 @@ impl Member<'_> {
         self.check_trees(trees, limits::GC_TREES_MAX)?;
         self.drain().await?;
 
-        // Once records may be removed, the last seen writes no longer prove that a store was rolled back. The
-        // checkpoints take over that role.
+        // A store that lacks a previously seen write is normally treated as rolled back. A purge can remove that write
+        // legitimately, so from here on only the checkpoints are used to detect a rollback.
         let replica = &self.repairer.replica;
         replica.last_seen_writes().clear();
         // A crash must not remove a tombstone on which the other owners rely.
         replica.flush().await.map_err(|error| storage_error(&error))?;
         let checkpoint = recovery::write_checkpoint(self.repairer).await.map_err(|error| storage_error(&error))?;
 
-        // The second bound keeps the watermark before the sync step even if the round has stalled. The frontier that a
-        // purge leaves behind claims that all owners had exchanged every version up to that time.
+        // The second limit keeps the watermark earlier than the sync step, even if the round has stalled. That is
+        // required because the purge records a frontier, which asserts that the owners had exchanged all versions up to
+        // it.
         let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
         let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
         let watermarks = trees.iter().map(|tree| self.watermark(*tree).min(by_clock)).collect();

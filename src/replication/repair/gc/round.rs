@@ -7,7 +7,8 @@
 //! 2. **Sync.** Every owner synchronizes the tree with every other owner, and every other member checks that it holds
 //!    nothing of the tree. All owners now have each tombstone that was stored before step 1, or a later state.
 //! 3. **Drain.** Every member finishes the work that it had in flight, which may have read an older state.
-//! 4. **Wait** for the messages that their senders have abandoned. An owner that receives one still has the tombstone.
+//! 4. **Wait** for requests that timed out at their senders but may still be delivered. An owner that receives such a
+//!    request still has the tombstone.
 //! 5. **Confirm.** Every member proposes a watermark. An owner's watermark excludes the records written since step 1.
 //!    Any other member vetoes the tree if it has stored a record of the tree since step 1.
 //! 6. **Commit.** Every member stores the checkpoints of the others, so that a rolled-back store is detected.

@@ -1,5 +1,5 @@
-//! Scans the record headers of the trees in which records have died or soon will. A survey counts the tombstones, tells
-//! the rounds which trees are due, and queues the values that expire soon.
+//! Scans the record headers of the trees that contain deleted or expiring records. A survey counts the tombstones,
+//! marks the trees that are due for collection, and queues the values that expire soon.
 //!
 //! A tree without deletes or expiries is scanned only once after the node starts.
 

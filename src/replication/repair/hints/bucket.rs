@@ -55,8 +55,9 @@ pub(super) async fn deliver(
     repairer.replica.remove_hint(removal).await.map_err(|error| error.to_string())
 }
 
-/// Delivers this node's records of a tree that it does not own. Delivered records are deleted only if cleanup has
-/// finished. Before that, they may be from earlier ownership and must first be synchronized with all owners.
+/// Delivers this node's records of a tree that it does not own. Delivered records are deleted only if the cleanup after
+/// the last ownership change has finished. Until then, the records may be left over from a time when this node owned
+/// the tree, and must first be synchronized with all owners.
 async fn deliver_unowned(
     repairer: &Arc<Repairer>,
     view: &ClusterView,
@@ -69,8 +70,8 @@ async fn deliver_unowned(
     let mut walk = repairer.replica.walk(tree.partition, page).paced(&repairer.pace, &repairer.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
-        // This guard makes the confirmation of a newer layout wait for the page. Under that layout, this node may own
-        // the records.
+        // Under a newer layout, this node may own these records. The guard delays the confirmation of that layout until
+        // the page has been delivered.
         let layout_guard = repairer.layout_users.begin();
         if repairer.view().version() != view.version() {
             return Err("ownership is changing".to_owned());

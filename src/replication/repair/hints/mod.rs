@@ -1,9 +1,9 @@
 //! Hinted handoff: sends an owner the writes that it missed, once it is reachable again.
 //!
-//! The write path creates a hint for a record or for a whole bucket (see [`crate::replication::replica::hint_record`]).
-//! [`crate::replication::replica::hints`] counts the hints and chooses between the two kinds. This module scans each target's hints
-//! at a throttled rate, sends the current records and removes the delivered hints. [`bucket`] delivers bucket hints. A
-//! fallback node deletes a record together with its last hint.
+//! The write path creates a hint for a record or for a whole bucket (see `replica::hint_record`), and `replica::hints`
+//! counts the hints and chooses between the two kinds. This module scans each target's hints at a throttled rate, sends
+//! the current records and removes the delivered hints. [`bucket`] delivers bucket hints. A fallback node deletes a
+//! record together with its last hint.
 
 mod bucket;
 mod page;
@@ -45,8 +45,8 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
             let has_hints = repairer.replica.hint_budget().has_hints(target);
             let is_backing_off = failed_at.get(&target).is_some_and(|at| at.elapsed() < RETRY_DELAY);
 
-            // Count every target's hints once, to find those stored before a restart. Recount periodically if the
-            // target is reachable, or if its budget appears exhausted, which renewed hints can cause.
+            // Count every target's hints once, to find the hints stored before a restart. Recount periodically if the
+            // target is reachable or its budget appears exhausted, because a renewed hint is counted twice.
             let due = match counted_at.get(&target) {
                 None => true,
                 Some(at) => {

@@ -94,7 +94,7 @@ async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Che
 struct Observations {
     checkpoints: Vec<Checkpoint>,
     writes: Vec<SeenWrite>,
-    /// Whether any member remembers no write. That member may have seen writes before it restarted.
+    /// Whether any member reported no writes. That member may have seen writes and forgotten them in a restart.
     has_member_without_writes: bool,
 }
 
@@ -181,9 +181,10 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
 
-    // If this store is an older copy, the lost part may have assigned dots in this epoch. A new dot in the same epoch
-    // would cover those versions and remove them from every replica. So the epoch changes unless a rollback is ruled
-    // out, which needs every member to respond and, after a crash, to remember a write.
+    // If this store is an older copy, this node may have assigned dots in this epoch that the copy does not contain. A
+    // new dot in the same epoch would supersede those versions and remove them from every replica. The epoch therefore
+    // changes unless a rollback is ruled out. Ruling it out requires a response from every member, and after a crash
+    // every response must report a write.
     let may_be_rolled_back =
         reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.was_left_open());
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.served) {
@@ -274,8 +275,9 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
     Ok(true)
 }
 
-/// Sends the current checkpoint to the members that lack it, and checks their previous observations. A process that has
-/// not been confirmed as the member sends nothing, because those observations may be of another process's store.
+/// Sends the current checkpoint to the members that lack it, and checks the checkpoints that they had before. Sends
+/// nothing until gossip has confirmed that no other process uses this node's name, because the members' checkpoints
+/// could otherwise describe the other process's store.
 async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkpoint>) {
     if !repairer.gossip.owns_name() {
         return;
@@ -310,8 +312,8 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
     }
 }
 
-/// Moves the checkpoint past one that a member received from another process with this node's name. This store has lost
-/// nothing in that case.
+/// Advances this node's checkpoint beyond a checkpoint that a member received from another process with the same name.
+/// In that case the member's newer checkpoint is no evidence that this store has lost data.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let GateSnapshot { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();

@@ -28,8 +28,8 @@ pub(super) async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair>
     join_all(comparisons).await.into_iter().flatten().collect()
 }
 
-/// Returns every owned tree with each of its other owners. The first owners of all trees come first, which spreads the
-/// work.
+/// Returns every owned tree with each of its other owners. The pairs are sorted by the owner's rank in the preference
+/// list, which spreads the work over the owners.
 pub(super) fn pairs(base: &Base) -> Vec<Pair> {
     let trees = owned_trees(base).into_iter();
 

@@ -1,8 +1,9 @@
 //! Recovery from forgotten consensus promises (see `docs/design/consensus.md`).
 //!
-//! A node that has restarted does not know which ballots it has promised, so it confirms no older proposal. To recover,
-//! it makes the other owners reject those ballots (fencing) and then exchanges its partitions with them. Afterwards
-//! every proposal that relied on a forgotten promise is either stored locally or can no longer be accepted.
+//! A node that has restarted does not know which ballots it has promised, so it cannot confirm any proposal from before
+//! the restart. To recover, the node makes the other owners reject those ballots (fencing) and then synchronizes its
+//! partitions with them. Afterwards, every proposal that relied on a forgotten promise is either stored locally or can
+//! no longer be accepted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

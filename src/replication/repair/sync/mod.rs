@@ -2,13 +2,12 @@
 //!
 //! 1. `check` builds the trees from the store and keeps them correct.
 //! 2. `schedule` decides which trees are due for comparison, and `rounds` sends their root hashes to the peer.
-//! 3. If a root differs, `exchange` finds the differing records and transfers them in both directions. `answer` is the
-//!    peer's side of that exchange.
+//! 3. If a root differs, `exchange` finds the differing records and transfers them in both directions. `responder` is
+//!    the peer's side of that exchange.
 //!
 //! The least recently compared tree goes first. Exchanges run one at a time, each followed by a pause proportional to
 //! its duration. When a peer reconnects or a partition is rescanned, comparisons are reordered but do not run faster.
-//! Records held as a fallback node
-//! are not compared, because hinted handoff delivers them.
+//! Records held as a fallback node are not compared, because hinted handoff delivers them.
 
 pub(crate) mod answer;
 mod busy;
@@ -76,7 +75,7 @@ pub(crate) async fn exchange(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeI
     (Exchange { repairer, peer, purpose: Purpose::Repair }).sync_once(tree).await
 }
 
-/// Keeps exchanges away from a partition until the guard is dropped. Returns `None` if the partition stays busy.
+/// Prevents exchanges of a partition until the guard is dropped. Returns `None` if the partition stays busy.
 pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Option<PartitionGuard<'_>> {
     for _ in 0..RESERVE_ATTEMPTS {
         if let Some(guard) = repairer.sync.locks.try_lock(partition) {
