@@ -69,7 +69,7 @@ impl RoutingTable {
 
     /// Returns the indices of a partition's owners in preference order, or an empty slice for an unknown namespace.
     pub(crate) fn owners(&self, namespace: &Namespace, partition: PartitionId) -> &[u16] {
-        let Some(index) = self.view.partitions().place(partition) else { return &[] };
+        let Some(index) = self.view.partitions().index_of(partition) else { return &[] };
         self.view.copies(namespace).map_or(&[], |copies| self.member_index.owners(copies, index))
     }
 

@@ -586,7 +586,7 @@ mod tests {
     fn resume_token_round_trips_as_short_text() {
         let node_cursor = |node: u64| NodeCursor {
             node: NodeId(node << 50),
-            watermark: Some(Watermark { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
+            watermark: Some(Watermark { epoch: Epoch(u64::MAX >> 2), restarts: 3, stamp: Stamp::at(1 << 41) }),
             offset: JournalOffset { journal_id: u64::MAX, number: 1_000 },
             needs_scan: false,
         };

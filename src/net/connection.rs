@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
-use crate::net::census::{CensusEntry, Direction};
+use crate::net::connection_registry::{RegistryEntry, Direction};
 use crate::net::counters::NetCounters;
 use crate::net::error::{CloseCode, NetError, connection_lost};
 use crate::net::established::Established;
@@ -89,8 +89,8 @@ pub(crate) struct ConnectionShared {
     wakeup: Arc<Wakeup>,
     answered: AtomicBool,
     counters: Arc<NetCounters>,
-    /// Census entry that counts this connection under its peer.
-    census_entry: Arc<CensusEntry>,
+    /// Registry entry that counts this connection under its peer.
+    registry_entry: Arc<RegistryEntry>,
     write_timeout: Duration,
 }
 
@@ -114,9 +114,9 @@ impl Connection {
         let Established { quic, peer, started, is_prompt, .. } = &*parts.established;
         let calibrations = if peer.is_timed() && !is_prompt { CALIBRATIONS } else { 0 };
 
-        let census_entry = parts.counters.census.register(Direction::Out, peer.identity());
+        let registry_entry = parts.counters.registry.register(Direction::Out, peer.identity());
         let shared = Arc::new(ConnectionShared {
-            census_entry,
+            registry_entry,
             quic: quic.clone(),
             peer: peer.clone(),
             pending: Pending::new(*started),
@@ -357,7 +357,7 @@ impl Connection {
         let (send, receive) = opened.map_err(|error| shared.connection_error(&error).before_sending())?;
 
         let lane = Arc::new(Lane::new(shared.counters.clone()));
-        shared.census_entry.register_lane(&lane);
+        shared.registry_entry.register_lane(&lane);
         lane.push(|buffer| buffer.put_u8(frame::LANE)).await.map_err(|_| shared.lane_closed_error())?;
 
         let writer = shared.clone();

@@ -1,7 +1,7 @@
 //! Network counters for metrics and tests.
 
 use crate::common::meter::{Counter, Gauge};
-use crate::net::census::Census;
+use crate::net::connection_registry::ConnectionRegistry;
 
 /// The cause of a failed handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,9 +83,9 @@ pub struct NetCounters {
     /// Connections that a link re-established after a loss.
     pub reconnects: Counter,
     /// Connections currently being served, including duplex connections that this endpoint opened.
-    pub served: Gauge,
+    pub open_connections: Gauge,
     /// Connections and lanes by peer.
-    pub census: Census,
+    pub registry: ConnectionRegistry,
 }
 
 impl NetCounters {

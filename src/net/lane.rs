@@ -11,7 +11,7 @@ use quinn::{SendStream, WriteError};
 use tokio::sync::Notify;
 
 use crate::common::limits;
-use crate::net::census::LaneStats;
+use crate::net::connection_registry::LaneStats;
 use crate::net::counters::NetCounters;
 
 /// The lane is closed and accepts no more frames.

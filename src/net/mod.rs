@@ -12,7 +12,7 @@
 //! A peer's `Identity` comes from its certificate. Authorization is left to the handler.
 
 #[doc(hidden)]
-pub mod census;
+pub mod connection_registry;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod certs;
@@ -73,7 +73,7 @@ pub use tls::{TlsError, TlsFiles, TlsMaterial};
 // Exported for nodes and simulations.
 #[doc(hidden)]
 pub use self::{
-    census::PeerConnectionStats,
+    connection_registry::PeerConnectionStats,
     chain::ChainLink,
     connection::Connection,
     counters::NetCounters,

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::meter::Gauge;
-use crate::net::census::{CensusEntry, Direction};
+use crate::net::connection_registry::{RegistryEntry, Direction};
 use crate::net::counters::NetCounters;
 use crate::net::error::CloseCode;
 use crate::net::established::Established;
@@ -70,8 +70,8 @@ const BUDGET: usize = limits::REQUEST_BYTES_PER_CONNECTION_MAX;
 pub(crate) struct Serving<H> {
     replies: Arc<Replies>,
     handler: H,
-    /// Census entry that counts this connection under its peer.
-    census_entry: Arc<CensusEntry>,
+    /// Registry entry that counts this connection under its peer.
+    registry_entry: Arc<RegistryEntry>,
     bulk_budget: Arc<BulkBudget>,
     limits: ConnectionLimits,
     transit: Transit,
@@ -99,7 +99,7 @@ impl<H: Handler> Serving<H> {
     pub(crate) fn new(established: Arc<Established>, scope: Env, handler: H, context: ServeContext) -> Arc<Self> {
         let limits = ConnectionLimits { budget: Arc::new(Semaphore::new(BUDGET)), lanes: Gauge::default() };
 
-        let census_entry = context.counters.census.register(Direction::In, established.peer.identity());
+        let registry_entry = context.counters.registry.register(Direction::In, established.peer.identity());
         let ServeContext { counters, write_timeout, env, bulk_budget } = context;
         let transit = Transit::new(established.first_packet_at);
         let replies = Replies {
@@ -109,13 +109,13 @@ impl<H: Handler> Serving<H> {
             env,
             large_reply_window: Semaphore::new(limits::FRAME_MAX),
         };
-        Arc::new(Self { replies: Arc::new(replies), handler, census_entry, bulk_budget, limits, transit, scope })
+        Arc::new(Self { replies: Arc::new(replies), handler, registry_entry, bulk_budget, limits, transit, scope })
     }
 
     /// Accepts streams until the connection ends or the scope stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let counters = self.counters.clone();
-        let _served = counters.served.hold();
+        let _open = counters.open_connections.hold();
 
         loop {
             let stream = tokio::select! {
@@ -148,7 +148,7 @@ impl<H: Handler> Serving<H> {
                 let lane_guard = self.limits.lanes.hold_within(limits::LANES_MAX as usize, 1);
                 let _lane_guard = lane_guard.ok_or(FrameError::Malformed)?;
                 let lane = Arc::new(Lane::new(self.counters.clone()));
-                self.census_entry.register_lane(&lane);
+                self.registry_entry.register_lane(&lane);
 
                 let serving = self.clone();
                 let writer_lane = lane.clone();

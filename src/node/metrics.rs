@@ -365,7 +365,7 @@ fn network(peers: &Peers) -> Vec<Family> {
         Family::gauge(
             "dynamomini_connections_served",
             "Inbound connections from peers and clients.",
-            to_u64(net.served.get()),
+            to_u64(net.open_connections.get()),
         ),
         failed,
     ];
@@ -386,7 +386,7 @@ fn per_peer(net: &NetCounters) -> impl Iterator<Item = Family> {
     let help = "Bytes queued on the lanes to a peer.";
     let mut queued = Family::new("dynamomini_lane_queue_bytes", help);
 
-    for peer in net.census.read() {
+    for peer in net.registry.read() {
         let labels = [("direction", peer.direction.label()), ("peer", peer.peer.as_str())];
         connections = connections.with(labels, Value::Gauge(to_u64(peer.connections) as f64));
         lanes = lanes.with(labels, Value::Gauge(to_u64(peer.lanes) as f64));

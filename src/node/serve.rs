@@ -220,10 +220,10 @@ impl Serve {
             Request::Members => Box::pin(status::members(core)).await.map(|report| Reply::Members(Box::new(report))),
             Request::Keys(order) => Box::pin(gossip::serve_keys(&core.gossip, order)).await.map(Reply::Keys),
             Request::Log(filters) => self.log(from, filters.as_deref()).map(Reply::Log),
-            Request::SyncRoots(roots) => sync::answer::roots(&core.repairer, from, &roots).map(Reply::SyncRoots),
-            Request::SyncSums(sums) => sync::answer::sums(&core.repairer, from, &sums).map(Reply::SyncSums),
+            Request::SyncRoots(roots) => sync::responder::roots(&core.repairer, from, &roots).map(Reply::SyncRoots),
+            Request::SyncSums(sums) => sync::responder::sums(&core.repairer, from, &sums).map(Reply::SyncSums),
             Request::SyncRecords(records) => {
-                Box::pin(sync::answer::records(&core.repairer, from, records)).await.map(Reply::SyncRecords)
+                Box::pin(sync::responder::records(&core.repairer, from, records)).await.map(Reply::SyncRecords)
             }
             Request::Reap(_) => {
                 Err(ServeError::Unavailable("tombstones are kept until all members are upgraded".to_owned()))

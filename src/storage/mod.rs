@@ -303,12 +303,12 @@ impl Engine {
     }
 
     /// Returns whether the previous session ended uncleanly: the node crashed, or the store was copied while open.
-    pub(crate) fn was_left_open(&self) -> bool {
+    pub(crate) fn had_unclean_shutdown(&self) -> bool {
         match self {
             Self::Memory(_) => false,
-            Self::Embedded(engine) => engine.was_left_open(),
+            Self::Embedded(engine) => engine.had_unclean_shutdown(),
             #[cfg(feature = "redis")]
-            Self::Redis(engine) => engine.was_left_open(),
+            Self::Redis(engine) => engine.had_unclean_shutdown(),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::wire::data::{KeyRead, ScanCursor};
 pub struct Watermark {
     pub epoch: Epoch,
     /// The node's restart counter, as stored in the high bits of dot counters.
-    pub start: u64,
+    pub restarts: u64,
     /// The timestamp on the node's clock.
     pub stamp: Stamp,
 }
@@ -27,7 +27,7 @@ pub struct Watermark {
 impl Watermark {
     /// Returns the position of the write with this dot and timestamp.
     pub fn new(dot: Dot, stamp: Stamp) -> Self {
-        Self { epoch: dot.actor.epoch, start: dot.counter >> limits::COUNTS_PER_START_BITS, stamp }
+        Self { epoch: dot.actor.epoch, restarts: dot.counter >> limits::COUNTS_PER_START_BITS, stamp }
     }
 }
 
@@ -182,7 +182,7 @@ mod tests {
     use crate::wire::golden::hex;
 
     fn node_cursor(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {
-        let watermark = Some(Watermark { epoch: Epoch(epoch), start, stamp: Stamp(stamp) });
+        let watermark = Some(Watermark { epoch: Epoch(epoch), restarts: start, stamp: Stamp(stamp) });
         NodeCursor {
             node: NodeId(node),
             watermark,

@@ -27,7 +27,7 @@ pub struct PutRequest {
 /// A write with an absolute expiry time, or no expiry, instead of a TTL. This keeps the expiry from drifting by the
 /// latency of each write when a value is rewritten repeatedly.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct UntilRequest {
+pub struct ExpiringPutRequest {
     /// The write. Its TTLs are a fallback for nodes that do not support this request.
     pub put: PutRequest,
     /// Whether each write overwrites all versions that a quorum holds.

@@ -6,7 +6,7 @@ use crate::model::types::{Namespace, TraceId};
 use crate::wire::consensus::{Operation, Submission};
 use crate::wire::examine::ExamineRequest;
 use crate::wire::layout::LayoutRequest;
-use crate::wire::rpc::{Reply, Request, ServeError, Traced, UntilRequest};
+use crate::wire::rpc::{Reply, Request, ServeError, Traced, ExpiringPutRequest};
 use crate::wire::tasks::TaskOrder;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
@@ -95,7 +95,7 @@ impl Request {
         use Callers::{Admins, All, Granted, Members};
         let (protocol, kind, awaited_by, callers, cost) = match self {
             Self::Put(put) => (1, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1)),
-            Self::Set(put) | Self::Until(UntilRequest { put, .. }) => {
+            Self::Set(put) | Self::Until(ExpiringPutRequest { put, .. }) => {
                 (2, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1))
             }
             Self::Get(get) => (1, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),

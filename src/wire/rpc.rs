@@ -15,7 +15,7 @@ use crate::wire::changes::{ChangesReply, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::wire::data::{
     GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor, ScanReply, ScanRequest,
-    SiblingInfo, UntilRequest, WriteMode,
+    SiblingInfo, ExpiringPutRequest, WriteMode,
 };
 pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
@@ -149,7 +149,7 @@ pub enum Request {
         request: RequestId,
     },
     /// Protocol 2: write keys with an absolute expiry time.
-    Until(UntilRequest),
+    Until(ExpiringPutRequest),
     /// Protocol 2: return diagnostics beyond [`Request::Status`], or execute and explain a request.
     Examine(ExamineRequest),
     /// Protocol 2, administrators only: read or restore whole records for a backup.
@@ -362,7 +362,7 @@ mod tests {
         assert_eq!(hex(&Reply::Replaced(vec![Ok(None)])), "19010000");
         let Request::Put(put) = put() else { panic!("not a put") };
         let until =
-            UntilRequest { put: PutRequest { items: Vec::new(), ..put }, replaces: true, expires_at: Some(300) };
+            ExpiringPutRequest { put: PutRequest { items: Vec::new(), ..put }, replaces: true, expires_at: Some(300) };
         assert_eq!(hex(&Request::Until(until)), "1c0764656661756c7400010100000101ac02");
         assert_eq!(hex(&Request::Backup(BackupRequest::Lineage(None))), "1e0000");
         assert_eq!(hex(&Reply::Backup(BackupReply::Lineage(None))), "1c0000");

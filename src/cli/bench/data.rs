@@ -19,16 +19,16 @@ const KEY_SIZE_MIN: usize = KEY_PREFIX.len() + KEY_DIGITS;
 /// The number of trailing digits in which neighbouring keys differ.
 const NEIGHBOUR_DIGITS: usize = 2;
 /// The maximum number of keys that a scan reads.
-pub(super) const NEIGHBOURS: u64 = 10_u64.pow(2);
+pub(super) const SCAN_LENGTH_MAX: u64 = 10_u64.pow(2);
 /// The size of each number in a value, and of the checksum.
 const WORD: usize = 8;
 /// The size of two numbers and a checksum.
 const VALUE_SIZE_MIN: usize = 3 * WORD;
 
 /// Tags that separate the random streams for key sizes, value sizes and value contents.
-const FOR_KEY: u64 = 1;
-const FOR_VALUE_SIZE: u64 = 2;
-const FOR_VALUE: u64 = 3;
+const KEY_STREAM: u64 = 1;
+const VALUE_SIZE_STREAM: u64 = 2;
+const VALUE_STREAM: u64 = 3;
 
 /// The flags that define a data set.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -94,7 +94,7 @@ impl DataSet {
     pub(super) fn key(&self, number: u64) -> Bytes {
         let size = match self.key_sizes {
             Sizes::Fixed(size) => size,
-            sizes => sizes.draw(&mut random::stream(&[self.seed, FOR_KEY, number])),
+            sizes => sizes.draw(&mut random::stream(&[self.seed, KEY_STREAM, number])),
         };
         let mut key = format!("{KEY_PREFIX}{number:0KEY_DIGITS$}").into_bytes();
         key.resize(size.max(KEY_SIZE_MIN), b'x');
@@ -110,13 +110,13 @@ impl DataSet {
     pub(super) fn value(&self, key: u64, write: u64) -> Bytes {
         let size = match self.value_sizes {
             Sizes::Fixed(size) => size,
-            sizes => sizes.draw(&mut random::stream(&[self.seed, FOR_VALUE_SIZE, key, write])),
+            sizes => sizes.draw(&mut random::stream(&[self.seed, VALUE_SIZE_STREAM, key, write])),
         };
         let size = size.max(VALUE_SIZE_MIN);
         let mut value = vec![0; size];
         value[..WORD].copy_from_slice(&key.to_le_bytes());
         value[WORD..2 * WORD].copy_from_slice(&write.to_le_bytes());
-        random::stream(&[self.seed, FOR_VALUE, key, write]).fill_bytes(&mut value[2 * WORD..size - WORD]);
+        random::stream(&[self.seed, VALUE_STREAM, key, write]).fill_bytes(&mut value[2 * WORD..size - WORD]);
         let checksum = xxh3_64(&value[..size - WORD]);
         value[size - WORD..].copy_from_slice(&checksum.to_le_bytes());
         value.into()

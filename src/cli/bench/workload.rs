@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use rand::RngExt;
 
-use crate::cli::bench::data::{DataSet, NEIGHBOURS};
+use crate::cli::bench::data::{DataSet, SCAN_LENGTH_MAX};
 use crate::cli::bench::distribution::{KeyChooser, KeyDistribution};
 use crate::cli::bench::mix::{Mix, OperationKind};
 use crate::cli::bench::random;
 use crate::cli::bench::random::Stream;
 
 /// The tag of the random stream from which a driver draws its operations.
-const FOR_CHOICES: u64 = 4;
+const OPERATION_STREAM: u64 = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Operation {
@@ -50,7 +50,7 @@ impl Workload {
             data: self.data,
             mix: self.mix.clone(),
             chooser: KeyChooser::new(self.distribution, self.keys, index, drivers),
-            rng: random::stream(&[self.data.seed, FOR_CHOICES, index]),
+            rng: random::stream(&[self.data.seed, OPERATION_STREAM, index]),
             keys: keys.clone(),
             write: self.first_write + index,
             step: drivers,
@@ -80,7 +80,7 @@ impl OperationSource {
         };
         let (key, value, limit) = match kind {
             OperationKind::Get => (self.data.key(number), Bytes::new(), 1),
-            OperationKind::Scan => (self.data.scan_prefix(number), Bytes::new(), self.rng.random_range(1..=NEIGHBOURS)),
+            OperationKind::Scan => (self.data.scan_prefix(number), Bytes::new(), self.rng.random_range(1..=SCAN_LENGTH_MAX)),
             OperationKind::Put | OperationKind::Insert | OperationKind::ReadModifyWrite => {
                 let write = self.write;
                 self.write += self.step;

@@ -151,13 +151,25 @@ impl Partitions {
     }
 
     /// Returns the partition at this count that equals or contains `partition`, or `None` if `partition` is coarser.
-    pub fn around(self, partition: PartitionId) -> Option<PartitionId> {
+    pub fn containing(self, partition: PartitionId) -> Option<PartitionId> {
         let extra_bits = partition.bits().checked_sub(self.bits())?;
         Some(PartitionId(partition.0 >> extra_bits))
     }
 
-    /// Returns the index of `partition`, or `None` if it belongs to a different partition count.
+    /// The former name of [`Self::containing`].
+    #[deprecated(note = "use `Partitions::containing`")]
+    pub fn around(self, partition: PartitionId) -> Option<PartitionId> {
+        self.containing(partition)
+    }
+
+    /// The former name of [`Self::index_of`].
+    #[deprecated(note = "use `Partitions::index_of`")]
     pub fn place(self, partition: PartitionId) -> Option<usize> {
+        self.index_of(partition)
+    }
+
+    /// Returns the index of `partition`, or `None` if it belongs to a different partition count.
+    pub fn index_of(self, partition: PartitionId) -> Option<usize> {
         (partition.bits() == self.bits()).then(|| usize::try_from(partition.number()).ok())?
     }
 
@@ -206,10 +218,10 @@ mod tests {
         for position in (0..1000_u64).map(|step| step.wrapping_mul(0x9e37_79b9_7f4a_7c15)) {
             let old = before.of(position);
             let new = after.of(position);
-            assert_eq!((new.parent(), before.around(new), after.around(old)), (old, Some(old), None));
+            assert_eq!((new.parent(), before.containing(new), after.containing(old)), (old, Some(old), None));
             assert!(old.holds(position) && new.holds(position));
             assert_eq!(before.iter().filter(|other| other.holds(position)).collect::<Vec<_>>(), [old]);
-            assert_eq!((before.place(new), after.place(new)), (None, usize::try_from(new.number()).ok()));
+            assert_eq!((before.index_of(new), after.index_of(new)), (None, usize::try_from(new.number()).ok()));
             assert!(after.within(before.bucket_of(position), before).any(|within| within == new));
         }
         assert_eq!(before.nth(3).to_string(), "3/16");

@@ -83,7 +83,7 @@ async fn lanes_used(lanes: usize) -> usize {
     for _ in 0..100 {
         round_trip(&connection, b"x").await.unwrap();
     }
-    server.counters().census.read().iter().map(|census_entry| census_entry.lanes).sum()
+    server.counters().registry.read().iter().map(|registry_entry| registry_entry.lanes).sum()
 }
 
 #[tokio::test]

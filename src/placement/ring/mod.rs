@@ -232,8 +232,8 @@ impl Ring {
     /// A partition that is finer than this ring's partitions has the owners of the partition that contains it. The list
     /// is empty for a coarser partition, or if no member has a nonzero weight.
     pub fn preference_list(&self, partition: PartitionId) -> &[NodeId] {
-        let containing = self.partitions.around(partition);
-        let Some(index) = containing.and_then(|partition| self.partitions.place(partition)) else { return &[] };
+        let containing = self.partitions.containing(partition);
+        let Some(index) = containing.and_then(|partition| self.partitions.index_of(partition)) else { return &[] };
         let start = index.saturating_mul(self.width);
         self.owners.get(start..start.saturating_add(self.width)).unwrap_or(&[])
     }
@@ -245,7 +245,7 @@ impl Ring {
     /// weights, so that all members share the load of a node that is down.
     pub fn fallback_nodes(&self, partition: PartitionId) -> Vec<NodeId> {
         let owners = self.preference_list(partition);
-        let Some(placed) = self.counts.placed.around(partition) else { return Vec::new() };
+        let Some(placed) = self.counts.placed.containing(partition) else { return Vec::new() };
         let zones: Vec<&Zone> = self.members.iter().filter(|m| owners.contains(&m.id)).map(|m| &m.zone).collect();
 
         let mut others: Vec<(bool, u64, NodeId, NodeId)> = self

@@ -200,7 +200,7 @@ impl Replication {
             return Ok(u8::try_from(quorum.acked().count()).unwrap_or(u8::MAX));
         }
 
-        let mut misses = quorum.misses().to_vec();
+        let mut misses = quorum.failures().to_vec();
         if state.step == PutStep::Wait {
             misses.extend(quorum.waiting().map(|node| timed_out(node, true)));
         }

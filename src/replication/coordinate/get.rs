@@ -686,7 +686,7 @@ impl<'a> QuorumRead<'a> {
 
     fn error(&self, needed: u8) -> ServeError {
         let responded: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
-        let mut misses = self.quorum.misses().to_vec();
+        let mut misses = self.quorum.failures().to_vec();
         misses.extend(self.quorum.waiting().map(|node| timed_out(node, false)));
         quorum_error(self.coordinator, Verb::Read, needed, responded, &misses, false)
     }

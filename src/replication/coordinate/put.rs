@@ -20,7 +20,7 @@ pub(crate) async fn put(batcher: &Arc<PutBatcher>, put: ClientPut, scope: Reques
     begin_put(batcher, put, scope.to_owned(), Box::new(respond));
 
     let (outcomes, stages) = receiver.await.map_err(|_| stopped_midway())?;
-    scope.stages.add(&stages);
+    scope.stages.merge(&stages);
     outcomes
 }
 

@@ -105,7 +105,7 @@ impl StageTimings {
     }
 
     /// Merges the timings of `other`.
-    pub(crate) fn add(&self, other: &Self) {
+    pub(crate) fn merge(&self, other: &Self) {
         for (own, other) in self.0.iter().zip(&other.0) {
             own.fetch_max(other.load(Ordering::Relaxed), Ordering::Relaxed);
         }

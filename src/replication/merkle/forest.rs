@@ -230,11 +230,11 @@ impl Forest {
     }
 
     fn trees(&self, partition: PartitionId) -> Option<&PartitionTrees> {
-        self.live.get(self.partitions.place(partition)?)?.as_ref()
+        self.live.get(self.partitions.index_of(partition)?)?.as_ref()
     }
 
     pub(super) fn entry(&mut self, partition: PartitionId) -> Option<&mut Option<PartitionTrees>> {
-        self.live.get_mut(self.partitions.place(partition)?)
+        self.live.get_mut(self.partitions.index_of(partition)?)
     }
 
     fn apply(&mut self, change: &TreeChange) {

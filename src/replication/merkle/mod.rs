@@ -7,7 +7,7 @@
 //!
 //! This module is pure. It handles only digests, never values, and does no I/O or scheduling.
 
-mod check;
+mod rescan;
 mod compare;
 mod forest;
 mod tree;
@@ -15,7 +15,7 @@ mod tree;
 #[cfg(test)]
 mod tests;
 
-pub use check::{PageCursor, ScanProgress, ScannedRecord};
+pub use rescan::{PageCursor, ScanProgress, ScannedRecord};
 pub use compare::{Descent, DescentStep, Leaves, PeerDigests};
 pub use forest::{Forest, PendingBatch, TreeChange};
 pub use tree::{Shape, Tree};

@@ -40,7 +40,7 @@ pub struct GetQuorum {
     replies: Vec<(NodeId, Option<u64>)>,
     /// Replies from fallback nodes that do not count yet.
     deferred: Vec<(NodeId, Option<u64>)>,
-    misses: Vec<ReplicaFailure>,
+    failures: Vec<ReplicaFailure>,
 }
 
 impl GetQuorum {
@@ -53,7 +53,7 @@ impl GetQuorum {
             waiting: Vec::new(),
             replies: Vec::new(),
             deferred: Vec::new(),
-            misses: Vec::new(),
+            failures: Vec::new(),
         };
         let first: Vec<NodeId> = (0..needed).filter_map(|_| get.next_candidate()).collect();
         (get, first)
@@ -79,7 +79,7 @@ impl GetQuorum {
     /// Records a failure or timeout. Returns the next step and the replica to query instead, if any.
     pub fn fail(&mut self, node: NodeId, reason: impl Into<String>) -> (GetStep, Option<NodeId>) {
         self.stop_waiting_for(node);
-        self.misses.push(ReplicaFailure { node, reason: reason.into(), maybe_applied: false });
+        self.failures.push(ReplicaFailure { node, reason: reason.into(), maybe_applied: false });
         let expected = self.replies.len() + self.deferred.len() + self.waiting.len();
         let next = if expected < self.needed { self.next_candidate() } else { None };
         (self.step(), next)
@@ -101,8 +101,8 @@ impl GetQuorum {
     }
 
     /// Returns the replicas that failed, with the reasons.
-    pub fn misses(&self) -> &[ReplicaFailure] {
-        &self.misses
+    pub fn failures(&self) -> &[ReplicaFailure] {
+        &self.failures
     }
 
     fn step(&mut self) -> GetStep {
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(get.fail(NodeId(1), "lost"), (GetStep::Wait, Some(NodeId(3))));
         assert_eq!(get.reply(NodeId(2), None), GetStep::Wait);
         assert_eq!(get.fail(NodeId(3), "lost"), (GetStep::GiveUp, None));
-        assert_eq!(get.misses().len(), 2);
+        assert_eq!(get.failures().len(), 2);
     }
 
     #[test]

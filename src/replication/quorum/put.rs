@@ -34,7 +34,7 @@ pub struct PutQuorum {
     fallbacks: Option<VecDeque<NodeId>>,
     waiting: Vec<SendTo>,
     acked: Vec<SendTo>,
-    misses: Vec<ReplicaFailure>,
+    failures: Vec<ReplicaFailure>,
     /// The owners that missed the write and for which no fallback node was available.
     uncovered: Vec<NodeId>,
     /// During an ownership change, the quorum size and members of each of the two owner sets. Otherwise empty.
@@ -59,7 +59,7 @@ impl PutQuorum {
             fallbacks: None,
             waiting: Vec::new(),
             acked: Vec::new(),
-            misses: Vec::new(),
+            failures: Vec::new(),
             uncovered: Vec::new(),
             groups: Vec::new(),
             decided: false,
@@ -73,7 +73,7 @@ impl PutQuorum {
                     put.fallbacks = Some(find_fallbacks().into());
                 }
                 let reason = "is down".to_owned();
-                put.misses.push(ReplicaFailure { node: owner, reason, maybe_applied: false });
+                put.failures.push(ReplicaFailure { node: owner, reason, maybe_applied: false });
                 sends.extend(put.cover(owner));
             }
         }
@@ -121,7 +121,7 @@ impl PutQuorum {
     ) -> (PutStep, Option<SendTo>) {
         let Some(send) = self.stop_waiting_for(node) else { return (self.step(), None) };
         self.fallbacks.get_or_insert_with(|| fallbacks().into());
-        self.misses.push(ReplicaFailure { node, reason: reason.into(), maybe_applied });
+        self.failures.push(ReplicaFailure { node, reason: reason.into(), maybe_applied });
         let next = self.cover(send.hint.unwrap_or(node));
         self.waiting.extend(next.clone());
         (self.step(), next)
@@ -133,8 +133,8 @@ impl PutQuorum {
     }
 
     /// Returns the nodes that failed, with the reasons.
-    pub fn misses(&self) -> &[ReplicaFailure] {
-        &self.misses
+    pub fn failures(&self) -> &[ReplicaFailure] {
+        &self.failures
     }
 
     /// Returns the nodes with outstanding requests.
@@ -149,7 +149,7 @@ impl PutQuorum {
 
     /// Returns whether any replica has applied the write or may apply it.
     pub fn may_appear(&self) -> bool {
-        !self.acked.is_empty() || !self.waiting.is_empty() || self.misses.iter().any(|miss| miss.maybe_applied)
+        !self.acked.is_empty() || !self.waiting.is_empty() || self.failures.iter().any(|failure| failure.maybe_applied)
     }
 
     /// Returns the owners that missed the write and that no fallback node covers. Once no request is outstanding, a
@@ -253,7 +253,7 @@ mod tests {
         let (mut put, sends) = PutQuorum::start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
         assert_eq!(sends, [send(1, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::GiveUp);
-        assert_eq!(put.misses().len(), 2);
+        assert_eq!(put.failures().len(), 2);
         assert!(put.may_appear());
     }
 

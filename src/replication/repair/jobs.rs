@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::replication::repair::{Repairer, gc, hints, names, recovery, sync};
+use crate::replication::repair::{Repairer, gc, hints, request_id_gc, recovery, sync};
 
 /// Starts all repair jobs.
 pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("hints", hints::deliver(repairer.clone()));
-    repairer.env.job("trees", sync::check::run(repairer.clone()));
+    repairer.env.job("trees", sync::rescan::run(repairer.clone()));
     repairer.env.job("sync", sync::rounds::run(repairer.clone()));
     repairer.env.job("reap", gc::coordinator::run(repairer.clone()));
     repairer.env.job("survey", gc::survey::run(repairer.clone()));
     repairer.env.job("expiry", gc::expiry::run(repairer.clone()));
-    repairer.env.job("names", names::run(repairer.base.clone(), repairer.sync.clone()));
-    repairer.env.job("recovery", recovery::decide::run(repairer.clone()));
+    repairer.env.job("names", request_id_gc::run(repairer.base.clone(), repairer.sync.clone()));
+    repairer.env.job("recovery", recovery::checkpoints::run(repairer.clone()));
     repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));
-    repairer.env.job("settle", recovery::settle::run(repairer.clone()));
+    repairer.env.job("settle", recovery::promises::run(repairer.clone()));
 }

@@ -2,7 +2,7 @@
 //!
 //! - `hints` delivers the writes that owners missed (hinted handoff).
 //! - `sync` compares replicas and exchanges their differences (anti-entropy).
-//! - `gc` removes tombstones, and `names` drops the request IDs of retried writes, once that is safe.
+//! - `gc` removes tombstones, and `request_id_gc` drops the request IDs of retried writes, once that is safe.
 //! - `recovery` detects and repairs a store that was rolled back.
 //!
 //! This module neither handles client requests nor decides ownership.
@@ -10,7 +10,7 @@
 pub(crate) mod gc;
 pub(crate) mod hints;
 mod jobs;
-mod names;
+mod request_id_gc;
 mod packing;
 pub(crate) mod recovery;
 pub(crate) mod sync;

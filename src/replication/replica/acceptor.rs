@@ -73,7 +73,7 @@ pub(crate) enum BatchResult {
     Unknown,
 }
 
-/// The forgotten or abandoned promises that one recovery pass clears (see `repair::recovery::settle`).
+/// The forgotten or abandoned promises that one recovery pass clears (see `repair::recovery::promises`).
 #[derive(Debug)]
 pub(crate) struct PendingRecovery {
     /// All promises up to this ballot are cleared.

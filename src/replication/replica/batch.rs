@@ -359,7 +359,7 @@ impl Planner<'_, '_> {
             Op::Accept(proposals, _) => {
                 OpOutcome::Voted(proposals.iter().map(|proposal| self.accept(proposal)).collect())
             }
-            Op::CoverBallot(ballot, _) => {
+            Op::RaiseCeiling(ballot, _) => {
                 self.promised = self.promised.max(*ballot);
                 OpOutcome::Done
             }
@@ -563,7 +563,7 @@ impl Planner<'_, '_> {
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
                 let is_new =
-                    *age_ms <= millis(dedup.history()) && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
+                    *age_ms <= millis(dedup.dedup_window()) && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
                 if is_covered && is_new && !entry.is_corrupt() {
                     acceptor.accept_unprepared(key, accepted, *base, ballot)
                 } else {
@@ -666,7 +666,7 @@ impl Planner<'_, '_> {
         }
 
         let has_hint = |owner: &NodeId| *owner != removal.target && self.is_hinted(*owner, &removal.storage_key);
-        let is_last = removal.drop_with.as_ref().is_some_and(|owners| !owners.iter().any(has_hint));
+        let is_last = removal.deletable_owners.as_ref().is_some_and(|owners| !owners.iter().any(has_hint));
         let digest = self.entries.get(&removal.storage_key).and_then(|entry| record::digest(entry.record.as_ref()?));
         // The record has changed since it was delivered, and no other hint refers to it. Keep this hint, because the
         // record is removed only together with its last hint.

@@ -133,12 +133,12 @@ impl DedupTable {
     }
 
     /// Returns the length of the period up to now for which the table is complete.
-    pub(crate) fn history(&self) -> Duration {
+    pub(crate) fn dedup_window(&self) -> Duration {
         self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
     }
 
     /// Records that requests up to now may have been applied without this replica's knowledge.
-    pub(crate) fn restart_history(&mut self) {
+    pub(crate) fn restart_dedup_window(&mut self) {
         self.complete_since = Instant::now();
     }
 

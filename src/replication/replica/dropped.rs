@@ -97,7 +97,7 @@ impl Replica {
 /// partition.
 fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = PartitionId> {
     let split_from =
-        move |partition: &PartitionId| Some(partition.parent()).filter(|parent| initial.around(*parent).is_some());
+        move |partition: &PartitionId| Some(partition.parent()).filter(|parent| initial.containing(*parent).is_some());
     successors(Some(partition), split_from)
 }
 

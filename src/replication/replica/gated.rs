@@ -79,8 +79,8 @@ impl Replica {
     }
 
     /// Checks whether the store may have been written to after its last checkpoint.
-    pub(crate) fn was_left_open(&self) -> bool {
-        self.engine.was_left_open()
+    pub(crate) fn had_unclean_shutdown(&self) -> bool {
+        self.engine.had_unclean_shutdown()
     }
 
     /// Starts a new epoch for a store that has not lost any data.

@@ -89,7 +89,7 @@ pub(crate) struct JournalBatch<'a> {
 /// floor.
 fn watermark_before(epoch: Epoch, floor: u64, wall_ms: u64) -> Watermark {
     let stamp = Stamp(Stamp::at(wall_ms).0.saturating_sub(1));
-    Watermark { epoch, start: floor >> limits::COUNTS_PER_START_BITS, stamp }
+    Watermark { epoch, restarts: floor >> limits::COUNTS_PER_START_BITS, stamp }
 }
 
 impl Journal {

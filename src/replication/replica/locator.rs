@@ -98,8 +98,8 @@ impl KeyLocator {
 
     /// Returns the bucket that contains a partition. Fails if the partition spans several buckets.
     pub(crate) fn bucket_containing(&self, partition: PartitionId) -> Result<Bucket, StoreError> {
-        let around = self.buckets.around(partition).map(|around| Bucket(around.number()));
-        around.ok_or_else(|| StoreError::Misuse(format!("partition {partition} spans several buckets")))
+        let containing = self.buckets.containing(partition).map(|containing| Bucket(containing.number()));
+        containing.ok_or_else(|| StoreError::Misuse(format!("partition {partition} spans several buckets")))
     }
 
     /// Returns the storage key of a record, or `None` if its key is not in this partition.
@@ -123,7 +123,7 @@ impl KeyLocator {
 
     /// Rejects a partition that this cluster does not have.
     pub(crate) fn check_partition(&self, partition: PartitionId) -> Result<(), ServeError> {
-        let is_known = self.buckets.around(partition).is_some() && !partition.is_finer_than_any();
+        let is_known = self.buckets.containing(partition).is_some() && !partition.is_finer_than_any();
         if is_known { Ok(()) } else { Err(self.not_in_cluster(format!("partition {partition}"))) }
     }
 

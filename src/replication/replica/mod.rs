@@ -311,7 +311,7 @@ impl Replica {
 
     /// Waits until every write that is already queued has been stored or has failed.
     pub(crate) async fn barrier(&self) -> Result<(), ServeError> {
-        self.submit(|reply| Op::CoverBallot(Ballot::NONE, reply)).await
+        self.submit(|reply| Op::RaiseCeiling(Ballot::NONE, reply)).await
     }
 
     /// Removes versions that the other owners have collected. Returns whether any version was removed.

@@ -50,7 +50,7 @@ pub(crate) enum Op {
     /// Vote on proposals, and store those that are accepted; one vote each, in order.
     Accept(Vec<Proposal>, ReplyTo<Vec<Result<Vote, ServeError>>>),
     /// Raise the persisted ballot ceiling above this ballot, if necessary.
-    CoverBallot(Ballot, ReplyTo<()>),
+    RaiseCeiling(Ballot, ReplyTo<()>),
 }
 
 /// A proposal to vote on.
@@ -132,7 +132,7 @@ pub(crate) struct Mint {
 
 impl Mint {
     /// Returns the approximate size in memory.
-    fn weight(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len) + self.storage_key.key.len()
     }
 }
@@ -198,7 +198,7 @@ pub(crate) struct Apply {
 
 impl Apply {
     /// Returns the approximate size in memory.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.record.len() + self.storage_key.key.len()
     }
 }
@@ -206,7 +206,7 @@ impl Apply {
 /// Returns the length of the longest prefix of `applies` that fits into one operation. The first record always fits.
 pub(crate) fn fitting_len(applies: &[Apply]) -> usize {
     let mut capacity = OpCapacity::default();
-    let fits = |apply: &&Apply| capacity.fill(apply.hints.len(), apply.weight());
+    let fits = |apply: &&Apply| capacity.fill(apply.hints.len(), apply.size_bytes());
     applies.iter().take_while(fits).count().max(1).min(applies.len())
 }
 
@@ -220,7 +220,7 @@ pub(crate) struct OpCapacity {
 impl OpCapacity {
     /// Adds a version. Returns `false` if it does not fit, after which nothing else fits either.
     pub(crate) fn try_add(&mut self, mint: &Mint) -> bool {
-        self.fill(mint.hints.len(), mint.weight())
+        self.fill(mint.hints.len(), mint.size_bytes())
     }
 
     fn fill(&mut self, hints: usize, bytes: usize) -> bool {
@@ -244,7 +244,7 @@ pub(crate) struct RemoveHint {
     pub(crate) delivered: Option<u64>,
     /// The record's owners, if this node is a fallback node that may delete the record. The record is then deleted with
     /// its last hint, even if the record is corrupt.
-    pub(crate) drop_with: Option<Vec<NodeId>>,
+    pub(crate) deletable_owners: Option<Vec<NodeId>>,
 }
 
 impl Op {
@@ -262,7 +262,7 @@ impl Op {
             Self::Forget(..) => "forget",
             Self::Prepare(..) => "prepare",
             Self::Accept(..) => "accept",
-            Self::CoverBallot(..) => "cover_ballot",
+            Self::RaiseCeiling(..) => "raise_ceiling",
         }
     }
 
@@ -313,19 +313,19 @@ impl Op {
             Self::Hint(_, hints, _) => hints.len(),
             Self::Cleanup(cleanup, _) => cleanup.hint_targets.len(),
             Self::Purge(..) => 1,
-            Self::Strip(..) | Self::Forget(..) | Self::Prepare(..) | Self::Accept(..) | Self::CoverBallot(..) => 0,
-            Self::RemoveHint(removal, _) => 2 + removal.drop_with.as_ref().map_or(0, |owners| 2 * owners.len()),
+            Self::Strip(..) | Self::Forget(..) | Self::Prepare(..) | Self::Accept(..) | Self::RaiseCeiling(..) => 0,
+            Self::RemoveHint(removal, _) => 2 + removal.deletable_owners.as_ref().map_or(0, |owners| 2 * owners.len()),
         };
         self.count() + extra
     }
 
     /// Returns the approximate size in memory.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         match self {
-            Self::Mint(mints, _) => mints.iter().map(Mint::weight).sum(),
-            Self::Apply(applies, _) => applies.iter().map(Apply::weight).sum(),
-            Self::Accept(proposals, _) => proposals.iter().map(|proposal| proposal.apply.weight()).sum(),
-            Self::CoverBallot(..) => 0,
+            Self::Mint(mints, _) => mints.iter().map(Mint::size_bytes).sum(),
+            Self::Apply(applies, _) => applies.iter().map(Apply::size_bytes).sum(),
+            Self::Accept(proposals, _) => proposals.iter().map(|proposal| proposal.apply.size_bytes()).sum(),
+            Self::RaiseCeiling(..) => 0,
             Self::Hint(storage_key, ..) | Self::Prepare(storage_key, ..) => storage_key.key.len(),
             Self::RemoveHint(removal, _) => removal.storage_key.key.len(),
             Self::Cleanup(cleanup, _) => cleanup.storage_key.key.len(),

@@ -73,7 +73,7 @@ pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
                 }
                 continue;
             }
-            Op::CoverBallot(..) => continue,
+            Op::RaiseCeiling(..) => continue,
             Op::Prepare(storage_key, ..) => storage_key,
             Op::Forget(forget, _) => &forget.storage_key,
             Op::Cleanup(Cleanup { storage_key, hint_targets, .. }, _) => {
@@ -89,7 +89,7 @@ pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
                 continue;
             }
             Op::RemoveHint(removal, _) => {
-                let owners = removal.drop_with.iter().flatten().chain([&removal.target]);
+                let owners = removal.deletable_owners.iter().flatten().chain([&removal.target]);
                 storage_keys.extend(
                     owners.flat_map(|owner| hint_record::hint_and_bucket_hint_keys(*owner, &removal.storage_key)),
                 );

@@ -258,7 +258,7 @@ impl TestReplica {
             target,
             hint_digest,
             delivered: self.stored.get(storage_key).and_then(|record| record::digest(record)),
-            drop_with: Some(owners.to_vec()),
+            deletable_owners: Some(owners.to_vec()),
         };
         self.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
     }
@@ -474,7 +474,7 @@ fn hint_renewed_during_delivery_is_kept() {
         target: owners[0],
         hint_digest,
         delivered: record::digest(&first),
-        drop_with: Some(owners.to_vec()),
+        deletable_owners: Some(owners.to_vec()),
     };
     replica.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
     assert_eq!(replica.stored.len(), 2, "hint and record stay for the second delivery");
@@ -491,8 +491,8 @@ fn last_hint_is_kept_if_record_changed() {
     replica.remove_hint(&storage_key, owners[1], &owners);
 
     let delivered = record::digest(&first);
-    let (target, hint_digest, drop_with) = (owners[0], delivered.unwrap(), Some(owners.to_vec()));
-    let removal = RemoveHint { storage_key: storage_key.clone(), target, hint_digest, delivered, drop_with };
+    let (target, hint_digest, deletable_owners) = (owners[0], delivered.unwrap(), Some(owners.to_vec()));
+    let removal = RemoveHint { storage_key: storage_key.clone(), target, hint_digest, delivered, deletable_owners };
     replica.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
     assert_eq!(replica.stored.len(), 2, "hint and record stay for the second delivery");
 
@@ -537,7 +537,7 @@ fn new_hint_keeps_record_when_old_hint_is_removed() {
         target: owners[0],
         hint_digest: digest.unwrap(),
         delivered: digest,
-        drop_with: Some(owners.to_vec()),
+        deletable_owners: Some(owners.to_vec()),
     };
     replica.run(&[Op::Apply(vec![again], oneshot::channel().0), Op::RemoveHint(removal, oneshot::channel().0)]);
     assert_eq!(replica.stored.get(&storage_key), Some(&record), "the second owner's hint has no record");
@@ -618,7 +618,7 @@ fn corrupt_hint_is_recreated_or_removed() {
         record::digest(&record).unwrap()
     );
     replica.stored = BTreeMap::from([(hint_key, Bytes::new())]);
-    let removal = RemoveHint { storage_key, target, hint_digest: 0, delivered: None, drop_with: None };
+    let removal = RemoveHint { storage_key, target, hint_digest: 0, delivered: None, deletable_owners: None };
     replica.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
     assert!(replica.stored.is_empty());
 }

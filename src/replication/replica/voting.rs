@@ -60,9 +60,9 @@ impl Replica {
     }
 
     /// Ensures that the persisted ballot ceiling is at least `ballot`. This rarely needs a write.
-    pub(crate) async fn cover_ballot(&self, ballot: Ballot) -> Result<(), ServeError> {
+    pub(crate) async fn raise_ceiling(&self, ballot: Ballot) -> Result<(), ServeError> {
         match self.acceptor.ceiling_for(ballot, self.epoch()) {
-            Some(_) => Box::pin(self.submit(|reply| Op::CoverBallot(ballot, reply))).await,
+            Some(_) => Box::pin(self.submit(|reply| Op::RaiseCeiling(ballot, reply))).await,
             None => Ok(()),
         }
     }
@@ -84,7 +84,7 @@ impl Replica {
                 applied.push(request.plain());
             }
         }
-        let history_ms = millis(self.history());
+        let history_ms = millis(self.dedup_window());
         self.check_still_readable(epoch)?;
         Ok(Prepared::Promised(Promise { record, confirmed, applied, history_ms }))
     }
@@ -125,7 +125,7 @@ impl Replica {
     pub(crate) async fn fence(&self, ballot: Ballot) -> Result<Fenced, ServeError> {
         self.acceptor.fence(ballot);
         // The fence must survive a restart, or this node could promise one of these ballots afterwards.
-        self.submit(|reply| Op::CoverBallot(ballot, reply)).await?;
+        self.submit(|reply| Op::RaiseCeiling(ballot, reply)).await?;
         let open = self.acceptor.open_promises();
         let open = open.map(|open| open.iter().map(|(key, ballot)| (key_ref(key), *ballot)).collect());
         Ok(Fenced { highest: self.acceptor.highest(), open })
@@ -147,13 +147,13 @@ impl Replica {
             }
         }
         // This node has not seen which requests the other owner has applied.
-        self.dedup.lock().restart_history();
-        self.cover_ballot(highest).await
+        self.dedup.lock().restart_dedup_window();
+        self.raise_ceiling(highest).await
     }
 
     /// Returns how far back this replica remembers the requests that were applied.
-    pub(crate) fn history(&self) -> Duration {
+    pub(crate) fn dedup_window(&self) -> Duration {
         let dedup = self.dedup.lock();
-        if dedup.is_for_epoch(self.epoch()) { dedup.history() } else { Duration::ZERO }
+        if dedup.is_for_epoch(self.epoch()) { dedup.dedup_window() } else { Duration::ZERO }
     }
 }

@@ -116,7 +116,7 @@ pub(super) async fn page(
     live_at: Option<u64>,
 ) -> Result<ScanPage, StoreError> {
     let bucket = locator.bucket_containing(partition)?;
-    if locator.buckets().around(partition) == Some(partition) {
+    if locator.buckets().containing(partition) == Some(partition) {
         return engine.scan_live_values(bucket, prefix, after, (max_records, bytes), live_at).await;
     }
 

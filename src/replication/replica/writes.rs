@@ -353,7 +353,7 @@ async fn store(
 /// Collects a batch that starts with `first`, yielding a few times so that runnable tasks can add their operations.
 /// Operations arrive in bursts, and writing the first one alone would make the rest wait for a whole disk sync.
 pub(super) async fn gather(first: QueuedWrite, inbox: &mut mpsc::Receiver<QueuedWrite>) -> Vec<QueuedWrite> {
-    let mut weight = first.op.weight();
+    let mut bytes = first.op.size_bytes();
     let mut storage_keys = first.op.storage_key_count();
     let mut count = first.op.count();
     let mut writes = Vec::with_capacity(1 + inbox.len().min(limits::STORE_BATCH_MAX));
@@ -364,12 +364,12 @@ pub(super) async fn gather(first: QueuedWrite, inbox: &mut mpsc::Receiver<Queued
             tokio::task::yield_now().await;
         }
         loop {
-            if count >= limits::STORE_BATCH_MAX || weight >= BATCH_BYTES || storage_keys >= KEYS_MAX {
+            if count >= limits::STORE_BATCH_MAX || bytes >= BATCH_BYTES || storage_keys >= KEYS_MAX {
                 return writes;
             }
 
             let Ok(write) = inbox.try_recv() else { break };
-            weight += write.op.weight();
+            bytes += write.op.size_bytes();
             storage_keys += write.op.storage_key_count();
             count += write.op.count();
             writes.push(write);
@@ -402,7 +402,7 @@ fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
             (Op::Apply(_, reply), OpOutcome::Merged(merged)) => drop(reply.send(Ok(merged))),
             (Op::Prepare(_, _, reply), OpOutcome::Prepared(vote)) => drop(reply.send(Ok(vote))),
             (Op::Accept(_, reply), OpOutcome::Voted(votes)) => drop(reply.send(Ok(votes))),
-            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::CoverBallot(_, reply), OpOutcome::Done) => {
+            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::RaiseCeiling(_, reply), OpOutcome::Done) => {
                 drop(reply.send(Ok(())))
             }
             (Op::Cleanup(_, reply) | Op::Forget(_, reply), OpOutcome::Removed(done)) => drop(reply.send(Ok(done))),
@@ -426,7 +426,7 @@ fn send_error(op: Op, error: &ServeError) {
         Op::Apply(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Prepare(_, _, reply) => drop(reply.send(Err(error.clone()))),
         Op::Accept(_, reply) => drop(reply.send(Err(error.clone()))),
-        Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::CoverBallot(_, reply) => {
+        Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::RaiseCeiling(_, reply) => {
             drop(reply.send(Err(error.clone())))
         }
     }

@@ -244,7 +244,7 @@ async fn fetch(
         if is_cancelled() {
             return false;
         }
-        match sync::fetch(&rebalancer.repairer, *owner, target.tree).await {
+        match sync::copy_tree(&rebalancer.repairer, *owner, target.tree).await {
             Ok(_) => compared += 1,
             Err(error) => {
                 tracing::debug!(node = %owner, partition = %target.tree.partition, %error, "failed to copy a partition; will retry");

@@ -66,7 +66,7 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
             }
 
             let hint_digest = HintRecord::decode(&value).map_or(0, |hint| hint.digest);
-            let removal = RemoveHint { storage_key, target, hint_digest, delivered: None, drop_with: None };
+            let removal = RemoveHint { storage_key, target, hint_digest, delivered: None, deletable_owners: None };
             base.replica.remove_hint(removal).await?;
             redirected += 1;
         }

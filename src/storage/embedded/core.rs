@@ -44,7 +44,7 @@ pub(crate) struct EngineCore {
     /// A digest of the gaps that recovery found in the log, if there were any.
     pub(super) gaps: Option<u64>,
     /// Whether the previous session ended uncleanly.
-    pub(super) was_left_open: bool,
+    pub(super) had_unclean_shutdown: bool,
     /// Whether the store has lost records that are neither repaired nor accepted. See [`super::loss`].
     pub(super) has_lost_records: AtomicBool,
     pub(super) budget: MemoryLimiter,

@@ -152,8 +152,8 @@ impl Embedded {
         self.run(EngineCore::mark_repaired).await
     }
 
-    pub(super) fn was_left_open(&self) -> bool {
-        self.core.was_left_open
+    pub(super) fn had_unclean_shutdown(&self) -> bool {
+        self.core.had_unclean_shutdown
     }
 
     pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {

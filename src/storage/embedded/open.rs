@@ -92,7 +92,7 @@ impl OpenParams {
 
         let Recovered { log, shared, trailer: last, has_lost_frames, .. } = recovered;
         let core = EngineCore {
-            was_left_open: last.is_some_and(|last| !last.clean),
+            had_unclean_shutdown: last.is_some_and(|last| !last.clean),
             has_lost_records: AtomicBool::new(has_lost_frames || is_marked),
             budget: MemoryLimiter::new(self.memory_probe, self.cache_bytes),
             disk: self.disk,

@@ -196,7 +196,7 @@ pub(super) struct Link {
     pub(super) epoch: AtomicU64,
     pub(super) closed: AtomicBool,
     /// Whether the previous process ended uncleanly.
-    pub(super) was_left_open: bool,
+    pub(super) had_unclean_shutdown: bool,
     pub(super) session: Mutex<Option<Session>>,
     /// Serializes writes.
     pub(super) write_lock: tokio::sync::Mutex<()>,

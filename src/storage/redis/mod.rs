@@ -101,8 +101,8 @@ impl Redis {
         self.link.epoch()
     }
 
-    pub(super) fn was_left_open(&self) -> bool {
-        self.link.was_left_open
+    pub(super) fn had_unclean_shutdown(&self) -> bool {
+        self.link.had_unclean_shutdown
     }
 
     pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {

@@ -81,7 +81,7 @@ pub(super) async fn open(
         env: env.clone(),
         epoch,
         closed: AtomicBool::new(false),
-        was_left_open: matches!(&state, PositionFileState::Valid(saved) if !saved.clean),
+        had_unclean_shutdown: matches!(&state, PositionFileState::Valid(saved) if !saved.clean),
         session: Mutex::new(None),
         write_lock: tokio::sync::Mutex::new(()),
         cache_bytes: config.cache_bytes,

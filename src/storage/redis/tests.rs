@@ -199,7 +199,7 @@ async fn clean_close_is_recorded() {
     for clean in [false, true] {
         engine.close_as(clean).await.unwrap();
         engine = server.open().await;
-        assert_eq!((engine.was_left_open(), engine.epoch()), (!clean, epoch));
+        assert_eq!((engine.had_unclean_shutdown(), engine.epoch()), (!clean, epoch));
     }
 }
 

@@ -129,7 +129,7 @@ impl DiskHandle {
         Self { disk: disk.clone(), process: Some(process) }
     }
 
-    pub(super) fn unfailing(disk: &Disk) -> Self {
+    pub(super) fn without_faults(disk: &Disk) -> Self {
         Self { disk: disk.clone(), process: None }
     }
 

@@ -280,7 +280,7 @@ impl Disk {
             memory_probe: None,
             rng,
         };
-        let Ok(recovered) = recover(Arc::new(DiskHandle::unfailing(self)), options) else { return Vec::new() };
+        let Ok(recovered) = recover(Arc::new(DiskHandle::without_faults(self)), options) else { return Vec::new() };
 
         let index = recovered.shared.read();
         let prefix = Bytes::new();

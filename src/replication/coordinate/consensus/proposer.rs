@@ -373,7 +373,7 @@ impl Batch<'_> {
 
         let age = self.writes().map(|(_, pending)| pending.age()).max().unwrap_or_default();
         let is_new = |request| !local.state.applies(request) && replica.was_replaced(key, request) == Ok(false);
-        if !self.writes().all(|(write, _)| is_new(write.request)) || age > replica.history() {
+        if !self.writes().all(|(write, _)| is_new(write.request)) || age > replica.dedup_window() {
             return Ok(Progress::NeedsFullRound);
         }
 
@@ -498,7 +498,7 @@ impl Batch<'_> {
         let replica = &self.coordinator.replica;
         let ballot = replica.acceptor().next_ballot(above, steps);
         let timed_out = |_| ServeError::Unavailable("the coordinator's storage is slow".to_owned());
-        timeout_at(round.deadline(), replica.cover_ballot(ballot)).await.map_err(timed_out)??;
+        timeout_at(round.deadline(), replica.raise_ceiling(ballot)).await.map_err(timed_out)??;
         Ok(ballot)
     }
 

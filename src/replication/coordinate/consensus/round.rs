@@ -299,7 +299,7 @@ impl Round {
 
         let mut tally = Tally::new();
         let (voters, options) = (self.voters(), self.options());
-        tally.misses = voters.1;
+        tally.failures = voters.1;
         for node in voters.0.into_iter().filter(|node| *node != coordinator.id) {
             tally.responses.add(node, coordinator.accepts.accept(node, accept.clone(), options));
         }
@@ -394,7 +394,7 @@ impl Round {
             includes_self: false,
         };
         let is_up = |node: NodeId| {
-            let has_failed = tally.misses.iter().any(|miss| miss.node == node && miss.maybe_applied);
+            let has_failed = tally.failures.iter().any(|miss| miss.node == node && miss.maybe_applied);
             holders.contains(&node) || node != coordinator.id && !has_failed && coordinator.peer(node).accepts_writes()
         };
         let reachable = || fallbacks.reachable(coordinator);

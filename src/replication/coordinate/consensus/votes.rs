@@ -77,7 +77,7 @@ impl Tally {
                 self.rejected.push(node);
             }
             Err(PeerError { reason: why, maybe_executed: maybe }) => {
-                self.misses.push(ReplicaFailure { node, reason: why, maybe_applied: maybe })
+                self.failures.push(ReplicaFailure { node, reason: why, maybe_applied: maybe })
             }
         }
         true
@@ -87,6 +87,6 @@ impl Tally {
     pub(super) fn may_be_stored(&self) -> bool {
         !self.accepted.is_empty()
             || self.responses.nodes().next().is_some()
-            || self.misses.iter().any(|miss| miss.maybe_applied)
+            || self.failures.iter().any(|miss| miss.maybe_applied)
     }
 }

@@ -148,7 +148,7 @@ impl Member<'_> {
             return Err(ServeError::Limit(format!("the request has {} trees, the limit is {limit}", trees.len())));
         }
         let is_known = |tree: &TreeId| {
-            self.view.partitions().place(tree.partition).is_some() && self.view.ring(tree.copies).is_some()
+            self.view.partitions().index_of(tree.partition).is_some() && self.view.ring(tree.copies).is_some()
         };
         if !trees.iter().all(is_known) {
             return Err(ServeError::Invalid("the request names a tree that this cluster does not have".to_owned()));
@@ -191,7 +191,7 @@ impl Member<'_> {
             }
 
             let trees: Vec<TreeId> = pending.iter().copied().collect();
-            for tree in sync::equal(self.repairer, peer, &trees).await {
+            for tree in sync::equal_trees(self.repairer, peer, &trees).await {
                 pending.remove(&tree);
             }
             if attempt < ROOT_ONLY_ATTEMPTS {

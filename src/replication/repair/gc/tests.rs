@@ -332,8 +332,8 @@ impl World {
         let record_hint_digest = if self.nodes[FALLBACK].bucket_hints { delivered.unwrap() } else { hint.digest };
         let done = |storage_key, hint_digest, delivered| {
             let target = id(message.to);
-            let drop_with = Some(OWNERS.map(id).collect());
-            Op::RemoveHint(RemoveHint { storage_key, target, hint_digest, delivered, drop_with }, oneshot::channel().0)
+            let deletable_owners = Some(OWNERS.map(id).collect());
+            Op::RemoveHint(RemoveHint { storage_key, target, hint_digest, delivered, deletable_owners }, oneshot::channel().0)
         };
         self.nodes[FALLBACK].run(&[done(storage_key(), record_hint_digest, delivered)]);
         if self.nodes[FALLBACK].bucket_hints && delivered == self.stored(FALLBACK).as_deref().and_then(record::digest) {

@@ -50,7 +50,7 @@ pub(super) async fn deliver(
         target,
         hint_digest,
         delivered: None,
-        drop_with: None,
+        deletable_owners: None,
     };
     repairer.replica.remove_hint(removal).await.map_err(|error| error.to_string())
 }

@@ -40,7 +40,7 @@ struct Delivery {
     hint_digest: u64,
     record: Option<Bytes>,
     /// The record's owners, if this node is a fallback node that may delete the record with its last hint.
-    drop_with: Option<Vec<NodeId>>,
+    deletable_owners: Option<Vec<NodeId>>,
 }
 
 /// Delivers one page in one or more messages. If `may_delete` is set, a fallback node deletes each delivered record that has
@@ -108,13 +108,13 @@ async fn load_deliveries(
         let hint_digest = hint.map_or(0, |hint| hint.digest);
         let owners = owners_if_fallback(base, &storage_key);
         let is_fallback = owners.is_some();
-        let drop_with = owners.filter(|_| may_delete);
+        let deletable_owners = owners.filter(|_| may_delete);
 
         if record.as_ref().is_some_and(|record| base.replica.verify(&storage_key.key, record).is_err()) {
             if is_fallback {
                 // Anti-entropy does not cover fallback nodes, so the corrupt record would otherwise stay forever.
                 tracing::warn!(%target, bucket = %storage_key.bucket, "discarding a corrupt record that was held for another node");
-                hints.push(Delivery { storage_key, hint_digest, record: None, drop_with });
+                hints.push(Delivery { storage_key, hint_digest, record: None, deletable_owners });
             }
         } else if hint.is_none() && record.is_some() {
             // The hint's key has all the information needed to rewrite it. A corrupt hint without a record takes the
@@ -123,7 +123,7 @@ async fn load_deliveries(
             let hint_key = hint_record::storage_key(target, &storage_key);
             base.replica.write_hints(storage_key, vec![hint_key]).await?;
         } else {
-            hints.push(Delivery { storage_key, hint_digest, record, drop_with });
+            hints.push(Delivery { storage_key, hint_digest, record, deletable_owners });
         }
     }
     Ok(hints)
@@ -167,8 +167,8 @@ async fn deliver_message(
             if let Some(error) = failure {
                 return Err(error);
             }
-            let Delivery { storage_key, hint_digest, drop_with, .. } = hint;
-            repairer.replica.remove_hint(RemoveHint { storage_key, target, hint_digest, delivered, drop_with }).await
+            let Delivery { storage_key, hint_digest, deletable_owners, .. } = hint;
+            repairer.replica.remove_hint(RemoveHint { storage_key, target, hint_digest, delivered, deletable_owners }).await
         }
     });
     join_all(removals).await

@@ -25,11 +25,11 @@ use crate::replication::base::Base;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::{
-    EXCHANGE_CONCURRENCY, Pair, co_owners, covers_owned_trees, equal, pairs,
+    EXCHANGE_CONCURRENCY, Pair, co_owners, covers_owned_trees, equal_pairs, pairs,
 };
-use crate::replication::repair::recovery::{RETRY_INTERVAL, decide, lost_hints, settle};
+use crate::replication::repair::recovery::{RETRY_INTERVAL, checkpoints, lost_hints, promises};
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
-use crate::replication::repair::sync::{DescentResult, descend, fill};
+use crate::replication::repair::sync::{DescentResult, descend, refill};
 use crate::replication::replica::Replica;
 use crate::replication::replica::locator::Owners;
 use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
@@ -74,7 +74,7 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
         repairer.replica.mark_repaired().await.map_err(|error| error.to_string())?;
     }
     lost_hints::recreate(repairer).await.map_err(|error| error.to_string())?;
-    if decide::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
+    if checkpoints::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
         tracing::info!(took = ?began.elapsed(), "caught up; serving reads again");
     }
     Ok(())
@@ -86,7 +86,7 @@ async fn fence(base: &Base, began: Instant, start_id: u64) -> Result<(), String>
         check_same_start(&base.replica, start_id)?;
         let is_awaited = |owner: &NodeId| base.peer(*owner).is_connected() || began.elapsed() < GRACE_PERIOD;
         let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
-        match settle::fence_lost_votes(base, &owners.into_iter().filter(is_awaited).collect()).await {
+        match promises::fence_lost_votes(base, &owners.into_iter().filter(is_awaited).collect()).await {
             Ok(()) => return Ok(()),
             Err(reason) => tracing::debug!(
                 reason,
@@ -196,7 +196,7 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
             return Ok(());
         }
 
-        filled.extend(equal(repairer, &pending).await);
+        filled.extend(equal_pairs(repairer, &pending).await);
         pending.retain(|pair| !filled.contains(pair));
         if std::mem::take(&mut is_first) {
             // Use one owner per tree at first. Most trees then equal those of their other owners too.
@@ -205,7 +205,7 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         }
 
         let fills =
-            pending.into_iter().map(|(tree, peer)| async move { ((tree, peer), fill(repairer, peer, tree).await) });
+            pending.into_iter().map(|(tree, peer)| async move { ((tree, peer), refill(repairer, peer, tree).await) });
         let mut fills = std::pin::pin!(run_concurrently(fills, EXCHANGE_CONCURRENCY));
         while let Some((pair, done)) = fills.next().await {
             if done {

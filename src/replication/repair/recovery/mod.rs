@@ -3,22 +3,22 @@
 //!
 //! An older copy is intact, so checksums cannot reveal it. Instead, each node sends a checkpoint of its store to the
 //! other members. They persist it, and remember the last writes that they saw since ([`last_seen_writes`]). A starting
-//! node compares its store with those observations before it serves reads or assigns dots ([`decide`]).
+//! node compares its store with those observations before it serves reads or assigns dots ([`checkpoints`]).
 //!
 //! A store that is behind, or that may have lost writes, gets a new epoch and *catches up* ([`catch_up`]). It discards
 //! the versions that the other owners have removed, keeps those that they lack, and synchronizes its trees with theirs.
 
 pub(super) mod catch_up;
-pub(super) mod decide;
+pub(super) mod checkpoints;
 mod last_seen_writes;
 mod lost_hints;
 mod pairs;
-pub(super) mod settle;
+pub(super) mod promises;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub(crate) use decide::{send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint};
+pub(crate) use checkpoints::{send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::types::NodeId;

@@ -18,11 +18,11 @@ pub(super) const EXCHANGE_CONCURRENCY: usize = 16;
 pub(super) type Pair = (TreeId, NodeId);
 
 /// Returns the pairs whose trees are already equal.
-pub(super) async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
+pub(super) async fn equal_pairs(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
     let mut by_peer: BTreeMap<NodeId, Vec<TreeId>> = BTreeMap::new();
     pairs.iter().for_each(|(tree, peer)| by_peer.entry(*peer).or_default().push(*tree));
     let comparisons = by_peer.iter().map(|(peer, trees)| async {
-        let equal = sync::equal(repairer, *peer, trees).await;
+        let equal = sync::equal_trees(repairer, *peer, trees).await;
         equal.into_iter().map(|tree| (tree, *peer)).collect::<Vec<Pair>>()
     });
     join_all(comparisons).await.into_iter().flatten().collect()

@@ -1,6 +1,6 @@
 //! Anti-entropy: continuously compares each of this node's hash trees with the other owners, and repairs differences.
 //!
-//! 1. `check` builds the trees from the store and keeps them correct.
+//! 1. `rescan` builds the trees from the store and keeps them correct.
 //! 2. `schedule` decides which trees are due for comparison, and `rounds` sends their root hashes to the peer.
 //! 3. If a root differs, `exchange` finds the differing records and transfers them in both directions. `responder` is
 //!    the peer's side of that exchange.
@@ -9,9 +9,9 @@
 //! its duration. When a peer reconnects or a partition is rescanned, comparisons are reordered but do not run faster.
 //! Records held as a fallback node are not compared, because hinted handoff delivers them.
 
-pub(crate) mod answer;
-mod busy;
-pub(crate) mod check;
+pub(crate) mod responder;
+mod partition_locks;
+pub(crate) mod rescan;
 mod exchange;
 pub(crate) mod records;
 mod report;
@@ -30,7 +30,7 @@ use crate::common::limits;
 use crate::model::types::{NodeId, PartitionId};
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::sync::busy::PartitionGuard;
+use crate::replication::repair::sync::partition_locks::PartitionGuard;
 use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, Transferred};
 use crate::replication::replica::locator::Owners;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
@@ -66,7 +66,7 @@ pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId
 }
 
 /// Synchronizes a tree in both directions, as part of the copy task of an ownership change.
-pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
+pub(crate) async fn copy_tree(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::Copy }).sync_once(tree).await
 }
 
@@ -88,7 +88,7 @@ pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Opti
 
 /// Synchronizes a tree with a peer after this node has lost data. Returns `true` once the exchange has covered the
 /// whole tree. Records that fail to merge are left to later comparisons.
-pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
+pub(crate) async fn refill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
     match exchange(repairer, peer, tree).await {
         Ok(_) | Err(SyncError::Records(..)) => true,
         Err(error) => {
@@ -99,7 +99,7 @@ pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -
 }
 
 /// Returns those of `trees` whose roots equal the peer's. One message compares hundreds of roots.
-pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeId]) -> Vec<TreeId> {
+pub(crate) async fn equal_trees(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeId]) -> Vec<TreeId> {
     let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
     let known =
         trees.iter().filter_map(|tree| Some(TreeRoot { tree: *tree, root: repairer.replica.current_root(*tree)? }));

@@ -9,7 +9,7 @@ use crate::common::env::millis;
 use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::schedule::Progress;
-use crate::replication::repair::sync::state::{RequestedRepair, lock};
+use crate::replication::repair::sync::state::RequestedRepair;
 use crate::wire::examine::RepairState;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
@@ -23,7 +23,7 @@ pub(crate) fn all_trees_built(repairer: &Repairer) -> bool {
 
 /// Returns the most recently requested repair as a task.
 pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
-    let repair = (*lock(&repairer.sync.repair))?;
+    let repair = (*repairer.sync.repair.lock())?;
     let since = repairer.started.checked_add(Duration::from_millis(repair.since_ms))?;
     let trees = repairer.sync.schedule().by_tree(repair.partition, since);
     let (done, total) = trees
@@ -69,7 +69,7 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
         repairer.sync.schedule().expedite(None, request.partition, now);
         let repair =
             RequestedRepair { since_ms: running_ms, partition: request.partition, wall_ms: repairer.env.wall_ms() };
-        *lock(&repairer.sync.repair) = Some(repair);
+        *repairer.sync.repair.lock() = Some(repair);
         running_ms
     });
 
@@ -94,7 +94,7 @@ pub(crate) fn repair_state(repairer: &Repairer) -> RepairState {
     let verified_ms = oldest.and_then(|ages| ages.into_iter().max());
 
     let mut rejected: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for (peer, _) in lock(&repairer.sync.rejected).iter() {
+    for (peer, _) in repairer.sync.rejected.lock().iter() {
         *rejected.entry(*peer).or_default() += 1;
     }
     let stuck = repairer.sync.schedule().stuck();
@@ -118,7 +118,7 @@ pub(crate) fn status(repairer: &Repairer) -> SyncStatus {
 
 fn peer_status(repairer: &Repairer, peer: NodeId) -> Option<PeerSync> {
     let progress = repairer.sync.schedule().peer_progress(peer);
-    let traffic = lock(&repairer.sync.traffic).get(&peer).copied().unwrap_or_default();
+    let traffic = repairer.sync.traffic.lock().get(&peer).copied().unwrap_or_default();
     (progress.pairs > 0).then(|| PeerSync {
         name: repairer.view().name_of(peer),
         trees: progress.pairs.into(),

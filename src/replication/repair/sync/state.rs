@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::common::limits;
 use crate::model::types::{NodeId, PartitionId};
 use crate::placement::view::ClusterView;
-use crate::replication::repair::sync::busy::PartitionLocks;
+use crate::replication::repair::sync::partition_locks::PartitionLocks;
 use crate::replication::repair::sync::schedule::Schedule;
 use crate::wire::sync::TreeId;
 
@@ -53,10 +53,6 @@ pub(super) struct RequestedRepair {
     pub(super) wall_ms: u64,
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl SyncState {
     /// Creates a state with an empty schedule.
     pub(crate) fn new(rng: StdRng) -> Self {
@@ -74,34 +70,34 @@ impl SyncState {
     }
 
     pub(super) fn schedule(&self) -> MutexGuard<'_, Schedule> {
-        lock(&self.schedule)
+        self.schedule.lock()
     }
 
     pub(super) fn owned(&self) -> Arc<[PartitionId]> {
-        lock(&self.owned).clone()
+        self.owned.lock().clone()
     }
 
     pub(super) fn maintained(&self) -> Arc<[PartitionId]> {
-        lock(&self.maintained).clone()
+        self.maintained.lock().clone()
     }
 
     pub(super) fn add_traffic(&self, peer: NodeId, add: impl FnOnce(&mut SyncTraffic)) {
-        add(lock(&self.traffic).entry(peer).or_default());
+        add(self.traffic.lock().entry(peer).or_default());
     }
 
     pub(super) fn random<T>(&self, draw: impl FnOnce(&mut StdRng) -> T) -> T {
-        draw(&mut lock(&self.rng))
+        draw(&mut self.rng.lock())
     }
 
     /// Clears the recorded rejections of one partition, or of all partitions if `None`.
     pub(super) fn clear_rejections(&self, partition: Option<PartitionId>) {
         let keep = |tree: &TreeId| partition.is_some_and(|partition| partition != tree.partition);
-        lock(&self.rejected).retain(|(_, tree)| keep(tree));
+        self.rejected.lock().retain(|(_, tree)| keep(tree));
     }
 
     /// Returns the number of peers with which the tree remains different because of rejected records.
     pub(super) fn rejected(&self, tree: TreeId) -> u32 {
-        let count = lock(&self.rejected).iter().filter(|(_, rejected_tree)| *rejected_tree == tree).count();
+        let count = self.rejected.lock().iter().filter(|(_, rejected_tree)| *rejected_tree == tree).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
@@ -113,7 +109,7 @@ impl SyncState {
     /// Records whether an exchange had rejected records. Returns `true` only for a new rejection, so that one that
     /// recurs on every retry produces a single warning.
     pub(super) fn record_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
-        let mut pairs = lock(&self.rejected);
+        let mut pairs = self.rejected.lock();
         if rejected {
             return pairs.insert((peer, tree));
         }
@@ -135,12 +131,12 @@ impl SyncState {
 
         let owned: Arc<[PartitionId]> = owned.into_iter().collect();
         let all = || view.partitions().iter().collect();
-        *lock(&self.maintained) = if view.version() == 0 { owned.clone() } else { all() };
-        *lock(&self.owned) = owned;
+        *self.maintained.lock() = if view.version() == 0 { owned.clone() } else { all() };
+        *self.owned.lock() = owned;
 
         self.schedule().set_pairs(&pairs, Instant::now());
-        lock(&self.rejected).retain(|pair| pairs.contains(pair));
-        lock(&self.traffic).retain(|peer, _| view.members().contains_key(peer));
+        self.rejected.lock().retain(|pair| pairs.contains(pair));
+        self.traffic.lock().retain(|peer, _| view.members().contains_key(peer));
     }
 }
 

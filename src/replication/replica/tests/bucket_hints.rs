@@ -24,7 +24,7 @@ impl TestReplica {
     /// Removes a bucket hint whose records were all delivered while it had this digest.
     fn remove_bucket_hint(&mut self, target: NodeId, hint_digest: u64) {
         let storage_key = hint_record::whole_bucket(key("a").bucket);
-        let removal = RemoveHint { storage_key, target, hint_digest, delivered: None, drop_with: None };
+        let removal = RemoveHint { storage_key, target, hint_digest, delivered: None, deletable_owners: None };
         self.run(&[Op::RemoveHint(removal, oneshot::channel().0)]);
     }
 
@@ -38,7 +38,7 @@ impl TestReplica {
 fn delivered_op(storage_key: &StorageKey, target: NodeId, hint_digest: u64, record: &Bytes) -> Op {
     let storage_key = storage_key.clone();
     let delivered = record::digest(record);
-    let removal = RemoveHint { storage_key, target, hint_digest, delivered, drop_with: Some(OWNERS.to_vec()) };
+    let removal = RemoveHint { storage_key, target, hint_digest, delivered, deletable_owners: Some(OWNERS.to_vec()) };
     Op::RemoveHint(removal, oneshot::channel().0)
 }
 

@@ -33,7 +33,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         let maintained = repairer.sync.maintained();
         // After a split, `maintained` can briefly lag behind the forest. Skip partitions that the forest does not have.
         let unknown = repairer.replica.trees().with(|forest| {
-            let is_in_forest = |partition| forest.partitions().place(partition).is_some();
+            let is_in_forest = |partition| forest.partitions().index_of(partition).is_some();
             next_unknown(&maintained, last_tried, |partition| forest.is_known(partition) || !is_in_forest(partition))
         });
         last_tried = unknown.or(last_tried);

@@ -21,8 +21,8 @@ use crate::model::version::Ballot;
 use crate::replication::base::Base;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
-use crate::replication::repair::recovery::pairs::{EXCHANGE_CONCURRENCY, equal, pairs};
-use crate::replication::repair::sync::fill;
+use crate::replication::repair::recovery::pairs::{EXCHANGE_CONCURRENCY, equal_pairs, pairs};
+use crate::replication::repair::sync::refill;
 use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery};
 use crate::wire::consensus::Fenced;
 
@@ -73,10 +73,10 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
     fence(repairer, &owners, pending_recovery.ballot).await?;
 
     loop {
-        let equal: BTreeSet<_> = equal(repairer, &pending).await.into_iter().collect();
+        let equal: BTreeSet<_> = equal_pairs(repairer, &pending).await.into_iter().collect();
         let different = pending.into_iter().filter(|pair| !equal.contains(pair));
         let fills =
-            different.map(|(tree, owner)| async move { (!fill(repairer, owner, tree).await).then_some((tree, owner)) });
+            different.map(|(tree, owner)| async move { (!refill(repairer, owner, tree).await).then_some((tree, owner)) });
         pending = run_concurrently(fills, EXCHANGE_CONCURRENCY).filter_map(std::future::ready).collect().await;
 
         check()?;

@@ -186,7 +186,7 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     // changes unless a rollback is ruled out. Ruling it out requires a response from every member, and after a crash
     // every response must report a write.
     let may_be_rolled_back =
-        reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.was_left_open());
+        reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.had_unclean_shutdown());
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.served) {
         // Check for free space first, because a renewal that fails on a full disk would also stop reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;

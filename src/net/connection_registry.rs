@@ -36,7 +36,7 @@ const CLIENTS: &str = "clients";
 /// Peer label for nodes beyond the limit on distinct names.
 const OTHERS: &str = "other nodes";
 
-/// The state that a lane reports to the census.
+/// The state that a lane reports to the registry.
 pub(crate) trait LaneStats: Send + Sync {
     /// Returns whether the lane accepts frames.
     fn is_open(&self) -> bool;
@@ -45,12 +45,12 @@ pub(crate) trait LaneStats: Send + Sync {
     fn queued(&self) -> usize;
 }
 
-/// The census entry for one peer label and direction. Each connection holds a reference to it, so the reference count
+/// The registry entry for one peer label and direction. Each connection holds a reference to it, so the reference count
 /// gives the number of connections.
 #[derive(Default)]
-pub(crate) struct CensusEntry(Mutex<Vec<Weak<dyn LaneStats>>>);
+pub(crate) struct RegistryEntry(Mutex<Vec<Weak<dyn LaneStats>>>);
 
-impl CensusEntry {
+impl RegistryEntry {
     /// Registers a newly opened lane.
     pub(crate) fn register_lane(&self, lane: &Arc<impl LaneStats + 'static>) {
         let mut lanes = self.0.lock();
@@ -63,9 +63,9 @@ impl CensusEntry {
     }
 }
 
-impl fmt::Debug for CensusEntry {
+impl fmt::Debug for RegistryEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CensusEntry").finish_non_exhaustive()
+        f.debug_struct("RegistryEntry").finish_non_exhaustive()
     }
 }
 
@@ -85,13 +85,13 @@ pub struct PeerConnectionStats {
 
 /// Tracks all connections of an endpoint.
 #[derive(Debug, Default)]
-pub struct Census(Mutex<BTreeMap<(Direction, String), Arc<CensusEntry>>>);
+pub struct ConnectionRegistry(Mutex<BTreeMap<(Direction, String), Arc<RegistryEntry>>>);
 
-impl Census {
+impl ConnectionRegistry {
     /// Registers a connection, which is counted for as long as it holds the result.
-    pub(crate) fn register(&self, direction: Direction, peer: &Identity) -> Arc<CensusEntry> {
+    pub(crate) fn register(&self, direction: Direction, peer: &Identity) -> Arc<RegistryEntry> {
         let mut entries = self.0.lock();
-        entries.retain(|_, census_entry| Arc::strong_count(census_entry) > 1);
+        entries.retain(|_, registry_entry| Arc::strong_count(registry_entry) > 1);
         let name = match peer {
             Identity::Node(name) if entries.len() < limits::CONNECTION_COUNTERS_MAX => name.as_str(),
             Identity::Node(_) => OTHERS,
@@ -103,13 +103,13 @@ impl Census {
     /// Returns the current counts.
     pub fn read(&self) -> Vec<PeerConnectionStats> {
         let entries = self.0.lock();
-        let to_stats = |((direction, peer), census_entry): (&(Direction, String), &Arc<CensusEntry>)| {
-            let lanes = census_entry.live_lanes();
+        let to_stats = |((direction, peer), registry_entry): (&(Direction, String), &Arc<RegistryEntry>)| {
+            let lanes = registry_entry.live_lanes();
             PeerConnectionStats {
                 direction: *direction,
                 peer: peer.clone(),
                 // Exclude the map's own reference.
-                connections: Arc::strong_count(census_entry) - 1,
+                connections: Arc::strong_count(registry_entry) - 1,
                 lanes: lanes.iter().filter(|lane| lane.is_open()).count(),
                 queued_bytes: lanes.iter().map(|lane| lane.queued()).sum(),
             }
@@ -130,31 +130,31 @@ mod tests {
 
     #[tokio::test]
     async fn counts_nodes_by_name_and_aggregates_clients() {
-        let census = Census::default();
+        let registry = ConnectionRegistry::default();
         let (one, two) = (Identity::Admin("a".into()), Identity::Admin("b".into()));
-        let clients = [census.register(Direction::In, &one), census.register(Direction::In, &two)];
-        let peer = census.register(Direction::Out, &node("n2"));
+        let clients = [registry.register(Direction::In, &one), registry.register(Direction::In, &two)];
+        let peer = registry.register(Direction::Out, &node("n2"));
         let lane = Arc::new(Lane::new(Arc::default()));
         peer.register_lane(&lane);
         lane.push(|buffer| buffer.extend_from_slice(b"frame")).await.unwrap();
         let find_stats =
-            |peer: &str, direction| census.read().into_iter().find(|c| c.peer == peer && c.direction == direction);
+            |peer: &str, direction| registry.read().into_iter().find(|c| c.peer == peer && c.direction == direction);
         assert_eq!(find_stats("clients", Direction::In).unwrap().connections, 2);
         let out = find_stats("n2", Direction::Out).unwrap();
         assert_eq!((out.connections, out.lanes, out.queued_bytes), (1, 1, 5));
         lane.close();
         assert_eq!(find_stats("n2", Direction::Out).unwrap().lanes, 0);
         drop((peer, clients));
-        assert_eq!(census.read(), []);
+        assert_eq!(registry.read(), []);
     }
 
     #[test]
     fn distinct_names_are_bounded() {
-        let census = Census::default();
+        let registry = ConnectionRegistry::default();
         let entries: Vec<_> = (0..2 * limits::CONNECTION_COUNTERS_MAX)
-            .map(|number| census.register(Direction::In, &node(&format!("n{number}"))))
+            .map(|number| registry.register(Direction::In, &node(&format!("n{number}"))))
             .collect();
-        assert_eq!(census.read().len(), limits::CONNECTION_COUNTERS_MAX + 1);
-        assert_eq!(census.read().iter().map(|count| count.connections).sum::<usize>(), entries.len());
+        assert_eq!(registry.read().len(), limits::CONNECTION_COUNTERS_MAX + 1);
+        assert_eq!(registry.read().iter().map(|count| count.connections).sum::<usize>(), entries.len());
     }
 }
