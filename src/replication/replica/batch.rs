@@ -224,7 +224,11 @@ pub(crate) fn plan(
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
     let Planner { mut entries, context, writes_floor, replaced, mut retried, many_siblings, promised } = batch;
-    let needs_full_records = header_only.needed(|storage_key| entries.get(storage_key)?.written_versions());
+    let needs_full_records = header_only.needed(|storage_key| {
+        // A strip or purge that leaves a record unchanged neither stores nor returns its values.
+        let is_written = || ops.iter().flat_map(Op::records_with_hints).any(|(written, _)| written == storage_key);
+        entries.get(storage_key)?.written_versions().or_else(|| (!is_written()).then_some(&[]))
+    });
     for (storage_key, entry) in &mut entries {
         if let (None, Some(state)) = (&entry.record, &entry.state) {
             entry.record = Some(record::encode(context.hash, &storage_key.key, state));

@@ -51,7 +51,7 @@ impl HeaderOnlyRecords {
     }
 
     /// Returns the keys whose values are needed after all. `versions` returns the versions that the batch stores for a
-    /// key, or `None` if the batch leaves the record as it is.
+    /// key, or `None` if the batch uses the record as it is.
     pub(crate) fn needed<'a>(self, versions: impl Fn(&StorageKey) -> Option<&'a [Version]>) -> Vec<StorageKey> {
         let survives = |(storage_key, dots): &(StorageKey, Vec<Dot>)| {
             let keeps_value = |version: &Version| version.value.is_some() && dots.contains(&version.dot);

@@ -102,6 +102,18 @@ fn strip_and_purge_need_only_headers() {
     assert_eq!(Some(&replica.stored[&stripped]), record::strip(&replica.hash, &stripped.key, &original).as_ref());
 }
 
+/// A key stays in the expiry queue when it is overwritten, as a session is on every request.
+#[test]
+fn strip_of_an_overwritten_key_reads_no_value() {
+    let mut replica = TestReplica { headers: Some(BTreeMap::new()), ..TestReplica::new(1) };
+    let storage_key = key("a");
+    replica.put_expiring(&storage_key, 50);
+    let renewed = replica.put_expiring(&storage_key, 90);
+
+    assert!(!replica.strip(&storage_key, 50));
+    assert_eq!((replica.full_reads, &replica.stored[&storage_key]), (0, &renewed));
+}
+
 #[test]
 fn expired_record_is_admitted_at_the_memory_limit() {
     let (mut replica, mut peer) = (TestReplica::new(1), TestReplica::new(2));
