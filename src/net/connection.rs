@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
-use crate::net::connection_registry::{RegistryEntry, Direction};
+use crate::net::connection_registry::{Direction, RegistryEntry};
 use crate::net::counters::NetCounters;
 use crate::net::error::{CloseCode, NetError, connection_lost};
 use crate::net::established::Established;

@@ -11,11 +11,11 @@
 //!
 //! A peer's `Identity` comes from its certificate. Authorization is left to the handler.
 
-#[doc(hidden)]
-pub mod connection_registry;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod certs;
+#[doc(hidden)]
+pub mod connection_registry;
 #[doc(hidden)]
 pub mod counters;
 #[doc(hidden)]
@@ -73,9 +73,9 @@ pub use tls::{TlsError, TlsFiles, TlsMaterial};
 // Exported for nodes and simulations.
 #[doc(hidden)]
 pub use self::{
-    connection_registry::PeerConnectionStats,
     chain::ChainLink,
     connection::Connection,
+    connection_registry::PeerConnectionStats,
     counters::NetCounters,
     credential::{Credential, CredentialError, RecordSigner, VerifiedCredential},
     datagram::{Datagrams, Udp},

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::meter::Gauge;
-use crate::net::connection_registry::{RegistryEntry, Direction};
+use crate::net::connection_registry::{Direction, RegistryEntry};
 use crate::net::counters::NetCounters;
 use crate::net::error::CloseCode;
 use crate::net::established::Established;

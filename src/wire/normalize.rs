@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::model::types::TraceId;
-use crate::wire::data::{PutRequest, RetryRequest, ExpiringPutRequest, WriteMode};
+use crate::wire::data::{ExpiringPutRequest, PutRequest, RetryRequest, WriteMode};
 use crate::wire::replica::{ReplicaWrite, StorageKeyRef};
 use crate::wire::rpc::Request;
 
@@ -58,7 +58,9 @@ impl Request {
         match self {
             Self::Put(put) => write(put, false, None, None),
             Self::Set(put) => write(put, true, None, None),
-            Self::Until(ExpiringPutRequest { put, replaces, expires_at }) => write(put, replaces, Some(expires_at), None),
+            Self::Until(ExpiringPutRequest { put, replaces, expires_at }) => {
+                write(put, replaces, Some(expires_at), None)
+            }
             Self::Retry(RetryRequest { put, replaces, until, age_ms }) => {
                 write(put, replaces, until, Some(Duration::from_millis(age_ms)))
             }
@@ -109,7 +111,9 @@ impl WriteMode {
     /// Wraps `put` in the request variant for this mode.
     pub fn request(self, put: PutRequest) -> Request {
         match self {
-            Self { replaces, until: Some(expires_at) } => Request::Until(ExpiringPutRequest { put, replaces, expires_at }),
+            Self { replaces, until: Some(expires_at) } => {
+                Request::Until(ExpiringPutRequest { put, replaces, expires_at })
+            }
             Self { replaces: true, until: None } => Request::Set(put),
             Self { replaces: false, until: None } => Request::Put(put),
         }

@@ -6,7 +6,7 @@ use crate::model::types::{Namespace, TraceId};
 use crate::wire::consensus::{Operation, Submission};
 use crate::wire::examine::ExamineRequest;
 use crate::wire::layout::LayoutRequest;
-use crate::wire::rpc::{Reply, Request, ServeError, Traced, ExpiringPutRequest};
+use crate::wire::rpc::{ExpiringPutRequest, Reply, Request, ServeError, Traced};
 use crate::wire::tasks::TaskOrder;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.

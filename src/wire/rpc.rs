@@ -14,8 +14,8 @@ use crate::wire::blob::Blob;
 use crate::wire::changes::{ChangesReply, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::wire::data::{
-    GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor, ScanReply, ScanRequest,
-    SiblingInfo, ExpiringPutRequest, WriteMode,
+    ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor,
+    ScanReply, ScanRequest, SiblingInfo, WriteMode,
 };
 pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};

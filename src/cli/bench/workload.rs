@@ -80,7 +80,9 @@ impl OperationSource {
         };
         let (key, value, limit) = match kind {
             OperationKind::Get => (self.data.key(number), Bytes::new(), 1),
-            OperationKind::Scan => (self.data.scan_prefix(number), Bytes::new(), self.rng.random_range(1..=SCAN_LENGTH_MAX)),
+            OperationKind::Scan => {
+                (self.data.scan_prefix(number), Bytes::new(), self.rng.random_range(1..=SCAN_LENGTH_MAX))
+            }
             OperationKind::Put | OperationKind::Insert | OperationKind::ReadModifyWrite => {
                 let write = self.write;
                 self.write += self.step;

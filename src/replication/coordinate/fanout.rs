@@ -200,12 +200,12 @@ impl Replication {
             return Ok(u8::try_from(quorum.acked().count()).unwrap_or(u8::MAX));
         }
 
-        let mut misses = quorum.failures().to_vec();
+        let mut failures = quorum.failures().to_vec();
         if state.step == PutStep::Wait {
-            misses.extend(quorum.waiting().map(|node| timed_out(node, true)));
+            failures.extend(quorum.waiting().map(|node| timed_out(node, true)));
         }
         let may_appear = state.step == PutStep::Wait || quorum.may_appear();
-        Err(quorum_error(&self.replicator.base, Verb::Write, needed, quorum.acked(), &misses, may_appear))
+        Err(quorum_error(&self.replicator.base, Verb::Write, needed, quorum.acked(), &failures, may_appear))
     }
 
     /// Leaves the slow replicas to the background. Returns `false` if the limit on background work is reached.

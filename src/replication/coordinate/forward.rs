@@ -87,7 +87,7 @@ impl PutContext {
             WriteMode { replaces, until }.request(put)
         };
 
-        let mut misses = Vec::new();
+        let mut failures = Vec::new();
         let others = owners.iter().filter(|owner| **owner != coordinator.id);
         let is_healthy = |owner: &&NodeId| {
             let state = coordinator.peer(**owner);
@@ -117,13 +117,13 @@ impl PutContext {
                 Err(error) => error,
             };
 
-            misses.push(ReplicaFailure { node: owner, reason: why, maybe_applied: maybe });
+            failures.push(ReplicaFailure { node: owner, reason: why, maybe_applied: maybe });
             if maybe {
                 break;
             }
         }
 
-        let maybe = misses.iter().any(|miss| miss.maybe_applied);
-        Err(quorum_error(coordinator, Verb::Write, self.settings.needed[0], [], &misses, maybe))
+        let maybe = failures.iter().any(|failure| failure.maybe_applied);
+        Err(quorum_error(coordinator, Verb::Write, self.settings.needed[0], [], &failures, maybe))
     }
 }

@@ -522,9 +522,10 @@ impl<'a> QuorumRead<'a> {
         if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| owners.contains(node)) {
             return Ok(state);
         }
-        let miss = |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".to_owned(), maybe_applied: false };
-        let misses: Vec<ReplicaFailure> = owners.iter().map(miss).collect();
-        Err(quorum_error(self.coordinator, Verb::Read, self.level.needed, [], &misses, false))
+        let failure =
+            |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".to_owned(), maybe_applied: false };
+        let failures: Vec<ReplicaFailure> = owners.iter().map(failure).collect();
+        Err(quorum_error(self.coordinator, Verb::Read, self.level.needed, [], &failures, false))
     }
 
     /// Waits until the quorum is met, can no longer be met, or the deadline passes. Hedges to another replica whenever
@@ -676,7 +677,7 @@ impl<'a> QuorumRead<'a> {
         };
         let failed: Vec<ReplicaFailure> = join_all(stale.iter().map(repair_node)).await.into_iter().flatten().collect();
 
-        let holders = replied.into_iter().filter(|node| failed.iter().all(|miss| miss.node != *node));
+        let holders = replied.into_iter().filter(|node| failed.iter().all(|failure| failure.node != *node));
         let holders: Vec<NodeId> = holders.collect();
         if holders.len() >= usize::from(needed) {
             return Ok(());
@@ -686,9 +687,9 @@ impl<'a> QuorumRead<'a> {
 
     fn error(&self, needed: u8) -> ServeError {
         let responded: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
-        let mut misses = self.quorum.failures().to_vec();
-        misses.extend(self.quorum.waiting().map(|node| timed_out(node, false)));
-        quorum_error(self.coordinator, Verb::Read, needed, responded, &misses, false)
+        let mut failures = self.quorum.failures().to_vec();
+        failures.extend(self.quorum.waiting().map(|node| timed_out(node, false)));
+        quorum_error(self.coordinator, Verb::Read, needed, responded, &failures, false)
     }
 }
 

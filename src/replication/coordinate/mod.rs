@@ -131,12 +131,12 @@ fn quorum_error(
     verb: Verb,
     needed: u8,
     responded: impl IntoIterator<Item = NodeId>,
-    misses: &[ReplicaFailure],
+    failures: &[ReplicaFailure],
     may_appear: bool,
 ) -> ServeError {
     base.meters.quorum_failures.increment();
     let view = base.view();
-    let missing = misses.iter().map(|miss| (view.name_of(miss.node), miss.reason.clone())).collect();
+    let missing = failures.iter().map(|failure| (view.name_of(failure.node), failure.reason.clone())).collect();
     let responded = responded.into_iter().map(|node| view.name_of(node)).collect();
     ServeError::Quorum(Box::new(QuorumError { verb, needed, got: responded, missing, may_appear, trace: None }))
 }

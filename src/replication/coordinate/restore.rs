@@ -83,7 +83,7 @@ pub(crate) async fn merge(
         targets.iter().map(|(node, indexes)| send(base, *node, indexes.iter().map(|index| &records[*index]), options));
     let outcomes = join_all(sent).await;
 
-    let mut misses: Vec<ReplicaFailure> = Vec::new();
+    let mut failures: Vec<ReplicaFailure> = Vec::new();
     let mut stored_by: Vec<BTreeSet<NodeId>> = vec![BTreeSet::new(); records.len()];
     for ((node, indexes), outcome) in targets.iter().zip(outcomes) {
         for (index, outcome) in indexes.iter().zip(outcome) {
@@ -91,8 +91,8 @@ pub(crate) async fn merge(
                 Ok(()) => drop(stored_by[*index].insert(*node)),
                 // Retrying cannot help a record that exceeds a limit.
                 Err(error @ (ServeError::Limit(_) | ServeError::Invalid(_))) => return Err(error),
-                Err(error) if misses.iter().all(|miss| miss.node != *node) => {
-                    misses.push(ReplicaFailure { node: *node, reason: error.to_string(), maybe_applied: true });
+                Err(error) if failures.iter().all(|failure| failure.node != *node) => {
+                    failures.push(ReplicaFailure { node: *node, reason: error.to_string(), maybe_applied: true });
                 }
                 Err(_) => {}
             }
@@ -102,7 +102,7 @@ pub(crate) async fn merge(
     for (record, stored_by) in records.iter().zip(stored_by) {
         let owners = Owners::of(&view, record.tree);
         if !has_quorums(owners, joint_quorums(needed, owners), |owner| stored_by.contains(owner)) {
-            return Err(quorum_error(base, Verb::Write, needed[0], stored_by, &misses, true));
+            return Err(quorum_error(base, Verb::Write, needed[0], stored_by, &failures, true));
         }
     }
     Ok(BackupReply::Merged { skipped: left_out })
@@ -211,7 +211,7 @@ async fn query_collected(
 
     let mut merged = DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] };
     let mut responded = 0;
-    let mut misses = Vec::new();
+    let mut failures = Vec::new();
     for (owner, response) in owners.iter().zip(responses) {
         match response {
             Ok(response) => {
@@ -220,7 +220,7 @@ async fn query_collected(
                 merged.dropped.iter_mut().zip(response.dropped).for_each(|(all, dots)| all.extend(dots));
             }
             Err(PeerError { reason: why, .. }) => {
-                misses.push(ReplicaFailure { node: *owner, reason: why, maybe_applied: false })
+                failures.push(ReplicaFailure { node: *owner, reason: why, maybe_applied: false })
             }
         }
     }
@@ -230,6 +230,6 @@ async fn query_collected(
     }
 
     let needed = u8::try_from(owners.len() / 2 + 1).unwrap_or(u8::MAX);
-    let responders = owners.iter().copied().filter(|owner| misses.iter().all(|miss| miss.node != *owner));
-    Err(quorum_error(base, Verb::Read, needed, responders, &misses, false))
+    let responders = owners.iter().copied().filter(|owner| failures.iter().all(|failure| failure.node != *owner));
+    Err(quorum_error(base, Verb::Read, needed, responders, &failures, false))
 }

@@ -200,28 +200,28 @@ impl Scan<'_> {
         let mut order = up.into_iter().map(|(_, node)| node).chain(down);
 
         let mut pages: Vec<(NodeId, Page)> = Vec::new();
-        let mut misses = Vec::new();
+        let mut failures = Vec::new();
         let needed = usize::from(self.needed);
         while pages.len() < needed {
             let next: Vec<NodeId> = order.by_ref().take(needed - pages.len()).collect();
             if next.is_empty() {
                 let responded: Vec<NodeId> = pages.iter().map(|(node, _)| *node).collect();
-                return Err(quorum_error(coordinator, Verb::Read, self.needed, responded, &misses, false));
+                return Err(quorum_error(coordinator, Verb::Read, self.needed, responded, &failures, false));
             }
 
             let responses = join_all(next.iter().map(|node| self.request_page(*node, partition, after.clone()))).await;
             for (node, response) in next.into_iter().zip(responses) {
                 match response {
                     Ok(page) => pages.push((node, page)),
-                    Err(error) => misses.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false }),
+                    Err(error) => failures.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false }),
                 }
             }
 
             if pages.len() == needed
-                && let Err(miss) = self.fetch_omitted(bucket, &mut pages).await
+                && let Err(failure) = self.fetch_omitted(bucket, &mut pages).await
             {
-                pages.retain(|(node, _)| *node != miss.node);
-                misses.push(miss);
+                pages.retain(|(node, _)| *node != failure.node);
+                failures.push(failure);
             }
         }
         Ok(pages.into_iter().map(|(_, page)| page).collect())

@@ -7,15 +7,15 @@
 //!
 //! This module is pure. It handles only digests, never values, and does no I/O or scheduling.
 
-mod rescan;
 mod compare;
 mod forest;
+mod rescan;
 mod tree;
 
 #[cfg(test)]
 mod tests;
 
-pub use rescan::{PageCursor, ScanProgress, ScannedRecord};
 pub use compare::{Descent, DescentStep, Leaves, PeerDigests};
 pub use forest::{Forest, PendingBatch, TreeChange};
+pub use rescan::{PageCursor, ScanProgress, ScannedRecord};
 pub use tree::{Shape, Tree};

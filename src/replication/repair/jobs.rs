@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::replication::repair::{Repairer, gc, hints, request_id_gc, recovery, sync};
+use crate::replication::repair::{Repairer, gc, hints, recovery, request_id_gc, sync};
 
 /// Starts all repair jobs.
 pub(crate) fn start(repairer: &Arc<Repairer>) {

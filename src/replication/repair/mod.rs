@@ -10,9 +10,9 @@
 pub(crate) mod gc;
 pub(crate) mod hints;
 mod jobs;
-mod request_id_gc;
 mod packing;
 pub(crate) mod recovery;
+mod request_id_gc;
 pub(crate) mod sync;
 
 use std::ops::Deref;

@@ -566,8 +566,8 @@ impl Planner<'_, '_> {
                 // cannot rule out that one of the requests was already applied.
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
-                let is_new =
-                    *age_ms <= millis(dedup.dedup_window()) && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
+                let is_new = *age_ms <= millis(dedup.dedup_window())
+                    && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
                 if is_covered && is_new && !entry.is_corrupt() {
                     acceptor.accept_unprepared(key, accepted, *base, ballot)
                 } else {

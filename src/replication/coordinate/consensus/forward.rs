@@ -28,7 +28,7 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
     let is_read = *pending.operation() == Operation::Read;
     coordinator.meters.forwarded.count(usize::from(!is_read));
 
-    let mut misses = Vec::new();
+    let mut failures = Vec::new();
     for node in healthy.into_iter().chain(others) {
         if node == coordinator.id {
             if can_vote(coordinator, node) {
@@ -58,14 +58,14 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
             Ok(other) => unexpected(other),
             Err(error) => error,
         };
-        misses.push(ReplicaFailure { node, reason: why, maybe_applied: maybe && !is_read });
+        failures.push(ReplicaFailure { node, reason: why, maybe_applied: maybe && !is_read });
         if maybe && !is_read {
             break;
         }
     }
 
     let verb = if is_read { Verb::Read } else { Verb::Write };
-    let may_appear = misses.iter().any(|miss| miss.maybe_applied);
-    let error = |n: u8| quorum_error(coordinator, verb, n / 2 + 1, [], &misses, may_appear);
+    let may_appear = failures.iter().any(|failure| failure.maybe_applied);
+    let error = |n: u8| quorum_error(coordinator, verb, n / 2 + 1, [], &failures, may_appear);
     Forwarded::Done(Err(policy(&view, &key.namespace).map_or_else(|error| error, |policy| error(policy.n))))
 }

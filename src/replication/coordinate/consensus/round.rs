@@ -163,13 +163,13 @@ impl Round {
         if has_quorums(self.owners(), self.owners_needed(), |node| can_vote(&self.coordinator, *node)) {
             return Ok(());
         }
-        let (up, misses) = self.voters();
-        Err(quorum_error(&self.coordinator, self.verb, self.needed[0], up, &misses, false))
+        let (up, failures) = self.voters();
+        Err(quorum_error(&self.coordinator, self.verb, self.needed[0], up, &failures, false))
     }
 
     /// Returns the owners that can vote, and the reasons why the others cannot.
     fn voters(&self) -> (Vec<NodeId>, Vec<ReplicaFailure>) {
-        let mut misses = Vec::new();
+        let mut failures = Vec::new();
         let mut voters = self.owners().all();
         voters.retain(|&node| {
             let peer = self.coordinator.peer(node);
@@ -179,10 +179,10 @@ impl Round {
                 () if peer.is_catching_up() => "is catching up",
                 () => "is down",
             };
-            misses.push(ReplicaFailure { node, reason: reason.to_owned(), maybe_applied: false });
+            failures.push(ReplicaFailure { node, reason: reason.to_owned(), maybe_applied: false });
             false
         });
-        (voters, misses)
+        (voters, failures)
     }
 
     /// Returns the time at which to stop waiting for slow owners, after another owner has responded without deciding
@@ -195,18 +195,18 @@ impl Round {
     fn no_quorum<T>(
         &self,
         responded: Vec<NodeId>,
-        mut misses: Vec<ReplicaFailure>,
+        mut failures: Vec<ReplicaFailure>,
         responses: &Responses<T>,
     ) -> Failure {
-        misses.extend(responses.nodes().map(|node| timed_out(node, false)));
-        Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], responded, &misses, false))
+        failures.extend(responses.nodes().map(|node| timed_out(node, false)));
+        Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], responded, &failures, false))
     }
 
     /// Checks that enough owners hold and confirm this node's record, which makes it chosen. Nothing is written.
     pub(super) async fn confirm(&self, local: &LocalRecord) -> Result<(), Failure> {
         let coordinator = &self.coordinator;
         let owners = self.owners();
-        let (voters, mut misses) = self.voters();
+        let (voters, mut failures) = self.voters();
         let mut responses = Responses::new();
         for node in voters.into_iter().filter(|node| *node != coordinator.id) {
             let (outbox, key, options) =
@@ -224,10 +224,10 @@ impl Round {
                 Ok(Some((node, Ok(fetched)))) if fetched == expected => agreed.push(node),
                 Ok(Some((_, Ok(_)))) => differs = true,
                 Ok(Some((node, Err(error)))) => {
-                    misses.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false })
+                    failures.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false })
                 }
                 Ok(None) | Err(_) if differs => return Err(Failure::Conflict),
-                Ok(None) | Err(_) => return Err(self.no_quorum(agreed, misses, &responses)),
+                Ok(None) | Err(_) => return Err(self.no_quorum(agreed, failures, &responses)),
             }
             if differs {
                 until = until.min(self.grace_deadline());
@@ -245,7 +245,7 @@ impl Round {
     ) -> Result<Promises, Failure> {
         let started = Instant::now();
         let prepare = Prepare { key: key_ref(self.storage_key()), ballot, requests };
-        let (voters, mut misses) = self.voters();
+        let (voters, mut failures) = self.voters();
         let mut responses = Responses::new();
         for node in voters {
             responses.add(node, request_promise(self.coordinator.clone(), node, prepare.clone(), self.options()));
@@ -266,7 +266,7 @@ impl Round {
                 }
                 Err(error) => Err(error.reason),
             };
-            misses.extend(added.err().map(|reason| ReplicaFailure { node, reason, maybe_applied: false }));
+            failures.extend(added.err().map(|reason| ReplicaFailure { node, reason, maybe_applied: false }));
 
             // Once there are enough promises, one more may still save a round or an uncertain result.
             let has_enough = is_enough(&|node| promises.has(node));
@@ -286,7 +286,7 @@ impl Round {
         } else if is_rejected {
             Err(Failure::Conflict)
         } else {
-            Err(self.no_quorum(promises.promises.iter().map(|(node, ..)| *node).collect(), misses, &responses))
+            Err(self.no_quorum(promises.promises.iter().map(|(node, ..)| *node).collect(), failures, &responses))
         }
     }
 
@@ -337,12 +337,12 @@ impl Round {
                 self.vote_locally(proposed);
             }
 
-            let Tally { responses, accepted, rejected, misses } = &proposed.tally;
+            let Tally { responses, accepted, rejected, failures } = &proposed.tally;
             if self.is_majority(|node| accepted.contains(&node)) {
                 return Ok(());
             }
             if !counted {
-                let no_quorum = || self.no_quorum(accepted.clone(), misses.clone(), responses);
+                let no_quorum = || self.no_quorum(accepted.clone(), failures.clone(), responses);
                 return Err(if rejected.is_empty() { no_quorum() } else { Failure::Conflict });
             }
             if !rejected.is_empty() {
@@ -394,7 +394,7 @@ impl Round {
             includes_self: false,
         };
         let is_up = |node: NodeId| {
-            let has_failed = tally.failures.iter().any(|miss| miss.node == node && miss.maybe_applied);
+            let has_failed = tally.failures.iter().any(|failure| failure.node == node && failure.maybe_applied);
             holders.contains(&node) || node != coordinator.id && !has_failed && coordinator.peer(node).accepts_writes()
         };
         let reachable = || fallbacks.reachable(coordinator);

@@ -54,12 +54,17 @@ pub(super) struct Tally {
     pub(super) accepted: Vec<NodeId>,
     pub(super) rejected: Vec<NodeId>,
     /// The owners that failed to vote.
-    pub(super) misses: Vec<ReplicaFailure>,
+    pub(super) failures: Vec<ReplicaFailure>,
 }
 
 impl Tally {
     pub(super) fn new() -> Self {
-        Self { responses: Responses::new(), accepted: Vec::with_capacity(3), rejected: Vec::new(), misses: Vec::new() }
+        Self {
+            responses: Responses::new(),
+            accepted: Vec::with_capacity(3),
+            rejected: Vec::new(),
+            failures: Vec::new(),
+        }
     }
 
     /// Waits for the next vote and counts it. Returns false if no vote is outstanding.

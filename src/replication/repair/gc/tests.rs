@@ -333,7 +333,10 @@ impl World {
         let done = |storage_key, hint_digest, delivered| {
             let target = id(message.to);
             let deletable_owners = Some(OWNERS.map(id).collect());
-            Op::RemoveHint(RemoveHint { storage_key, target, hint_digest, delivered, deletable_owners }, oneshot::channel().0)
+            Op::RemoveHint(
+                RemoveHint { storage_key, target, hint_digest, delivered, deletable_owners },
+                oneshot::channel().0,
+            )
         };
         self.nodes[FALLBACK].run(&[done(storage_key(), record_hint_digest, delivered)]);
         if self.nodes[FALLBACK].bucket_hints && delivered == self.stored(FALLBACK).as_deref().and_then(record::digest) {

@@ -168,7 +168,10 @@ async fn deliver_message(
                 return Err(error);
             }
             let Delivery { storage_key, hint_digest, deletable_owners, .. } = hint;
-            repairer.replica.remove_hint(RemoveHint { storage_key, target, hint_digest, delivered, deletable_owners }).await
+            repairer
+                .replica
+                .remove_hint(RemoveHint { storage_key, target, hint_digest, delivered, deletable_owners })
+                .await
         }
     });
     join_all(removals).await

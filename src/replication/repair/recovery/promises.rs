@@ -75,8 +75,8 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
     loop {
         let equal: BTreeSet<_> = equal_pairs(repairer, &pending).await.into_iter().collect();
         let different = pending.into_iter().filter(|pair| !equal.contains(pair));
-        let fills =
-            different.map(|(tree, owner)| async move { (!refill(repairer, owner, tree).await).then_some((tree, owner)) });
+        let fills = different
+            .map(|(tree, owner)| async move { (!refill(repairer, owner, tree).await).then_some((tree, owner)) });
         pending = run_concurrently(fills, EXCHANGE_CONCURRENCY).filter_map(std::future::ready).collect().await;
 
         check()?;

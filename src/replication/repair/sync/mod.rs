@@ -9,12 +9,12 @@
 //! its duration. When a peer reconnects or a partition is rescanned, comparisons are reordered but do not run faster.
 //! Records held as a fallback node are not compared, because hinted handoff delivers them.
 
-pub(crate) mod responder;
-mod partition_locks;
-pub(crate) mod rescan;
 mod exchange;
+mod partition_locks;
 pub(crate) mod records;
 mod report;
+pub(crate) mod rescan;
+pub(crate) mod responder;
 pub(crate) mod rounds;
 mod schedule;
 mod state;
@@ -30,8 +30,8 @@ use crate::common::limits;
 use crate::model::types::{NodeId, PartitionId};
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::sync::partition_locks::PartitionGuard;
 use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, Transferred};
+use crate::replication::repair::sync::partition_locks::PartitionGuard;
 use crate::replication::replica::locator::Owners;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
