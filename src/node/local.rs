@@ -167,8 +167,10 @@ impl Local {
         let current = newest.map(|sibling| LiveValue { value: sibling.value.0, expires_at: sibling.expires_at });
         let env = &self.core().env;
         let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
+        let default_ttl = self.view().policy(&namespace).and_then(|policy| policy.ttl);
+        let default_expiry = default_ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
         let Effect { change, reply } =
-            interpret(Inputs { command: &command.0, current: current.as_ref(), now_ms, seed });
+            interpret(Inputs { command: &command.0, current: current.as_ref(), now_ms, seed, default_expiry });
 
         let (value, until) = match change {
             KeyChange::Keep => return Ok(reply),

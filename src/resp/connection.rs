@@ -28,7 +28,7 @@ use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::transaction::TransactionGuard;
-use crate::resp::{table, unsupported};
+use crate::resp::{dispatch, table, unsupported};
 
 /// The size of one read from the socket, except within large arguments.
 const READ_CHUNK: usize = 16 * 1024;
@@ -220,18 +220,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.blocked = Some((command, args, claim));
     }
 
-    fn start(&mut self, command: &Command, args: Args, claim: Claim) {
+    fn start(&mut self, command: &'static Command, args: Args, claim: Claim) {
         match command.run {
             Run::Immediate(run) => {
                 let result = run(&mut self.session, &args);
                 self.queue_reply(result.into());
             }
-            Run::Async(run) | Run::Composite(run, _) => self.submit(claim, |scope| run(scope, args)),
-            // Argument errors are reported without contacting an owner.
-            Run::Update(parse) => match parse(&args).map(drop) {
-                Ok(()) => self.submit(claim, |scope| async move { scope.update(&args[1], &args).await }),
-                Err(error) => self.queue_reply(Reply::Error(error)),
-            },
+            Run::Keyless(run) => self.queue_reply(run(&args, self.session.server.env.wall_ms()).into()),
+            _ => self.submit(claim, |scope| dispatch::run(command, scope, args)),
         }
     }
 

@@ -4,10 +4,9 @@ use bytes::Bytes;
 
 use crate::resp::envelope::Caller;
 use crate::resp::reply::{CommandError, Reply};
-use crate::resp::update::{KeyState, UpdateContext, Write};
+use crate::resp::workspace::Workspace;
 use crate::resp::{envelope, table};
 use crate::wire::command::{Effect, Inputs, KeyChange};
-use crate::wire::rpc::check_value;
 
 const UNSUPPORTED: CommandError = CommandError::from_static(
     "ERR the node that owns this key does not support the command; it may run an older version",
@@ -28,31 +27,11 @@ pub fn interpret(inputs: Inputs<'_>) -> Effect {
 
 fn run(caller: Caller, args: &[Bytes], inputs: Inputs<'_>) -> Result<(KeyChange, Reply), CommandError> {
     let command = args.first().and_then(|name| table::find(name));
-    let command = command.filter(|command| command.accepts_arity(args.len()));
-    let parse = command.and_then(|command| command.run.update()).ok_or(UNSUPPORTED)?;
-    let update = parse(args)?;
-
-    let current = KeyState::new(inputs.current.cloned())?;
-    let (stored, expiry) = (current.stored.clone(), current.expiry());
-    let (write, reply) = update(UpdateContext { now_ms: inputs.now_ms, seed: inputs.seed }, current)?;
-
-    let change = match write {
-        Write::Nothing => KeyChange::Keep,
-        Write::Delete => KeyChange::Delete,
-        Write::Value(value) | Write::Replace(value, _) if value.is_empty() => KeyChange::Delete,
-        Write::Value(value) => KeyChange::Put { value: value.encode()?, expiry },
-        Write::Replace(value, expiry) => KeyChange::Put { value: value.encode()?, expiry },
-        Write::Expiry(expiry) => KeyChange::Put { value: stored, expiry },
-    };
-
-    // The required grant depends on the effect: `LPOP` needs `delete` only when it removes the last element.
-    match &change {
-        KeyChange::Delete if !caller.may_delete => return Err(envelope::DELETE_DENIED),
-        KeyChange::Put { .. } if !caller.may_put => return Err(envelope::PUT_DENIED),
-        KeyChange::Put { value, .. } => check_value(value.len()).map_err(CommandError::err)?,
-        KeyChange::Keep | KeyChange::Delete => {}
-    }
-    Ok((change, reply))
+    let command = command.filter(|command| command.accepts_arity(args.len())).ok_or(UNSUPPORTED)?;
+    let key = command.keys_of(args).next().cloned();
+    let mut workspace = Workspace::new(key, inputs.current.cloned(), caller, inputs.into())?;
+    let reply = workspace.run(command, args)?;
+    Ok((workspace.finish(), reply))
 }
 
 #[cfg(test)]
@@ -72,7 +51,7 @@ mod tests {
     }
 
     fn effect(caller: Caller, line: &str, current: Option<&LiveValue>) -> Effect {
-        interpret(Inputs { command: &encode(caller, line), current, now_ms: NOW_MS, seed: 0 })
+        interpret(Inputs { command: &encode(caller, line), current, now_ms: NOW_MS, seed: 0, default_expiry: None })
     }
 
     /// Returns the entry that a command creates.
@@ -121,7 +100,9 @@ mod tests {
     #[test]
     fn spop_depends_only_on_the_seed() {
         let (set, command) = (created_by("sadd k a b c d"), encode(ADMIN, "spop k"));
-        let pop = |seed| interpret(Inputs { command: &command, current: Some(&set), now_ms: NOW_MS, seed });
+        let pop = |seed| {
+            interpret(Inputs { command: &command, current: Some(&set), now_ms: NOW_MS, seed, default_expiry: None })
+        };
         assert!((0..64).all(|seed| pop(seed) == pop(seed)));
         assert_eq!((0..64).map(|seed| pop(seed).reply).collect::<BTreeSet<_>>().len(), 4);
     }
@@ -132,10 +113,10 @@ mod tests {
         let mut commands: Vec<Bytes> = (0..valid.len()).map(|length| valid.slice(..length)).collect();
         commands.push([b"\x01", &valid[1..]].concat().into());
         commands.push([&valid[..4], &[0xff; 9], b"\x01"].concat().into());
-        commands.extend(["get k", "nope k", "lmpop 0 k left", "lmpop 9 k left"].map(|line| encode(ADMIN, line)));
+        commands.extend(["keys k", "nope k", "lmpop 0 k left", "lmpop 9 k left"].map(|line| encode(ADMIN, line)));
 
         for command in &commands {
-            let effect = interpret(Inputs { command, current: None, now_ms: NOW_MS, seed: 0 });
+            let effect = interpret(Inputs { command, current: None, now_ms: NOW_MS, seed: 0, default_expiry: None });
             assert!(effect.change == KeyChange::Keep && effect.reply.starts_with(b"-ERR "), "{command:?}: {effect:?}");
         }
     }

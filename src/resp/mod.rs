@@ -12,6 +12,7 @@ mod cluster;
 mod commands;
 mod connection;
 mod decimal;
+mod dispatch;
 mod envelope;
 mod interpreter;
 mod listener;
@@ -27,6 +28,7 @@ mod transaction;
 mod unsupported;
 mod update;
 mod users;
+mod workspace;
 
 pub use interpreter::interpret;
 pub use listener::{Redis, RedisError, StreamListener};

@@ -60,6 +60,10 @@ impl CommandError {
         Self(Cow::Owned(format!("ERR {text}")))
     }
 
+    pub(super) fn wrong_arity(command: &str) -> Self {
+        Self::err(format!("wrong number of arguments for '{command}' command"))
+    }
+
     /// Converts the error of a request that changed nothing. A transient error gets the prefix `UNAVAILABLE`.
     pub(super) fn from_read(error: &ServeError) -> Self {
         let prefix = match error {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::common::env::Backoff;
 use crate::common::limits;
-use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::model::collection::Value;
 use crate::model::types::{Condition, Namespace};
 use crate::net::{Identity, Permission};
 use crate::node::Principal;
@@ -25,7 +25,7 @@ use crate::resp::envelope::Caller;
 use crate::resp::reply::{CommandError, CommandResult, Reply, may_have_applied};
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
-use crate::resp::update::KeyState;
+use crate::resp::update::{KeyState, UpdateContext};
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue};
 use crate::wire::rpc::{
@@ -68,6 +68,13 @@ impl CommandScope {
         self.server.env.wall_ms()
     }
 
+    /// Returns the inputs of a read that runs at the listener.
+    pub(super) fn context(&self) -> UpdateContext {
+        // A request ID is unique and starts at a random value, and it is much cheaper than a random number generator.
+        let id = self.server.local.next_request();
+        UpdateContext { now_ms: self.now_ms(), seed: id.client ^ id.sequence, default_expiry: None }
+    }
+
     pub(super) fn principal(&self) -> Result<&Principal, CommandError> {
         self.state.principal.as_ref().ok_or(CommandError::from_static("NOAUTH Authentication required."))
     }
@@ -101,21 +108,15 @@ impl CommandScope {
     /// Reads a key.
     pub(super) async fn read(&self, key: &Bytes) -> Result<KeyState, CommandError> {
         let state = self.fetch(key).await?;
-        if self.budget.fits(state.stored.len()) {
+        if self.budget.fits(state.size()) {
             return Ok(state);
         }
 
         // The connection buffers too much. Drop the value and read it again once it can be sent immediately.
         drop(state);
         let state = self.after_earlier_commands().await.fetch(key).await?;
-        self.budget.check_server_limit(state.stored.len())?;
+        self.budget.check_server_limit(state.size())?;
         Ok(state)
-    }
-
-    /// Reads a key that must be absent or hold a value of the given type.
-    pub(super) async fn read_typed(&self, key: &Bytes, kind: ValueKind) -> Result<Option<EncodedValue>, CommandError> {
-        let found = self.read(key).await?.value;
-        if found.as_ref().is_some_and(|found| found.kind() != kind) { Err(CommandError::WRONG_TYPE) } else { Ok(found) }
     }
 
     /// Like [`Self::read`], for several keys. The states are in the order of the keys.
@@ -154,7 +155,7 @@ impl CommandScope {
         for chunk in keys.chunks(CONCURRENT_READS) {
             for state in join_all(chunk.iter().map(|key| self.fetch(key))).await {
                 let state = state?;
-                size += state.stored.len();
+                size += state.size();
                 states.push(state);
             }
             if size > limits::REDIS_REPLY_MAX {
@@ -349,7 +350,7 @@ fn key_state(outcome: Result<KeyRead, ServeError>) -> Result<KeyState, CommandEr
 }
 
 fn total_size(states: &[KeyState]) -> usize {
-    states.iter().map(|state| state.stored.len()).sum()
+    states.iter().map(KeyState::size).sum()
 }
 
 fn missing_outcome() -> ServeError {

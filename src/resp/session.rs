@@ -120,18 +120,6 @@ pub(super) fn hello(session: &mut Session, args: &Args) -> CommandResult {
     ]))
 }
 
-pub(super) fn ping(_: &mut Session, args: &Args) -> CommandResult {
-    match &args[1..] {
-        [] => Ok(Reply::Simple("PONG")),
-        [arg] => Ok(Reply::Bulk(arg.clone())),
-        _ => Err(CommandError::from_static("ERR wrong number of arguments for 'ping' command")),
-    }
-}
-
-pub(super) fn echo(_: &mut Session, args: &Args) -> CommandResult {
-    Ok(Reply::Bulk(args[1].clone()))
-}
-
 pub(super) fn select(session: &mut Session, args: &Args) -> CommandResult {
     let number =
         integer(&args[1]).map_err(|_| CommandError::from_static("ERR value is not an integer or out of range"))?;
@@ -161,14 +149,6 @@ pub(super) fn reset(session: &mut Session, _: &Args) -> CommandResult {
 /// Accepts `ASKING`, `READONLY` and `READWRITE`, which have no effect because every node serves every key.
 pub(super) fn ok(_: &mut Session, _: &Args) -> CommandResult {
     Ok(Reply::OK)
-}
-
-pub(super) fn time(session: &mut Session, _: &Args) -> CommandResult {
-    let now_ms = session.server.env.wall_ms();
-    Ok(Reply::Array(vec![
-        Reply::bulk_str(&(now_ms / 1_000).to_string()),
-        Reply::bulk_str(&(now_ms % 1_000 * 1_000).to_string()),
-    ]))
 }
 
 /// Runs `CONSISTENCY [READ level] [WRITE level]`, which sets R and W for this connection. The level `default` selects

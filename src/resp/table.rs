@@ -6,12 +6,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::resp::args::{integer, is};
-use crate::resp::commands::{bits, dump, expiry, hashes, joins, keys, lcs, lists, ranges, scores, sets, strings};
+use crate::resp::commands::{
+    bits, dump, expiry, hashes, joins, keyless, keys, lcs, lists, ranges, scores, sets, strings,
+};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
-use crate::resp::update::ParseUpdate;
+use crate::resp::update::{ParsePut, ParseUpdate, Read, ReadAll, Store};
 use crate::resp::{cluster, session};
 
 /// The maximum length of a command name.
@@ -49,6 +51,16 @@ pub(super) enum Run {
     Immediate(fn(&mut Session, &Args) -> CommandResult),
     /// Runs at the listener, with reads and plain writes.
     Async(Handler),
+    /// Needs only its arguments and the current time in milliseconds since the Unix epoch.
+    Keyless(fn(&[Bytes], u64) -> CommandResult),
+    /// Reads the key, which is the first argument.
+    Read(Read),
+    /// Reads all keys of the command.
+    ReadAll(ReadAll),
+    /// Overwrites the first key with a collection that is computed from the other keys, and replies with its size.
+    Store(Store),
+    /// Writes the key, which is the first argument, without reading it.
+    Put(ParsePut),
     /// Runs atomically at an owner of the key, which is the first argument.
     Update(ParseUpdate),
     /// Starts at the listener. The handler may send the command, with one key at a time, to an owner as an update.
@@ -56,12 +68,18 @@ pub(super) enum Run {
 }
 
 impl Run {
-    /// Returns the function that runs at an owner of the key, if the command has one.
-    pub(super) fn update(self) -> Option<ParseUpdate> {
-        match self {
-            Self::Update(parse) | Self::Composite(_, parse) => Some(parse),
-            Self::Immediate(_) | Self::Async(_) => None,
-        }
+    /// Returns whether the command can run in a [`Workspace`](crate::resp::workspace::Workspace).
+    pub(super) fn is_pure(self) -> bool {
+        matches!(
+            self,
+            Self::Keyless(_)
+                | Self::Read(_)
+                | Self::ReadAll(_)
+                | Self::Store(_)
+                | Self::Put(_)
+                | Self::Update(_)
+                | Self::Composite(..)
+        )
     }
 }
 
@@ -172,6 +190,26 @@ const fn immediate(name: &'static str, arity: i32, run: fn(&mut Session, &Args) 
     Command { name, arity, access: KeyAccess::Nothing, keys: (0, 0, 0), run: Run::Immediate(run) }
 }
 
+const fn keyless(name: &'static str, arity: i32, run: fn(&[Bytes], u64) -> CommandResult) -> Command {
+    Command { name, arity, access: KeyAccess::Nothing, keys: (0, 0, 0), run: Run::Keyless(run) }
+}
+
+const fn read(name: &'static str, arity: i32, read: Read) -> Command {
+    Command { name, arity, access: KeyAccess::Read, keys: (1, 1, 1), run: Run::Read(read) }
+}
+
+const fn read_all(name: &'static str, arity: i32, keys: (usize, i32, usize), read: ReadAll) -> Command {
+    Command { name, arity, access: KeyAccess::Read, keys, run: Run::ReadAll(read) }
+}
+
+const fn store(name: &'static str, arity: i32, keys: (usize, i32, usize), compute: Store) -> Command {
+    Command { name, arity, access: KeyAccess::Write, keys, run: Run::Store(compute) }
+}
+
+const fn put(name: &'static str, arity: i32, parse: ParsePut) -> Command {
+    Command { name, arity, access: KeyAccess::Write, keys: (1, 1, 1), run: Run::Put(parse) }
+}
+
 /// Builds the row of a read-modify-write command on one key.
 const fn update(name: &'static str, arity: i32, parse: ParseUpdate) -> Command {
     Command { name, arity, access: KeyAccess::Write, keys: (1, 1, 1), run: Run::Update(parse) }
@@ -204,7 +242,7 @@ static COMMANDS: &[Command] = &[
     update("append", 3, strings::append),
     immediate("asking", 1, session::ok),
     immediate("auth", -2, session::auth),
-    row!("bitcount", -2, Read, (1, 1, 1), bits::bitcount),
+    read("bitcount", -2, bits::bitcount),
     immediate("client", -2, session::client),
     row!("cluster", -2, Nothing, (0, 0, 0), cluster::cluster),
     immediate("command", -1, command),
@@ -215,143 +253,143 @@ static COMMANDS: &[Command] = &[
     update("decr", 2, strings::decr),
     update("decrby", 3, strings::decrby),
     row!("del", -2, Write, (1, -1, 1), keys::del, keys::del_update),
-    row!("dump", 2, Read, (1, 1, 1), dump::dump),
-    immediate("echo", 2, session::echo),
-    row!("exists", -2, Read, (1, -1, 1), keys::exists),
+    read("dump", 2, dump::dump),
+    keyless("echo", 2, keyless::echo),
+    read_all("exists", -2, (1, -1, 1), keys::exists),
     update("expire", -3, expiry::expire),
     update("expireat", -3, expiry::expireat),
-    row!("expiretime", 2, Read, (1, 1, 1), expiry::expiretime),
+    read("expiretime", 2, expiry::expiretime),
     row!("flushall", -1, Write, (0, 0, 0), keys::flushall),
     row!("flushdb", -1, Write, (0, 0, 0), keys::flushdb),
     immediate("function", -2, session::scripts),
-    row!("get", 2, Read, (1, 1, 1), strings::get),
-    row!("getbit", 3, Read, (1, 1, 1), bits::getbit),
+    read("get", 2, strings::get),
+    read("getbit", 3, bits::getbit),
     update("getdel", 2, strings::getdel),
     row!("getex", -2, Write, (1, 1, 1), strings::getex, strings::getex_update),
-    row!("getrange", 4, Read, (1, 1, 1), strings::getrange),
+    read("getrange", 4, strings::getrange),
     update("getset", 3, strings::getset),
     update("hdel", -3, hashes::hdel),
     immediate("hello", -1, session::hello),
-    row!("hexists", 3, Read, (1, 1, 1), hashes::hexists),
-    row!("hget", 3, Read, (1, 1, 1), hashes::hget),
-    row!("hgetall", 2, Read, (1, 1, 1), hashes::hgetall),
+    read("hexists", 3, hashes::hexists),
+    read("hget", 3, hashes::hget),
+    read("hgetall", 2, hashes::hgetall),
     update("hincrby", 4, hashes::hincrby),
     update("hincrbyfloat", 4, hashes::hincrbyfloat),
-    row!("hkeys", 2, Read, (1, 1, 1), hashes::hkeys),
-    row!("hlen", 2, Read, (1, 1, 1), hashes::hlen),
-    row!("hmget", -3, Read, (1, 1, 1), hashes::hmget),
+    read("hkeys", 2, hashes::hkeys),
+    read("hlen", 2, hashes::hlen),
+    read("hmget", -3, hashes::hmget),
     update("hmset", -4, hashes::hmset),
-    row!("hrandfield", -2, Read, (1, 1, 1), hashes::hrandfield),
-    row!("hscan", -3, Read, (1, 1, 1), hashes::hscan),
+    read("hrandfield", -2, hashes::hrandfield),
+    read("hscan", -3, hashes::hscan),
     update("hset", -4, hashes::hset),
     update("hsetnx", 4, hashes::hsetnx),
-    row!("hstrlen", 3, Read, (1, 1, 1), hashes::hstrlen),
-    row!("hvals", 2, Read, (1, 1, 1), hashes::hvals),
+    read("hstrlen", 3, hashes::hstrlen),
+    read("hvals", 2, hashes::hvals),
     update("incr", 2, strings::incr),
     update("incrby", 3, strings::incrby),
     update("incrbyfloat", 3, strings::incrbyfloat),
     immediate("info", -1, session::info),
     row!("keys", 2, Read, (0, 0, 0), keys::keys),
-    row!("lcs", -3, Read, (1, 2, 1), lcs::lcs),
-    row!("lindex", 3, Read, (1, 1, 1), lists::lindex),
+    read_all("lcs", -3, (1, 2, 1), lcs::lcs),
+    read("lindex", 3, lists::lindex),
     update("linsert", 5, lists::linsert),
-    row!("llen", 2, Read, (1, 1, 1), lists::llen),
+    read("llen", 2, lists::llen),
     Command { keys: (1, 2, 1), ..update("lmove", 5, lists::lmove) },
     row!("lmpop", -4, Write, (0, 1, 0), joins::lmpop, joins::lmpop_update),
     update("lpop", -2, lists::lpop),
-    row!("lpos", -3, Read, (1, 1, 1), lists::lpos),
+    read("lpos", -3, lists::lpos),
     update("lpush", -3, lists::lpush),
     update("lpushx", -3, lists::lpushx),
-    row!("lrange", 4, Read, (1, 1, 1), lists::lrange),
+    read("lrange", 4, lists::lrange),
     update("lrem", 4, lists::lrem),
     update("lset", 4, lists::lset),
     update("ltrim", 4, lists::ltrim),
-    row!("memory", -2, Read, (2, 2, 1), keys::memory),
-    row!("mget", -2, Read, (1, -1, 1), strings::mget),
-    row!("mset", -3, Write, (1, -1, 2), strings::mset),
-    row!("msetnx", -3, Write, (1, -1, 2), strings::msetnx),
-    row!("object", -2, Read, (2, 2, 1), keys::object),
+    read_all("memory", -2, (2, 2, 1), keys::memory),
+    read_all("mget", -2, (1, -1, 1), strings::mget),
+    row!("mset", -3, Write, (1, -1, 2), strings::mset, strings::mset_update),
+    Command { keys: (1, -1, 2), ..put("msetnx", -3, strings::msetnx) },
+    read_all("object", -2, (2, 2, 1), keys::object),
     update("persist", 2, expiry::persist),
     update("pexpire", -3, expiry::pexpire),
     update("pexpireat", -3, expiry::pexpireat),
-    row!("pexpiretime", 2, Read, (1, 1, 1), expiry::pexpiretime),
-    immediate("ping", -1, session::ping),
-    row!("psetex", 4, Write, (1, 1, 1), strings::psetex),
-    row!("pttl", 2, Read, (1, 1, 1), expiry::pttl),
+    read("pexpiretime", 2, expiry::pexpiretime),
+    keyless("ping", -1, keyless::ping),
+    put("psetex", 4, strings::psetex),
+    read("pttl", 2, expiry::pttl),
     immediate("quit", -1, session::quit),
     row!("randomkey", 1, Read, (0, 0, 0), keys::randomkey),
     immediate("readonly", 1, session::ok),
     immediate("readwrite", 1, session::ok),
     immediate("reset", 1, session::reset),
-    row!("restore", -4, Write, (1, 1, 1), dump::restore),
+    put("restore", -4, dump::restore),
     update("rpop", -2, lists::rpop),
     Command { keys: (1, 2, 1), ..update("rpoplpush", 3, lists::rpoplpush) },
     update("rpush", -3, lists::rpush),
     update("rpushx", -3, lists::rpushx),
     update("sadd", -3, sets::sadd),
     row!("scan", -2, Read, (0, 0, 0), keys::scan),
-    row!("scard", 2, Read, (1, 1, 1), sets::scard),
+    read("scard", 2, sets::scard),
     immediate("script", -2, session::scripts),
-    row!("sdiff", -2, Read, (1, -1, 1), sets::sdiff),
-    row!("sdiffstore", -3, Write, (1, -1, 1), sets::sdiffstore),
+    read_all("sdiff", -2, (1, -1, 1), sets::sdiff),
+    store("sdiffstore", -3, (1, -1, 1), sets::sdiffstore),
     immediate("select", 2, session::select),
     row!("set", -3, Write, (1, 1, 1), strings::set, strings::set_update),
     update("setbit", 4, bits::setbit),
-    row!("setex", 4, Write, (1, 1, 1), strings::setex),
-    row!("setnx", 3, Write, (1, 1, 1), strings::setnx),
+    put("setex", 4, strings::setex),
+    put("setnx", 3, strings::setnx),
     update("setrange", 4, strings::setrange),
-    row!("sinter", -2, Read, (1, -1, 1), sets::sinter),
-    row!("sintercard", -3, Read, (0, 1, 0), sets::sintercard),
-    row!("sinterstore", -3, Write, (1, -1, 1), sets::sinterstore),
-    row!("sismember", 3, Read, (1, 1, 1), sets::sismember),
-    row!("smembers", 2, Read, (1, 1, 1), sets::smembers),
-    row!("smismember", -3, Read, (1, 1, 1), sets::smismember),
+    read_all("sinter", -2, (1, -1, 1), sets::sinter),
+    read_all("sintercard", -3, (0, 1, 0), sets::sintercard),
+    store("sinterstore", -3, (1, -1, 1), sets::sinterstore),
+    read("sismember", 3, sets::sismember),
+    read("smembers", 2, sets::smembers),
+    read("smismember", -3, sets::smismember),
     update("spop", -2, sets::spop),
-    row!("srandmember", -2, Read, (1, 1, 1), sets::srandmember),
+    read("srandmember", -2, sets::srandmember),
     update("srem", -3, sets::srem),
-    row!("sscan", -3, Read, (1, 1, 1), sets::sscan),
-    row!("strlen", 2, Read, (1, 1, 1), strings::strlen),
-    row!("substr", 4, Read, (1, 1, 1), strings::getrange),
-    row!("sunion", -2, Read, (1, -1, 1), sets::sunion),
-    row!("sunionstore", -3, Write, (1, -1, 1), sets::sunionstore),
-    immediate("time", 1, session::time),
-    row!("touch", -2, Read, (1, -1, 1), keys::exists),
-    row!("ttl", 2, Read, (1, 1, 1), expiry::ttl),
-    row!("type", 2, Read, (1, 1, 1), keys::type_of),
+    read("sscan", -3, sets::sscan),
+    read("strlen", 2, strings::strlen),
+    read("substr", 4, strings::getrange),
+    read_all("sunion", -2, (1, -1, 1), sets::sunion),
+    store("sunionstore", -3, (1, -1, 1), sets::sunionstore),
+    keyless("time", 1, keyless::time),
+    read_all("touch", -2, (1, -1, 1), keys::exists),
+    read("ttl", 2, expiry::ttl),
+    read("type", 2, keys::type_of),
     row!("unlink", -2, Write, (1, -1, 1), keys::del, keys::del_update),
     row!("wait", 3, Nothing, (0, 0, 0), keys::wait),
     update("zadd", -4, scores::zadd),
-    row!("zcard", 2, Read, (1, 1, 1), scores::zcard),
-    row!("zcount", 4, Read, (1, 1, 1), ranges::zcount),
-    row!("zdiff", -3, Read, (0, 1, 0), joins::zdiff),
-    row!("zdiffstore", -4, Write, (1, 2, 0), joins::zdiffstore),
+    read("zcard", 2, scores::zcard),
+    read("zcount", 4, ranges::zcount),
+    read_all("zdiff", -3, (0, 1, 0), joins::zdiff),
+    store("zdiffstore", -4, (1, 2, 0), joins::zdiffstore),
     update("zincrby", 4, scores::zincrby),
-    row!("zinter", -3, Read, (0, 1, 0), joins::zinter),
-    row!("zintercard", -3, Read, (0, 1, 0), joins::zintercard),
-    row!("zinterstore", -4, Write, (1, 2, 0), joins::zinterstore),
-    row!("zlexcount", 4, Read, (1, 1, 1), ranges::zlexcount),
+    read_all("zinter", -3, (0, 1, 0), joins::zinter),
+    read_all("zintercard", -3, (0, 1, 0), joins::zintercard),
+    store("zinterstore", -4, (1, 2, 0), joins::zinterstore),
+    read("zlexcount", 4, ranges::zlexcount),
     row!("zmpop", -4, Write, (0, 1, 0), joins::zmpop, joins::zmpop_update),
-    row!("zmscore", -3, Read, (1, 1, 1), scores::zmscore),
+    read("zmscore", -3, scores::zmscore),
     update("zpopmax", -2, scores::zpopmax),
     update("zpopmin", -2, scores::zpopmin),
-    row!("zrandmember", -2, Read, (1, 1, 1), scores::zrandmember),
-    row!("zrange", -4, Read, (1, 1, 1), ranges::zrange),
-    row!("zrangebylex", -4, Read, (1, 1, 1), ranges::zrangebylex),
-    row!("zrangebyscore", -4, Read, (1, 1, 1), ranges::zrangebyscore),
-    row!("zrangestore", -5, Write, (1, 2, 1), ranges::zrangestore),
-    row!("zrank", 3, Read, (1, 1, 1), scores::zrank),
+    read("zrandmember", -2, scores::zrandmember),
+    read("zrange", -4, ranges::zrange),
+    read("zrangebylex", -4, ranges::zrangebylex),
+    read("zrangebyscore", -4, ranges::zrangebyscore),
+    store("zrangestore", -5, (1, 2, 1), ranges::zrangestore),
+    read("zrank", 3, scores::zrank),
     update("zrem", -3, scores::zrem),
     update("zremrangebylex", 4, ranges::zremrangebylex),
     update("zremrangebyrank", 4, ranges::zremrangebyrank),
     update("zremrangebyscore", 4, ranges::zremrangebyscore),
-    row!("zrevrange", -4, Read, (1, 1, 1), ranges::zrevrange),
-    row!("zrevrangebylex", -4, Read, (1, 1, 1), ranges::zrevrangebylex),
-    row!("zrevrangebyscore", -4, Read, (1, 1, 1), ranges::zrevrangebyscore),
-    row!("zrevrank", 3, Read, (1, 1, 1), scores::zrevrank),
-    row!("zscan", -3, Read, (1, 1, 1), scores::zscan),
-    row!("zscore", 3, Read, (1, 1, 1), scores::zscore),
-    row!("zunion", -3, Read, (0, 1, 0), joins::zunion),
-    row!("zunionstore", -4, Write, (1, 2, 0), joins::zunionstore),
+    read("zrevrange", -4, ranges::zrevrange),
+    read("zrevrangebylex", -4, ranges::zrevrangebylex),
+    read("zrevrangebyscore", -4, ranges::zrevrangebyscore),
+    read("zrevrank", 3, scores::zrevrank),
+    read("zscan", -3, scores::zscan),
+    read("zscore", 3, scores::zscore),
+    read_all("zunion", -3, (0, 1, 0), joins::zunion),
+    store("zunionstore", -4, (1, 2, 0), joins::zunionstore),
 ];
 
 #[cfg(test)]

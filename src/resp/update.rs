@@ -1,16 +1,40 @@
-//! Read-modify-write commands as pure functions of one key.
+//! The forms in which commands are written as pure functions, so that each runs both against the store (`dispatch`) and
+//! against a key in memory (`workspace`).
 //!
-//! Such a command has two phases. Its [`ParseUpdate`] function validates the arguments, and the [`Update`] that it
-//! returns computes the write and the reply from the state of the key. The listener runs only the first phase, to
-//! reject bad arguments early. An owner of the key runs both, possibly several times, so neither may have side effects.
+//! A read-modify-write command has two phases. Its [`ParseUpdate`] function validates the arguments, and the [`Update`]
+//! that it returns computes the write and the reply from the state of the key. The listener runs only the first phase,
+//! to reject bad arguments early. An owner of the key runs both, possibly several times.
 
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use crate::model::collection::{EncodedValue, Value};
-use crate::resp::reply::{CommandError, Reply};
-use crate::wire::command::{Expiry, LiveValue};
+use crate::model::collection::{Edit, EncodedValue, Value, ValueKind};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::wire::command::{Expiry, Inputs, LiveValue};
+
+/// Computes the reply of a command from the state of its key, which is its first argument.
+pub(super) type Read = fn(&[Bytes], UpdateContext, KeyState) -> CommandResult;
+
+/// Computes the reply of a command from the states of all its keys, in the order of the arguments.
+pub(super) type ReadAll = fn(&[Bytes], Vec<KeyState>) -> CommandResult;
+
+/// Computes a collection for the first key of a command from the states of its other keys.
+pub(super) type Store = fn(&[Bytes], Vec<KeyState>) -> Result<Value, CommandError>;
+
+/// Parses the arguments of a plain write, given the current time in milliseconds since the Unix epoch.
+pub(super) type ParsePut = fn(&[Bytes], u64) -> Result<Put, CommandError>;
+
+/// A write whose value does not depend on the current one.
+#[derive(Debug)]
+pub(super) struct Put {
+    pub(super) value: Value,
+    pub(super) expiry: Expiry,
+    /// The reply if the value is written.
+    pub(super) reply: Reply,
+    /// The outcome if the key exists, in which case nothing is written. `None` overwrites the key.
+    pub(super) if_exists: Option<CommandResult>,
+}
 
 /// Parses the arguments of a command, the first of which is its name. The caller has checked the arity.
 pub(super) type ParseUpdate = fn(&[Bytes]) -> Parsed<'_>;
@@ -29,12 +53,20 @@ pub(super) fn update<'a>(apply: impl FnOnce(UpdateContext, KeyState) -> UpdateRe
     Ok(Box::new(apply))
 }
 
-/// The inputs of an update other than its arguments and its key.
+/// The inputs of a command other than its arguments and its key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UpdateContext {
     /// The current time in milliseconds since the Unix epoch.
     pub(super) now_ms: u64,
     pub(super) seed: u64,
+    /// The time at which a value that is written with [`Expiry::NamespaceDefault`] expires, if any.
+    pub(super) default_expiry: Option<u64>,
+}
+
+impl From<Inputs<'_>> for UpdateContext {
+    fn from(inputs: Inputs<'_>) -> Self {
+        Self { now_ms: inputs.now_ms, seed: inputs.seed, default_expiry: inputs.default_expiry }
+    }
 }
 
 impl UpdateContext {
@@ -45,21 +77,30 @@ impl UpdateContext {
 }
 
 /// The value and expiry of a key.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct KeyState {
     /// The value, with its encoding validated, or `None` if the key is absent.
     pub(super) value: Option<EncodedValue>,
     /// The expiry time in milliseconds since the Unix epoch.
     pub(super) expires_at: Option<u64>,
-    /// The value as it is stored; empty if the key is absent.
-    pub(super) stored: Bytes,
 }
 
 impl KeyState {
     /// Decodes an entry. Fails if a later version wrote the value in a format that this version does not know.
     pub(super) fn new(entry: Option<LiveValue>) -> Result<Self, CommandError> {
         let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
-        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at, stored: value })
+        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at })
+    }
+
+    /// Returns the size of the stored value in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.value.as_ref().map_or(0, |value| value.stored().len())
+    }
+
+    /// Returns the key's collection, which is empty if the key is absent. Fails if the key holds another type.
+    pub(super) fn collection(self, kind: ValueKind) -> Result<EncodedValue, CommandError> {
+        let value = self.value.unwrap_or_else(|| EncodedValue::empty(kind));
+        if value.kind() == kind { Ok(value) } else { Err(CommandError::WRONG_TYPE) }
     }
 
     /// Returns the expiry that a write must carry to preserve the key's TTL.
@@ -81,8 +122,17 @@ pub(super) enum Write {
     Delete,
     /// Replaces the value and preserves the expiry.
     Value(Value),
+    /// Like [`Self::Value`], for a collection that is already encoded.
+    Collection(EncodedValue),
     /// Replaces both the value and the expiry.
     Replace(Value, Expiry),
     /// Replaces the expiry and preserves the value.
     Expiry(Expiry),
+}
+
+impl Write {
+    /// Returns the write that applies an edit to a collection. An edit without changes writes nothing.
+    pub(super) fn edit(edit: Edit<'_>) -> Result<Self, CommandError> {
+        Ok(if edit.is_empty() { Self::Nothing } else { Self::Collection(edit.apply()?) })
+    }
 }

@@ -64,6 +64,8 @@ pub struct Inputs<'a> {
     pub now_ms: u64,
     /// The seed for commands that choose at random.
     pub seed: u64,
+    /// The time at which a value with [`Expiry::NamespaceDefault`] expires, if the namespace has a TTL.
+    pub default_expiry: Option<u64>,
 }
 
 /// Computes the effect of a command. It must be pure, because a command may be interpreted several times and at several

@@ -8,10 +8,8 @@ use crate::common::limits;
 use crate::model::collection::Value;
 use crate::resp::args::{integer, is};
 use crate::resp::commands::strings::{byte_range, string};
-use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::scope::CommandScope;
-use crate::resp::update::{Parsed, Write, update};
+use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
 /// Parses a bit offset into a byte index and a bit mask.
 fn parse_bit_offset(arg: &Bytes) -> Result<(usize, u8), CommandError> {
@@ -21,9 +19,9 @@ fn parse_bit_offset(arg: &Bytes) -> Result<(usize, u8), CommandError> {
     Ok((offset / 8, 0x80 >> (offset % 8)))
 }
 
-pub(in crate::resp) async fn getbit(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn getbit(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let (index, mask) = parse_bit_offset(&args[2])?;
-    let bytes = string(scope.read(&args[1]).await?.value)?.unwrap_or_default();
+    let bytes = string(current.value)?.unwrap_or_default();
     Ok(Reply::boolean(bytes.get(index).is_some_and(|byte| byte & mask != 0)))
 }
 
@@ -45,8 +43,8 @@ pub(in crate::resp) fn setbit(args: &[Bytes]) -> Parsed<'_> {
     })
 }
 
-pub(in crate::resp) async fn bitcount(scope: CommandScope, args: Args) -> CommandResult {
-    let Some(bytes) = string(scope.read(&args[1]).await?.value)? else { return Ok(Reply::Integer(0)) };
+pub(in crate::resp) fn bitcount(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let Some(bytes) = string(current.value)? else { return Ok(Reply::Integer(0)) };
     let (ends, by_bit) = match &args[2..] {
         [] => ((0, -1), false),
         [first, last] => ((integer(first)?, integer(last)?), false),

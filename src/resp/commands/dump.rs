@@ -1,13 +1,13 @@
 //! `DUMP` and `RESTORE`. The payload is DynamoMini's stored encoding plus a checksum, which Redis cannot read.
 
+use bytes::Bytes;
 use ring::digest;
 
 use crate::model::collection::Value;
 use crate::resp::args::{integer, is};
 use crate::resp::commands::expiry::ExpiryUnit;
-use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::scope::CommandScope;
+use crate::resp::update::{KeyState, Put, UpdateContext};
 use crate::wire::command::Expiry;
 
 /// The length of the checksum that follows the encoded value, in bytes.
@@ -17,13 +17,12 @@ fn checksum(stored: &[u8]) -> Vec<u8> {
     digest::digest(&digest::SHA256, stored).as_ref()[..CHECKSUM_LEN].to_vec()
 }
 
-pub(in crate::resp) async fn dump(scope: CommandScope, args: Args) -> CommandResult {
-    let Some(value) = scope.read(&args[1]).await?.value else { return Ok(Reply::Null) };
-    let stored = value.read().encode()?;
-    Ok(Reply::Bulk([&stored[..], &checksum(&stored)].concat().into()))
+pub(in crate::resp) fn dump(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let Some(value) = current.value else { return Ok(Reply::Null) };
+    Ok(Reply::Bulk([&value.stored()[..], &checksum(value.stored())].concat().into()))
 }
 
-pub(in crate::resp) async fn restore(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn restore(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> {
     let mut replaces = false;
     let mut unit = ExpiryUnit::Millis;
     let mut rest = &args[4..];
@@ -48,7 +47,7 @@ pub(in crate::resp) async fn restore(scope: CommandScope, args: Args) -> Command
 
     let expiry = match integer(&args[2])? {
         0 => Expiry::Never,
-        1.. => unit.expiry(scope.now_ms(), &args[2], "restore")?,
+        1.. => unit.expiry(now_ms, &args[2], "restore")?,
         _ => return Err(CommandError::from_static("ERR Invalid TTL value, must be >= 0")),
     };
 
@@ -58,10 +57,6 @@ pub(in crate::resp) async fn restore(scope: CommandScope, args: Args) -> Command
     }
     let value = Value::decode(&stored)?;
 
-    if replaces {
-        scope.set(&args[1], value, expiry).await?;
-    } else if !scope.create(&args[1], value, expiry).await? {
-        return Err(CommandError::from_static("BUSYKEY Target key name already exists."));
-    }
-    Ok(Reply::OK)
+    let if_exists = (!replaces).then_some(Err(CommandError::from_static("BUSYKEY Target key name already exists.")));
+    Ok(Put { value, expiry, reply: Reply::OK, if_exists })
 }

@@ -3,10 +3,8 @@
 use bytes::Bytes;
 
 use crate::resp::args::{integer, is};
-use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::scope::CommandScope;
-use crate::resp::update::{Parsed, Write, update};
+use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 use crate::wire::command::Expiry;
 
 /// The unit of an expiry argument, and whether it is relative or absolute.
@@ -134,29 +132,28 @@ pub(in crate::resp) fn persist(_: &[Bytes]) -> Parsed<'_> {
     })
 }
 
-pub(in crate::resp) async fn ttl(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |expires_ms, now| (expires_ms - now).saturating_add(500) / 1_000).await
+pub(in crate::resp) fn ttl(_: &[Bytes], context: UpdateContext, current: KeyState) -> CommandResult {
+    expiry_reply(context, &current, |expires_ms, now| (expires_ms - now).saturating_add(500) / 1_000)
 }
 
-pub(in crate::resp) async fn pttl(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |expires_ms, now| expires_ms - now).await
+pub(in crate::resp) fn pttl(_: &[Bytes], context: UpdateContext, current: KeyState) -> CommandResult {
+    expiry_reply(context, &current, |expires_ms, now| expires_ms - now)
 }
 
-pub(in crate::resp) async fn expiretime(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |expires_ms, _| expires_ms.saturating_add(500) / 1_000).await
+pub(in crate::resp) fn expiretime(_: &[Bytes], context: UpdateContext, current: KeyState) -> CommandResult {
+    expiry_reply(context, &current, |expires_ms, _| expires_ms.saturating_add(500) / 1_000)
 }
 
-pub(in crate::resp) async fn pexpiretime(scope: CommandScope, args: Args) -> CommandResult {
-    expiry_reply(&scope, &args[1], |expires_ms, _| expires_ms).await
+pub(in crate::resp) fn pexpiretime(_: &[Bytes], context: UpdateContext, current: KeyState) -> CommandResult {
+    expiry_reply(context, &current, |expires_ms, _| expires_ms)
 }
 
 /// Replies with `format(expiry, now)`, or -1 if the key has no expiry, or -2 if the key does not exist.
-async fn expiry_reply(scope: &CommandScope, key: &Bytes, format: fn(i64, i64) -> i64) -> CommandResult {
-    let state = scope.read(key).await?;
+fn expiry_reply(context: UpdateContext, current: &KeyState, format: fn(i64, i64) -> i64) -> CommandResult {
     let number = |millis: u64| i64::try_from(millis).unwrap_or(i64::MAX);
-    Ok(Reply::Integer(match (state.value, state.expires_at) {
+    Ok(Reply::Integer(match (&current.value, current.expires_at) {
         (None, _) => -2,
         (_, None) => -1,
-        (_, Some(expires_ms)) => format(number(expires_ms), number(scope.now_ms())).max(0),
+        (_, Some(expires_ms)) => format(number(expires_ms), number(context.now_ms)).max(0),
     }))
 }

@@ -1,42 +1,24 @@
 //! Commands on hashes.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
-use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::model::collection::{EncodedValue, Member, ValueKind};
 use crate::resp::args::{ScanOptions, float, integer};
-use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
+use crate::resp::commands::members::{look_up, name_reply, parse_sample_args, remove, sample};
 use crate::resp::commands::strings;
-use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::scope::CommandScope;
-use crate::resp::update::{Parsed, Write, update};
+use crate::resp::update::{KeyState, Parsed, UpdateContext, UpdateResult, Write, update};
 
-type Field = (Bytes, Bytes);
-
-fn fields(value: Option<EncodedValue>) -> Result<Vec<Field>, CommandError> {
-    match value.map(|value| value.read()) {
-        None => Ok(Vec::new()),
-        Some(Value::Hash(fields)) => Ok(fields),
-        Some(_) => Err(CommandError::WRONG_TYPE),
-    }
+/// Returns the value of a field.
+fn field(current: KeyState, name: &[u8]) -> Result<Option<Bytes>, CommandError> {
+    let hash = current.collection(ValueKind::Hash)?;
+    Ok(hash.member(name).map(|field| hash.part(field.value)))
 }
 
-fn name(field: &Field) -> &Bytes {
-    &field.0
-}
-
-async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Field>, CommandError> {
-    fields(scope.read(key).await?.value)
-}
-
-/// Reads the value of the field `args[2]` in the hash `args[1]`.
-async fn field(scope: &CommandScope, args: &Args) -> Result<Option<Bytes>, CommandError> {
-    let Some(hash) = scope.read_typed(&args[1], ValueKind::Hash).await? else { return Ok(None) };
-    Ok(hash.member(&args[2]).map(|field| hash.part(field.value)))
-}
-
-fn value_of(fields: &[Field], name: &[u8]) -> Option<Bytes> {
-    fields.iter().find(|(field, _)| field == name).map(|(_, value)| value.clone())
+fn value_reply(hash: &EncodedValue, field: Member<'_>) -> Reply {
+    Reply::Bulk(hash.part(field.value))
 }
 
 pub(in crate::resp) fn hset(args: &[Bytes]) -> Parsed<'_> {
@@ -51,92 +33,102 @@ pub(in crate::resp) fn hmset(args: &[Bytes]) -> Parsed<'_> {
 fn set<'a>(args: &'a [Bytes], command: &str, reply: fn(usize) -> Reply) -> Parsed<'a> {
     let pairs = &args[2..];
     if pairs.len() % 2 == 1 {
-        return Err(CommandError::err(format!("wrong number of arguments for '{command}' command")));
+        return Err(CommandError::wrong_arity(command));
     }
 
     update(move |_, current| {
-        let mut fields = Members::new(fields(current.value)?, pairs.len() / 2, name);
-        let mut added = 0;
-        for pair in pairs.chunks(2) {
-            match fields.find(&pair[0]) {
-                Some((_, value)) => *value = pair[1].clone(),
-                None => {
-                    fields.push((pair[0].clone(), pair[1].clone()));
-                    added += 1;
-                }
-            }
+        let hash = current.collection(ValueKind::Hash)?;
+        let found = hash.find_all(pairs.iter().step_by(2));
+        // A field that is listed twice takes its first position and its last value.
+        let mut values: BTreeMap<&Bytes, &Bytes> = BTreeMap::new();
+        values.extend(pairs.chunks(2).map(|pair| (&pair[0], &pair[1])));
+        let added = values.len() - found.len();
+
+        let mut edit = hash.edit();
+        for name in pairs.iter().step_by(2) {
+            let Some(value) = values.remove(name) else { continue };
+            let span = found.get(&name[..]).map_or(hash.end()..hash.end(), |entry| entry.span.clone());
+            edit.replace(span, Member::field(name, value));
         }
-        Ok((Write::Value(Value::Hash(fields.into_vec())), reply(added)))
+        Ok((Write::edit(edit)?, reply(added)))
     })
+}
+
+/// Sets one field. `compute` receives the old value, and returns the new value, if any, and the reply.
+fn update_field(
+    current: KeyState,
+    name: &[u8],
+    compute: impl FnOnce(Option<&[u8]>) -> Result<(Option<Bytes>, Reply), CommandError>,
+) -> UpdateResult {
+    let hash = current.collection(ValueKind::Hash)?;
+    let old = hash.entries().find(|entry| entry.member.name == name);
+    let (value, reply) = compute(old.as_ref().map(|entry| entry.member.value))?;
+
+    let mut edit = hash.edit();
+    if let Some(value) = &value {
+        edit.replace(old.map_or(hash.end()..hash.end(), |entry| entry.span), Member::field(name, value));
+    }
+    Ok((Write::edit(edit)?, reply))
 }
 
 pub(in crate::resp) fn hsetnx(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
-        let mut fields = fields(current.value)?;
-        if value_of(&fields, &args[2]).is_some() {
-            return Ok((Write::Nothing, Reply::boolean(false)));
-        }
-        fields.push((args[2].clone(), args[3].clone()));
-        Ok((Write::Value(Value::Hash(fields)), Reply::boolean(true)))
+        update_field(current, &args[2], |old| {
+            Ok((old.is_none().then(|| args[3].clone()), Reply::boolean(old.is_none())))
+        })
     })
 }
 
-pub(in crate::resp) async fn hget(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::bulk_or_null(field(&scope, &args).await?))
+pub(in crate::resp) fn hget(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::bulk_or_null(field(current, &args[2])?))
 }
 
-pub(in crate::resp) async fn hmget(scope: CommandScope, args: Args) -> CommandResult {
-    let requested = &args[2..];
-    let mut fields = Members::new(read(&scope, &args[1]).await?, requested.len(), name);
-    Ok(Reply::Array(
-        requested.iter().map(|field| Reply::bulk_or_null(fields.find(field).map(|(_, value)| value.clone()))).collect(),
-    ))
+pub(in crate::resp) fn hmget(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let hash = current.collection(ValueKind::Hash)?;
+    Ok(look_up(&hash, &args[2..], |field| value_reply(&hash, field), &Reply::Null))
 }
 
-pub(in crate::resp) async fn hgetall(scope: CommandScope, args: Args) -> CommandResult {
-    let fields = read(&scope, &args[1]).await?;
-    Ok(Reply::Map(fields.into_iter().map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value))).collect()))
+pub(in crate::resp) fn hgetall(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let hash = current.collection(ValueKind::Hash)?;
+    Ok(Reply::Map(hash.members().map(|field| (name_reply(&hash, field), value_reply(&hash, field))).collect()))
 }
 
-pub(in crate::resp) async fn hkeys(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::bulk_array(read(&scope, &args[1]).await?.into_iter().map(|(field, _)| field)))
+pub(in crate::resp) fn hkeys(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let hash = current.collection(ValueKind::Hash)?;
+    Ok(Reply::Array(hash.members().map(|field| name_reply(&hash, field)).collect()))
 }
 
-pub(in crate::resp) async fn hvals(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::bulk_array(read(&scope, &args[1]).await?.into_iter().map(|(_, value)| value)))
+pub(in crate::resp) fn hvals(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let hash = current.collection(ValueKind::Hash)?;
+    Ok(Reply::Array(hash.members().map(|field| value_reply(&hash, field)).collect()))
 }
 
-pub(in crate::resp) async fn hlen(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::count(scope.read_typed(&args[1], ValueKind::Hash).await?.map_or(0, |hash| hash.len())))
+pub(in crate::resp) fn hlen(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::count(current.collection(ValueKind::Hash)?.len()))
 }
 
-pub(in crate::resp) async fn hexists(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::boolean(field(&scope, &args).await?.is_some()))
+pub(in crate::resp) fn hexists(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::boolean(field(current, &args[2])?.is_some()))
 }
 
-pub(in crate::resp) async fn hstrlen(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::count(field(&scope, &args).await?.map_or(0, |value| value.len())))
+pub(in crate::resp) fn hstrlen(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::count(field(current, &args[2])?.map_or(0, |value| value.len())))
 }
 
 pub(in crate::resp) fn hdel(args: &[Bytes]) -> Parsed<'_> {
-    update(move |_, current| {
-        let mut fields = fields(current.value)?;
-        let removed = remove(&mut fields, &args[2..], name);
-        let write = if removed > 0 { Write::Value(Value::Hash(fields)) } else { Write::Nothing };
-        Ok((write, Reply::count(removed)))
-    })
+    remove(ValueKind::Hash, &args[2..])
 }
 
 pub(in crate::resp) fn hincrby(args: &[Bytes]) -> Parsed<'_> {
     let increment = integer(&args[3])?;
     update(move |_, current| {
-        let fields = fields(current.value)?;
-        let old = value_of(&fields, &args[2]);
-        let sum = match old.as_deref().map(integer) {
-            Some(Err(_)) => return Err(CommandError::from_static("ERR hash value is not an integer")),
-            _ => strings::sum(old.as_deref(), increment)?,
-        };
-        Ok((with_field(fields, &args[2], sum.to_string().into()), Reply::Integer(sum)))
+        update_field(current, &args[2], |old| {
+            if old.is_some_and(|old| integer(old).is_err()) {
+                return Err(CommandError::from_static("ERR hash value is not an integer"));
+            }
+            let sum = strings::sum(old, increment)?;
+            Ok((Some(sum.to_string().into()), Reply::Integer(sum)))
+        })
     })
 }
 
@@ -146,47 +138,36 @@ pub(in crate::resp) fn hincrbyfloat(args: &[Bytes]) -> Parsed<'_> {
     }
 
     update(move |_, current| {
-        let fields = fields(current.value)?;
-        let old = value_of(&fields, &args[2]);
-        let sum =
-            strings::float_sum(old.as_deref(), &args[3], CommandError::from_static("ERR hash value is not a float"))?;
-        Ok((with_field(fields, &args[2], sum.clone()), Reply::Bulk(sum)))
+        update_field(current, &args[2], |old| {
+            let sum = strings::float_sum(old, &args[3], CommandError::from_static("ERR hash value is not a float"))?;
+            Ok((Some(sum.clone()), Reply::Bulk(sum)))
+        })
     })
 }
 
-/// Returns a write of `fields` in which `field` is set to `value`.
-fn with_field(fields: Vec<Field>, field: &Bytes, value: Bytes) -> Write {
-    let mut fields = Members::new(fields, 1, name);
-    match fields.find(field) {
-        Some((_, old)) => *old = value,
-        None => fields.push((field.clone(), value)),
-    }
-    Write::Value(Value::Hash(fields.into_vec()))
-}
-
-pub(in crate::resp) async fn hrandfield(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn hrandfield(args: &[Bytes], context: UpdateContext, current: KeyState) -> CommandResult {
     let (count, with_values) = parse_sample_args(&args[2..], "withvalues")?;
-    let fields = read(&scope, &args[1]).await?;
-    let sampled = sample_indices(scope.server.env.rng("draw"), fields.len(), count.unwrap_or(1))?;
-    let Some(_) = count else { return Ok(Reply::bulk_or_null(sampled.first().map(|index| fields[*index].0.clone()))) };
-
-    if with_values {
-        let pair = |index: &usize| (Reply::Bulk(fields[*index].0.clone()), Reply::Bulk(fields[*index].1.clone()));
-        return Ok(Reply::Pairs(sampled.iter().map(pair).collect()));
-    }
-    Ok(Reply::bulk_array(sampled.iter().map(|index| fields[*index].0.clone())))
+    let hash = current.collection(ValueKind::Hash)?;
+    let mut sampled = sample(&hash, context.rng(), count.unwrap_or(1))?.into_iter().map(|entry| entry.member);
+    Ok(match count {
+        None => sampled.next().map_or(Reply::Null, |field| name_reply(&hash, field)),
+        Some(_) if with_values => {
+            Reply::Pairs(sampled.map(|field| (name_reply(&hash, field), value_reply(&hash, field))).collect())
+        }
+        Some(_) => Reply::Array(sampled.map(|field| name_reply(&hash, field)).collect()),
+    })
 }
 
 /// Runs `HSCAN`. A collection is stored as one value, so the first page contains all of it.
-pub(in crate::resp) async fn hscan(scope: CommandScope, args: Args) -> CommandResult {
-    let fields = read(&scope, &args[1]).await?;
-    let options = scan_options(&args, !fields.is_empty())?;
-    let fields = fields.into_iter().filter(|(field, _)| options.matches(field));
-    Ok(single_page(fields.flat_map(|(field, value)| [field, value])))
+pub(in crate::resp) fn hscan(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let hash = current.collection(ValueKind::Hash)?;
+    let options = scan_options(args, !hash.is_empty())?;
+    let fields = hash.members().filter(|field| options.matches(field.name));
+    Ok(single_page(fields.flat_map(|field| [hash.part(field.name), hash.part(field.value)])))
 }
 
 /// Parses the options of a collection scan. Like Redis, this ignores the options if the key does not exist.
-pub(super) fn scan_options(args: &Args, exists: bool) -> Result<ScanOptions, CommandError> {
+pub(super) fn scan_options(args: &[Bytes], exists: bool) -> Result<ScanOptions, CommandError> {
     let cursor = std::str::from_utf8(&args[2]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
     cursor.ok_or(CommandError::from_static("ERR invalid cursor"))?;
     if exists { ScanOptions::parse(&args[3..], false) } else { Ok(ScanOptions::default()) }

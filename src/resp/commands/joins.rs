@@ -8,13 +8,12 @@ use bytes::Bytes;
 use crate::model::collection::{Value, ValueKind, by_score};
 use crate::net::Permission;
 use crate::resp::args::{float, integer, is, limit};
-use crate::resp::commands::lists::End;
-use crate::resp::commands::scores::{Scored, members_reply, scored, store};
-use crate::resp::commands::{lists, scores};
+use crate::resp::commands::members::{End, name_reply, pop_from_end};
+use crate::resp::commands::scores::{Scored, members_reply, scored};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::{Parsed, Write, update};
+use crate::resp::update::{KeyState, Parsed, Write, update};
 
 /// A set operation on sorted sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,16 +62,13 @@ fn parse_keys<'a>(args: &'a [Bytes], command: &str) -> Result<(&'a [Bytes], &'a 
     args[1..].split_at_checked(count).ok_or(CommandError::SYNTAX)
 }
 
-/// Reads the members and scores of each key. The members of a plain set have score 1.
-async fn read(scope: &CommandScope, keys: &[Bytes]) -> Result<Vec<Vec<Scored>>, CommandError> {
-    let states = scope.read_all(keys).await?;
-    let members = states.into_iter().map(|state| match state.value {
-        Some(set) if set.kind() == ValueKind::Set => {
-            Ok(set.members().map(|member| (1.0, set.part(member.name))).collect())
-        }
-        value => scored(value),
-    });
-    members.collect()
+/// Returns the members and scores of a key. The members of a plain set have score 1.
+fn operand(state: KeyState) -> Result<Vec<Scored>, CommandError> {
+    if let Some(set) = state.value.as_ref().filter(|value| value.kind() == ValueKind::Set) {
+        return Ok(set.members().map(|member| (1.0, set.part(member.name))).collect());
+    }
+    let sorted = state.collection(ValueKind::SortedSet)?;
+    Ok(sorted.members().map(|member| scored(&sorted, member)).collect())
 }
 
 impl JoinOptions {
@@ -143,56 +139,61 @@ impl JoinOptions {
 
 /// Runs a set operation. Returns the result and whether `WITHSCORES` was given. As in Redis, a key of the wrong type is
 /// reported before an error in the options.
-async fn run_operation(
-    scope: &CommandScope,
+fn run_operation(
     args: &[Bytes],
+    states: Vec<KeyState>,
     operation: SetOperation,
     stores: bool,
     command: &str,
 ) -> Result<(Vec<Scored>, bool), CommandError> {
     let (keys, options) = parse_keys(args, command)?;
-    let sets = read(scope, keys).await?;
+    let sets = states.into_iter().map(operand).collect::<Result<_, _>>()?;
     let join_options = JoinOptions::parse(options, keys.len(), operation, stores)?;
     Ok((join_options.apply(sets, operation), join_options.with_scores))
 }
 
-async fn reply_with_result(scope: &CommandScope, args: &Args, operation: SetOperation, command: &str) -> CommandResult {
-    let (result, with_scores) = run_operation(scope, &args[1..], operation, false, command).await?;
+fn reply_with_result(args: &[Bytes], states: Vec<KeyState>, operation: SetOperation, command: &str) -> CommandResult {
+    let (result, with_scores) = run_operation(&args[1..], states, operation, false, command)?;
     Ok(members_reply(result.into_iter(), with_scores))
 }
 
-async fn store_result(scope: &CommandScope, args: &Args, operation: SetOperation, command: &str) -> CommandResult {
-    let (result, _) = run_operation(scope, &args[2..], operation, true, command).await?;
-    store(scope, &args[1], result).await
+fn store_result(
+    args: &[Bytes],
+    states: Vec<KeyState>,
+    operation: SetOperation,
+    command: &str,
+) -> Result<Value, CommandError> {
+    let (result, _) = run_operation(&args[2..], states, operation, true, command)?;
+    Ok(Value::SortedSet(result))
 }
 
-pub(in crate::resp) async fn zunion(scope: CommandScope, args: Args) -> CommandResult {
-    reply_with_result(&scope, &args, SetOperation::Union, "zunion").await
+pub(in crate::resp) fn zunion(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
+    reply_with_result(args, states, SetOperation::Union, "zunion")
 }
 
-pub(in crate::resp) async fn zinter(scope: CommandScope, args: Args) -> CommandResult {
-    reply_with_result(&scope, &args, SetOperation::Inter, "zinter").await
+pub(in crate::resp) fn zinter(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
+    reply_with_result(args, states, SetOperation::Inter, "zinter")
 }
 
-pub(in crate::resp) async fn zdiff(scope: CommandScope, args: Args) -> CommandResult {
-    reply_with_result(&scope, &args, SetOperation::Diff, "zdiff").await
+pub(in crate::resp) fn zdiff(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
+    reply_with_result(args, states, SetOperation::Diff, "zdiff")
 }
 
-pub(in crate::resp) async fn zunionstore(scope: CommandScope, args: Args) -> CommandResult {
-    store_result(&scope, &args, SetOperation::Union, "zunionstore").await
+pub(in crate::resp) fn zunionstore(args: &[Bytes], states: Vec<KeyState>) -> Result<Value, CommandError> {
+    store_result(args, states, SetOperation::Union, "zunionstore")
 }
 
-pub(in crate::resp) async fn zinterstore(scope: CommandScope, args: Args) -> CommandResult {
-    store_result(&scope, &args, SetOperation::Inter, "zinterstore").await
+pub(in crate::resp) fn zinterstore(args: &[Bytes], states: Vec<KeyState>) -> Result<Value, CommandError> {
+    store_result(args, states, SetOperation::Inter, "zinterstore")
 }
 
-pub(in crate::resp) async fn zdiffstore(scope: CommandScope, args: Args) -> CommandResult {
-    store_result(&scope, &args, SetOperation::Diff, "zdiffstore").await
+pub(in crate::resp) fn zdiffstore(args: &[Bytes], states: Vec<KeyState>) -> Result<Value, CommandError> {
+    store_result(args, states, SetOperation::Diff, "zdiffstore")
 }
 
-pub(in crate::resp) async fn zintercard(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn zintercard(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     let (keys, rest) = parse_keys(&args[1..], "zintercard")?;
-    let sets = read(&scope, keys).await?;
+    let sets = states.into_iter().map(operand).collect::<Result<_, _>>()?;
     let limit = limit(rest)?;
     let result = JoinOptions::defaults(keys.len()).apply(sets, SetOperation::Inter).len();
     Ok(Reply::count(result.min(limit)))
@@ -203,8 +204,7 @@ struct MultiPop<'a> {
     keys: &'a [Bytes],
     /// The arguments after the keys.
     options: &'a [Bytes],
-    /// Whether to pop from the right end of a list, or the highest scores of a sorted set.
-    from_end: bool,
+    end: End,
     count: usize,
 }
 
@@ -226,7 +226,7 @@ fn parse_pop<'a>(args: &'a [Bytes], ends: [&str; 2]) -> Result<MultiPop<'a>, Com
     };
 
     let index = ends.iter().position(|name| is(end, name)).ok_or(CommandError::SYNTAX)?;
-    Ok(MultiPop { keys, options: rest, from_end: index == 1, count: pop_count })
+    Ok(MultiPop { keys, options: rest, end: [End::Left, End::Right][index], count: pop_count })
 }
 
 /// Runs the command on one key after another until it pops something. At most one key is changed, so an error for a key
@@ -251,17 +251,12 @@ pub(in crate::resp) async fn lmpop(scope: CommandScope, args: Args) -> CommandRe
 
 /// The part of `LMPOP` that runs for each key.
 pub(in crate::resp) fn lmpop_update(args: &[Bytes]) -> Parsed<'_> {
-    let MultiPop { keys, from_end, count, .. } = parse_pop(args, LIST_ENDS)?;
+    let MultiPop { keys, end, count, .. } = parse_pop(args, LIST_ENDS)?;
     update(move |_, current| {
-        let mut items = lists::elements(current.value)?;
-        let popped = lists::pop_from_end(&mut items, if from_end { End::Right } else { End::Left }, count);
-        if popped.is_empty() {
-            return Ok((Write::Nothing, Reply::NullArray));
-        }
-        Ok((
-            Write::Value(Value::List(items)),
-            Reply::Array(vec![Reply::Bulk(keys[0].clone()), Reply::bulk_array(popped)]),
-        ))
+        let list = current.collection(ValueKind::List)?;
+        let (edit, popped) = pop_from_end(&list, end, count);
+        let popped = popped.into_iter().map(|element| name_reply(&list, element));
+        Ok((Write::edit(edit)?, pop_reply(&keys[0], popped.collect())))
     })
 }
 
@@ -271,16 +266,21 @@ pub(in crate::resp) async fn zmpop(scope: CommandScope, args: Args) -> CommandRe
 
 /// The part of `ZMPOP` that runs for each key.
 pub(in crate::resp) fn zmpop_update(args: &[Bytes]) -> Parsed<'_> {
-    let MultiPop { keys, from_end, count, .. } = parse_pop(args, SCORE_ENDS)?;
+    let MultiPop { keys, end, count, .. } = parse_pop(args, SCORE_ENDS)?;
     update(move |_, current| {
-        let mut items = scored(current.value)?;
-        let popped = scores::pop_from_end(&mut items, from_end, count);
-        if popped.is_empty() {
-            return Ok((Write::Nothing, Reply::NullArray));
-        }
-
-        let pair = |(score, member)| Reply::Array(vec![Reply::Bulk(member), Reply::Double(score)]);
-        let pairs = Reply::Array(popped.into_iter().map(pair).collect());
-        Ok((Write::Value(Value::SortedSet(items)), Reply::Array(vec![Reply::Bulk(keys[0].clone()), pairs])))
+        let sorted = current.collection(ValueKind::SortedSet)?;
+        let (edit, popped) = pop_from_end(&sorted, end, count);
+        let pairs = popped
+            .into_iter()
+            .map(|member| Reply::Array(vec![name_reply(&sorted, member), Reply::Double(member.score)]));
+        Ok((Write::edit(edit)?, pop_reply(&keys[0], pairs.collect())))
     })
+}
+
+fn pop_reply(key: &Bytes, popped: Vec<Reply>) -> Reply {
+    if popped.is_empty() {
+        Reply::NullArray
+    } else {
+        Reply::Array(vec![Reply::Bulk(key.clone()), Reply::Array(popped)])
+    }
 }

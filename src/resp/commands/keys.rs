@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use rand::RngExt;
 
 use crate::common::limits;
-use crate::model::collection::Value;
+use crate::model::collection::EncodedValue;
 use crate::model::types::Namespace;
 use crate::net::Permission;
 use crate::resp::args::{ScanOptions, glob_matches, integer, is, literal_prefix};
@@ -15,7 +15,7 @@ use crate::resp::commands::pages::Pages;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
-use crate::resp::update::{Parsed, Write, update};
+use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
@@ -66,14 +66,12 @@ pub(in crate::resp) fn del_update(_: &[Bytes]) -> Parsed<'_> {
     })
 }
 
-pub(in crate::resp) async fn exists(scope: CommandScope, args: Args) -> CommandResult {
-    let states = scope.read_all(&args[1..]).await?;
+pub(in crate::resp) fn exists(_: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     Ok(Reply::count(states.iter().filter(|state| state.value.is_some()).count()))
 }
 
-pub(in crate::resp) async fn type_of(scope: CommandScope, args: Args) -> CommandResult {
-    let state = scope.read(&args[1]).await?;
-    Ok(Reply::Simple(state.value.map_or("none", |value| value.kind().name())))
+pub(in crate::resp) fn type_of(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::Simple(current.value.map_or("none", |value| value.kind().name())))
 }
 
 pub(in crate::resp) async fn copy(scope: CommandScope, args: Args) -> CommandResult {
@@ -237,16 +235,16 @@ async fn flush(scope: &CommandScope, args: &Args, namespaces: BTreeSet<&Namespac
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn object(scope: CommandScope, args: Args) -> CommandResult {
-    let [_, subcommand, key] = &args[..] else {
+pub(in crate::resp) fn object(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
+    let ([_, subcommand, _], [state]) = (args, &states[..]) else {
         return Err(CommandError::from_static(
             "ERR Unknown subcommand or wrong number of arguments for 'object'. Try OBJECT HELP.",
         ));
     };
-    let Some(value) = scope.read(key).await?.value else { return Ok(Reply::Null) };
+    let Some(value) = &state.value else { return Ok(Reply::Null) };
 
     match () {
-        () if is(subcommand, "encoding") => Ok(Reply::bulk_str(encoding(&value.read()))),
+        () if is(subcommand, "encoding") => Ok(Reply::bulk_str(encoding(value.clone()))),
         () if is(subcommand, "refcount") => Ok(Reply::Integer(1)),
         () if is(subcommand, "idletime") => Ok(Reply::Integer(0)),
         () => Err(CommandError::from_static("ERR only OBJECT ENCODING, REFCOUNT and IDLETIME are supported")),
@@ -254,16 +252,12 @@ pub(in crate::resp) async fn object(scope: CommandScope, args: Args) -> CommandR
 }
 
 /// Runs `MEMORY USAGE`, which estimates the storage that a key takes on one replica.
-pub(in crate::resp) async fn memory(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn memory(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     /// The approximate size of a record apart from its key and value, in bytes.
     const RECORD_OVERHEAD: usize = 64;
-    match &args[1..] {
-        [subcommand, key, ..] if is(subcommand, "usage") => {
-            let state = scope.read(key).await?;
-            Ok(state
-                .value
-                .as_ref()
-                .map_or(Reply::Null, |_| Reply::count(RECORD_OVERHEAD + key.len() + state.stored.len())))
+    match (&args[1..], &states[..]) {
+        ([subcommand, key, ..], [state]) if is(subcommand, "usage") => {
+            Ok(state.value.as_ref().map_or(Reply::Null, |_| Reply::count(RECORD_OVERHEAD + key.len() + state.size())))
         }
         _ => Err(CommandError::from_static(
             "ERR only MEMORY USAGE is supported; see the node's metrics for its memory usage",
@@ -272,12 +266,12 @@ pub(in crate::resp) async fn memory(scope: CommandScope, args: Args) -> CommandR
 }
 
 /// Returns the name of the encoding that Redis would use for a small value of this type.
-fn encoding(value: &Value) -> &'static str {
-    match value {
-        Value::String(bytes) if integer(bytes).is_ok() => "int",
-        Value::String(bytes) if bytes.len() <= 44 => "embstr",
-        Value::String(_) => "raw",
-        _ => "listpack",
+fn encoding(value: EncodedValue) -> &'static str {
+    match value.into_string() {
+        Some(bytes) if integer(&bytes).is_ok() => "int",
+        Some(bytes) if bytes.len() <= 44 => "embstr",
+        Some(_) => "raw",
+        None => "listpack",
     }
 }
 

@@ -5,9 +5,8 @@ use bytes::Bytes;
 use crate::common::limits;
 use crate::resp::args::{integer, is};
 use crate::resp::commands::strings::string;
-use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::scope::CommandScope;
+use crate::resp::update::KeyState;
 
 /// The options of `LCS`.
 #[derive(Debug, Default)]
@@ -96,15 +95,14 @@ fn runs(first: &[u8], second: &[u8]) -> Result<Vec<Run>, CommandError> {
     Ok(runs)
 }
 
-async fn read(scope: &CommandScope, key: &Bytes) -> Result<Bytes, CommandError> {
-    let found = string(scope.read(key).await?.value);
-    found
+fn operand(state: &KeyState) -> Result<Bytes, CommandError> {
+    string(state.value.clone())
         .map(Option::unwrap_or_default)
         .map_err(|_| CommandError::from_static("ERR The specified keys must contain string values"))
 }
 
-pub(in crate::resp) async fn lcs(scope: CommandScope, args: Args) -> CommandResult {
-    let (first, second) = (read(&scope, &args[1]).await?, read(&scope, &args[2]).await?);
+pub(in crate::resp) fn lcs(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
+    let (first, second) = (operand(&states[0])?, operand(&states[1])?);
     let options = LcsOptions::parse(&args[3..])?;
     let runs = runs(&first, &second)?;
     let length = Reply::count(runs.iter().map(|(.., length)| length).sum());

@@ -1,44 +1,13 @@
 //! Commands on lists.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 
-use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::model::collection::{Member, Position, ValueKind};
 use crate::resp::args::{index_range, integer, is, parse_count};
-use crate::resp::parse::Args;
+use crate::resp::commands::members::{End, name_reply, pop_from_end};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::scope::CommandScope;
 use crate::resp::unsupported;
-use crate::resp::update::{Parsed, Write, update};
-
-pub(super) fn elements(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {
-    match value.map(|value| value.read()) {
-        None => Ok(Vec::new()),
-        Some(Value::List(elements)) => Ok(elements),
-        Some(_) => Err(CommandError::WRONG_TYPE),
-    }
-}
-
-async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Bytes>, CommandError> {
-    elements(scope.read(key).await?.value)
-}
-
-/// An end of a list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    Left,
-    Right,
-}
-
-/// Removes up to `count` elements from one end of a list.
-pub(super) fn pop_from_end(list: &mut Vec<Bytes>, end: End, count: usize) -> Vec<Bytes> {
-    let count = count.min(list.len());
-    match end {
-        End::Left => list.drain(..count).collect(),
-        End::Right => list.drain(list.len() - count..).rev().collect(),
-    }
-}
+use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
 /// Resolves a list index, where a negative index counts from the end. Returns `None` if it is out of range.
 fn resolve_index(index: i64, length: usize) -> Option<usize> {
@@ -65,19 +34,18 @@ pub(in crate::resp) fn rpushx(args: &[Bytes]) -> Parsed<'_> {
 
 fn push(args: &[Bytes], end: End, creates: bool) -> Parsed<'_> {
     update(move |_, current| {
-        if current.value.is_none() && !creates {
+        let list = current.collection(ValueKind::List)?;
+        if list.is_empty() && !creates {
             return Ok((Write::Nothing, Reply::Integer(0)));
         }
 
-        let mut list = VecDeque::from(elements(current.value)?);
-        for element in &args[2..] {
-            match end {
-                End::Left => list.push_front(element.clone()),
-                End::Right => list.push_back(element.clone()),
-            }
+        let (elements, mut edit) = (&args[2..], list.edit());
+        let insert = |element| edit.insert(end.position(&list), Member::named(element));
+        match end {
+            End::Left => elements.iter().rev().map(|element| &element[..]).for_each(insert),
+            End::Right => elements.iter().map(|element| &element[..]).for_each(insert),
         }
-        let length = Reply::count(list.len());
-        Ok((Write::Value(Value::List(list.into())), length))
+        Ok((Write::edit(edit)?, Reply::count(list.len() + elements.len())))
     })
 }
 
@@ -93,20 +61,19 @@ fn pop<'a>(args: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
     let count = match &args[2..] {
         [] => None,
         [count] => Some(parse_count(count)?),
-        _ => return Err(CommandError::err(format!("wrong number of arguments for '{name}' command"))),
+        _ => return Err(CommandError::wrong_arity(name)),
     };
 
     update(move |_, current| {
-        if current.value.is_none() {
-            return Ok((Write::Nothing, if count.is_some() { Reply::NullArray } else { Reply::Null }));
-        }
-
-        let mut list = elements(current.value)?;
-        let popped = pop_from_end(&mut list, end, count.unwrap_or(1));
-        let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::List(list)) };
-        let reply =
-            if count.is_some() { Reply::bulk_array(popped) } else { Reply::bulk_or_null(popped.into_iter().next()) };
-        Ok((write, reply))
+        let list = current.collection(ValueKind::List)?;
+        let (edit, popped) = pop_from_end(&list, end, count.unwrap_or(1));
+        let mut popped = popped.into_iter().map(|element| name_reply(&list, element));
+        let reply = match count {
+            None => popped.next().unwrap_or(Reply::Null),
+            Some(_) if list.is_empty() => Reply::NullArray,
+            Some(_) => Reply::Array(popped.collect()),
+        };
+        Ok((Write::edit(edit)?, reply))
     })
 }
 
@@ -130,105 +97,95 @@ fn rotate(args: &[Bytes], from: End, to: End) -> Parsed<'_> {
     }
 
     update(move |_, current| {
-        let mut list = elements(current.value)?;
-        let Some(element) = pop_from_end(&mut list, from, 1).pop() else { return Ok((Write::Nothing, Reply::Null)) };
-        match to {
-            End::Left => list.insert(0, element.clone()),
-            End::Right => list.push(element.clone()),
-        }
-        Ok((Write::Value(Value::List(list)), Reply::Bulk(element)))
+        let list = current.collection(ValueKind::List)?;
+        let (mut edit, popped) = pop_from_end(&list, from, 1);
+        let [element] = popped[..] else { return Ok((Write::Nothing, Reply::Null)) };
+        edit.insert(to.position(&list), element);
+        Ok((Write::edit(edit)?, name_reply(&list, element)))
     })
 }
 
-pub(in crate::resp) async fn llen(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::count(scope.read_typed(&args[1], ValueKind::List).await?.map_or(0, |list| list.len())))
+pub(in crate::resp) fn llen(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::count(current.collection(ValueKind::List)?.len()))
 }
 
-pub(in crate::resp) async fn lrange(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn lrange(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let (first, last) = (integer(&args[2])?, integer(&args[3])?);
-    let mut list = read(&scope, &args[1]).await?;
+    let list = current.collection(ValueKind::List)?;
     let range = index_range(first, last, list.len());
-    Ok(Reply::bulk_array(list.drain(range)))
+    Ok(Reply::Array(
+        list.members().take(range.end).skip(range.start).map(|element| name_reply(&list, element)).collect(),
+    ))
 }
 
-pub(in crate::resp) async fn lindex(scope: CommandScope, args: Args) -> CommandResult {
-    let Some(list) = scope.read_typed(&args[1], ValueKind::List).await? else { return Ok(Reply::Null) };
-    let index = resolve_index(integer(&args[2])?, list.len());
-    Ok(Reply::bulk_or_null(index.and_then(|index| list.members().nth(index)).map(|element| list.part(element.name))))
+pub(in crate::resp) fn lindex(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let list = current.collection(ValueKind::List)?;
+    if list.is_empty() {
+        return Ok(Reply::Null);
+    }
+    let element = resolve_index(integer(&args[2])?, list.len()).and_then(|index| list.members().nth(index));
+    Ok(element.map_or(Reply::Null, |element| name_reply(&list, element)))
 }
 
 pub(in crate::resp) fn lset(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
-        if current.value.is_none() {
+        let list = current.collection(ValueKind::List)?;
+        if list.is_empty() {
             return Err(CommandError::NO_SUCH_KEY);
         }
 
-        let mut list = elements(current.value)?;
-        let index = resolve_index(integer(&args[2])?, list.len()).ok_or(CommandError::OUT_OF_RANGE)?;
-        list[index] = args[3].clone();
-        Ok((Write::Value(Value::List(list)), Reply::OK))
+        let entry = resolve_index(integer(&args[2])?, list.len()).and_then(|index| list.entries().nth(index));
+        let mut edit = list.edit();
+        edit.replace(entry.ok_or(CommandError::OUT_OF_RANGE)?.span, Member::named(&args[3]));
+        Ok((Write::edit(edit)?, Reply::OK))
     })
 }
 
 pub(in crate::resp) fn lrem(args: &[Bytes]) -> Parsed<'_> {
     let count = integer(&args[2])?;
     update(move |_, current| {
-        let mut list = elements(current.value)?;
-        let max_removed =
-            if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
-        let mut removed = 0;
-        let mut keep = |element: &Bytes| {
-            let remove = removed < max_removed && *element == args[3];
-            removed += usize::from(remove);
-            !remove
-        };
-
+        let list = current.collection(ValueKind::List)?;
+        let limit = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
+        let matches = list.entries().filter(|entry| entry.member.name == args[3]);
+        let mut spans: Vec<_> = matches.map(|entry| entry.span).collect();
         if count < 0 {
-            list.reverse();
-            list.retain(&mut keep);
-            list.reverse();
-        } else {
-            list.retain(&mut keep);
+            spans.reverse();
         }
+        spans.truncate(limit);
 
-        let write = if removed > 0 { Write::Value(Value::List(list)) } else { Write::Nothing };
-        Ok((write, Reply::count(removed)))
+        let (removed, mut edit) = (Reply::count(spans.len()), list.edit());
+        spans.into_iter().for_each(|span| edit.remove(span));
+        Ok((Write::edit(edit)?, removed))
     })
 }
 
 pub(in crate::resp) fn ltrim(args: &[Bytes]) -> Parsed<'_> {
     let (first, last) = (integer(&args[2])?, integer(&args[3])?);
     update(move |_, current| {
-        if current.value.is_none() {
-            return Ok((Write::Nothing, Reply::OK));
-        }
-
-        let mut list = elements(current.value)?;
-        let range = index_range(first, last, list.len());
-        let kept: Vec<Bytes> = list.drain(range).collect();
-        Ok((Write::Value(Value::List(kept)), Reply::OK))
+        let list = current.collection(ValueKind::List)?;
+        let kept = list.span(index_range(first, last, list.len()));
+        let mut edit = list.edit();
+        edit.remove(Position::default()..kept.start);
+        edit.remove(kept.end..list.end());
+        Ok((Write::edit(edit)?, Reply::OK))
     })
 }
 
 pub(in crate::resp) fn linsert(args: &[Bytes]) -> Parsed<'_> {
-    let offset = match () {
-        () if is(&args[2], "before") => 0,
-        () if is(&args[2], "after") => 1,
+    let is_before = match () {
+        () if is(&args[2], "before") => true,
+        () if is(&args[2], "after") => false,
         () => return Err(CommandError::SYNTAX),
     };
 
     update(move |_, current| {
-        if current.value.is_none() {
-            return Ok((Write::Nothing, Reply::Integer(0)));
-        }
-
-        let mut list = elements(current.value)?;
-        let Some(index) = list.iter().position(|element| *element == args[3]) else {
-            return Ok((Write::Nothing, Reply::Integer(-1)));
+        let list = current.collection(ValueKind::List)?;
+        let Some(pivot) = list.entries().find(|entry| entry.member.name == args[3]) else {
+            return Ok((Write::Nothing, Reply::Integer(if list.is_empty() { 0 } else { -1 })));
         };
-        list.insert(index + offset, args[4].clone());
-        let length = Reply::count(list.len());
-        Ok((Write::Value(Value::List(list)), length))
+        let mut edit = list.edit();
+        edit.insert(if is_before { pivot.span.start } else { pivot.span.end }, Member::named(&args[4]));
+        Ok((Write::edit(edit)?, Reply::count(list.len() + 1)))
     })
 }
 
@@ -270,9 +227,10 @@ impl LposOptions {
     }
 }
 
-pub(in crate::resp) async fn lpos(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn lpos(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let LposOptions { rank, count, max_len } = LposOptions::parse(&args[3..])?;
-    let list = read(&scope, &args[1]).await?;
+    let list = current.collection(ValueKind::List)?;
+    let list: Vec<&[u8]> = list.members().map(|element| element.name).collect();
 
     // `i64::MIN` has no absolute value, and Redis skips no matches for it.
     let skipped = rank.checked_abs().and_then(|rank| usize::try_from(rank - 1).ok()).unwrap_or(0);

@@ -1,6 +1,4 @@
-//! Helpers shared by the collection commands: member lookup and random sampling.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Helpers shared by the collection commands: member lookup, removal and random sampling.
 
 use bytes::Bytes;
 use rand::RngExt;
@@ -8,60 +6,71 @@ use rand::rngs::StdRng;
 use rand::seq::index;
 
 use crate::common::limits;
+use crate::model::collection::{Edit, EncodedValue, Entry, Member, Position, ValueKind};
 use crate::resp::args::{integer, is};
-use crate::resp::reply::CommandError;
+use crate::resp::reply::{CommandError, Reply};
+use crate::resp::update::{Parsed, Write, update};
 
-/// The number of lookups up to which a linear search is used instead of building an index.
-const LINEAR_SEARCH_MAX: usize = 4;
-
-/// The members of a collection, with lookup by name.
-pub(super) struct Members<T> {
-    items: Vec<T>,
-    name: fn(&T) -> &Bytes,
-    /// The position of each member by name. Built only if many lookups are expected.
-    positions: Option<BTreeMap<Bytes, usize>>,
+/// Returns the update that removes members by name and replies with their number.
+pub(super) fn remove(kind: ValueKind, names: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        let collection = current.collection(kind)?;
+        let found = collection.find_all(names.iter());
+        let mut edit = collection.edit();
+        found.values().for_each(|entry| edit.remove(entry.span.clone()));
+        Ok((Write::edit(edit)?, Reply::count(found.len())))
+    })
 }
 
-impl<T> Members<T> {
-    /// Wraps `items`. `lookups` is the expected number of calls to `find`.
-    pub(super) fn new(items: Vec<T>, lookups: usize, name: fn(&T) -> &Bytes) -> Self {
-        let positions = || items.iter().enumerate().map(|(index, member)| (name(member).clone(), index)).collect();
-        let positions = (lookups > LINEAR_SEARCH_MAX).then(positions);
-        Self { items, name, positions }
-    }
+/// Returns a reply for each name: `present` of the member with that name, or else `absent`.
+pub(super) fn look_up(
+    collection: &EncodedValue,
+    names: &[Bytes],
+    present: impl Fn(Member<'_>) -> Reply,
+    absent: &Reply,
+) -> Reply {
+    let found = collection.find_all(names.iter());
+    let reply = |name: &Bytes| found.get(&name[..]).map_or_else(|| absent.clone(), |entry| present(entry.member));
+    Reply::Array(names.iter().map(reply).collect())
+}
 
-    /// Returns the member with this name.
-    pub(super) fn find(&mut self, name: &[u8]) -> Option<&mut T> {
-        let index = match &self.positions {
-            Some(positions) => positions.get(name).copied(),
-            None => self.items.iter().position(|member| (self.name)(member) == name),
-        };
-        self.items.get_mut(index?)
-    }
+/// An end of a list or a sorted set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    /// The first element, or the lowest score.
+    Left,
+    /// The last element, or the highest score.
+    Right,
+}
 
-    /// Appends a member. The caller must have checked that it is not present.
-    pub(super) fn push(&mut self, member: T) {
-        if let Some(positions) = &mut self.positions {
-            positions.insert((self.name)(&member).clone(), self.items.len());
+impl End {
+    /// Returns the boundary at this end of a collection.
+    pub(super) fn position(self, collection: &EncodedValue) -> Position {
+        match self {
+            Self::Left => Position::default(),
+            Self::Right => collection.end(),
         }
-        self.items.push(member);
-    }
-
-    pub(super) fn into_vec(self) -> Vec<T> {
-        self.items
     }
 }
 
-/// Removes the members with the given names, and returns how many were removed.
-pub(super) fn remove<T>(items: &mut Vec<T>, names: &[Bytes], name: fn(&T) -> &Bytes) -> usize {
-    let before = items.len();
-    if names.len() > LINEAR_SEARCH_MAX {
-        let names: BTreeSet<&Bytes> = names.iter().collect();
-        items.retain(|member| !names.contains(name(member)));
-    } else {
-        items.retain(|member| !names.contains(name(member)));
+/// Returns an edit that removes up to `count` members from one end, and those members, outermost first.
+pub(super) fn pop_from_end(collection: &EncodedValue, end: End, count: usize) -> (Edit<'_>, Vec<Member<'_>>) {
+    let span = match end {
+        End::Left => collection.span(0..count),
+        End::Right => collection.span(collection.len().saturating_sub(count)..collection.len()),
+    };
+    let mut popped: Vec<Member<'_>> = collection.members_in(&span).collect();
+    if end == End::Right {
+        popped.reverse();
     }
-    before - items.len()
+    let mut edit = collection.edit();
+    edit.remove(span);
+    (edit, popped)
+}
+
+/// Returns the name of a member as a bulk string.
+pub(super) fn name_reply(collection: &EncodedValue, member: Member<'_>) -> Reply {
+    Reply::Bulk(collection.part(member.name))
 }
 
 /// Parses `[count [keyword]]` for the random-member commands. Returns the count and whether `keyword` was given.
@@ -87,8 +96,17 @@ pub(super) fn parse_sample_args(args: &[Bytes], keyword: &str) -> Result<(Option
     }
 }
 
-/// Returns `count` distinct random indices below `length`. A negative count allows repeats.
-pub(super) fn sample_indices(mut rng: StdRng, length: usize, count: i64) -> Result<Vec<usize>, CommandError> {
+/// Returns `count` distinct random members. A negative count allows repeats.
+pub(super) fn sample(collection: &EncodedValue, rng: StdRng, count: i64) -> Result<Vec<Entry<'_>>, CommandError> {
+    let indices = sample_indices(rng, collection.len(), count)?;
+    if let [index] = indices[..] {
+        return Ok(collection.entries().nth(index).into_iter().collect());
+    }
+    let entries: Vec<Entry<'_>> = collection.entries().collect();
+    Ok(indices.into_iter().map(|index| entries[index].clone()).collect())
+}
+
+fn sample_indices(mut rng: StdRng, length: usize, count: i64) -> Result<Vec<usize>, CommandError> {
     let amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if length == 0 {
         return Ok(Vec::new());

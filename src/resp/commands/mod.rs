@@ -5,6 +5,7 @@ pub(super) mod dump;
 pub(super) mod expiry;
 pub(super) mod hashes;
 pub(super) mod joins;
+pub(super) mod keyless;
 pub(super) mod keys;
 pub(super) mod lcs;
 pub(super) mod lists;

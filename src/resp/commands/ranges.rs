@@ -4,13 +4,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::model::collection::Value;
+use crate::model::collection::{EncodedValue, Member, Value, ValueKind, by_score};
 use crate::resp::args::{float, index_range, integer, is};
-use crate::resp::commands::scores::{Scored, members_reply, read, scored, store};
-use crate::resp::parse::Args;
+use crate::resp::commands::scores::{Scored, members_reply, scored};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::scope::CommandScope;
-use crate::resp::update::{Parsed, Write, update};
+use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
 /// The ordering that a range refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,30 +46,42 @@ impl Bounds {
     }
 
     /// Returns the indices of the sorted members that lie within the bounds.
-    fn indices(&self, sorted: &[Scored]) -> Range<usize> {
-        let (first, last) = match self {
-            Self::Rank(first, last) => return index_range(*first, *last, sorted.len()),
-            Self::Score([(min, min_exclusive), (max, max_exclusive)]) => (
-                sorted.partition_point(|(score, _)| score < min || *min_exclusive && score == min),
-                sorted.partition_point(|(score, _)| score < max || !max_exclusive && score == max),
+    fn indices(&self, sorted: &EncodedValue) -> Range<usize> {
+        match self {
+            Self::Rank(first, last) => index_range(*first, *last, sorted.len()),
+            Self::Score([(min, min_exclusive), (max, max_exclusive)]) => scan(
+                sorted,
+                |Member { score, .. }| score < min || *min_exclusive && score == min,
+                |Member { score, .. }| score < max || !max_exclusive && score == max,
             ),
-            Self::Member([min, max]) => (
-                sorted.partition_point(|(_, member)| match min {
+            Self::Member([min, max]) => scan(
+                sorted,
+                |member| match min {
                     LexBound::First => false,
                     LexBound::Last => true,
-                    LexBound::Inclusive(bound) => member < bound,
-                    LexBound::Exclusive(bound) => member <= bound,
-                }),
-                sorted.partition_point(|(_, member)| match max {
+                    LexBound::Inclusive(bound) => member.name < &bound[..],
+                    LexBound::Exclusive(bound) => member.name <= &bound[..],
+                },
+                |member| match max {
                     LexBound::First => false,
                     LexBound::Last => true,
-                    LexBound::Inclusive(bound) => member <= bound,
-                    LexBound::Exclusive(bound) => member < bound,
-                }),
+                    LexBound::Inclusive(bound) => member.name <= &bound[..],
+                    LexBound::Exclusive(bound) => member.name < &bound[..],
+                },
             ),
-        };
-        first..last.max(first)
+        }
     }
+}
+
+/// Skips the members below a range, and returns the indices of the following members that do not exceed it.
+fn scan(
+    sorted: &EncodedValue,
+    is_below_min: impl Fn(&Member<'_>) -> bool,
+    is_within_max: impl Fn(&Member<'_>) -> bool,
+) -> Range<usize> {
+    let mut members = sorted.members().peekable();
+    let first = std::iter::from_fn(|| members.next_if(&is_below_min)).count();
+    first..first + members.take_while(is_within_max).count()
 }
 
 fn parse_score_bound(arg: &Bytes) -> Result<(f64, bool), CommandError> {
@@ -145,77 +155,82 @@ impl RangeOptions {
     }
 }
 
-async fn range(scope: &CommandScope, args: &Args, options: RangeOptions) -> CommandResult {
+fn range(args: &[Bytes], current: KeyState, options: RangeOptions) -> CommandResult {
     let with_scores = options.with_scores;
-    Ok(members_reply(select(scope, &args[1..4], options).await?.into_iter(), with_scores))
+    Ok(members_reply(select(current, &args[2..4], options)?.into_iter(), with_scores))
 }
 
-/// Returns the members in a range. `args` holds the key and the two bounds.
-async fn select(scope: &CommandScope, args: &[Bytes], options: RangeOptions) -> Result<Vec<Scored>, CommandError> {
+/// Returns the members in a range. `ends` holds the two bounds.
+fn select(current: KeyState, ends: &[Bytes], options: RangeOptions) -> Result<Vec<Scored>, CommandError> {
     let RangeOptions { kind, reversed, limit, .. } = options;
     // A reversed score or lexicographic range lists its upper bound first. Reversed ranks count from the end instead.
     let swapped = reversed && kind != RangeKind::Rank;
-    let (first, last) = if swapped { (&args[2], &args[1]) } else { (&args[1], &args[2]) };
+    let (first, last) = if swapped { (&ends[1], &ends[0]) } else { (&ends[0], &ends[1]) };
     let bounds = Bounds::parse(kind, first, last)?;
 
-    let mut sorted = read(scope, &args[0]).await?;
+    let sorted = current.collection(ValueKind::SortedSet)?;
+    let mut indices = bounds.indices(&sorted);
     if reversed && kind == RangeKind::Rank {
-        sorted.reverse();
-    }
-    let mut selected: Vec<Scored> = sorted.drain(bounds.indices(&sorted)).collect();
-    if swapped {
-        selected.reverse();
+        indices = sorted.len() - indices.end..sorted.len() - indices.start;
     }
 
     let (offset, count) = limit.unwrap_or((0, -1));
-    let offset = usize::try_from(offset).unwrap_or(usize::MAX);
-    let count = usize::try_from(count).unwrap_or(usize::MAX);
-    Ok(selected.into_iter().skip(offset).take(count).collect())
+    let offset = usize::try_from(offset).unwrap_or(usize::MAX).min(indices.len());
+    let count = usize::try_from(count).unwrap_or(usize::MAX).min(indices.len() - offset);
+    let start = if reversed { indices.end - offset - count } else { indices.start + offset };
+    let mut selected: Vec<Scored> =
+        sorted.members().skip(start).take(count).map(|member| scored(&sorted, member)).collect();
+    if reversed {
+        selected.reverse();
+    }
+    Ok(selected)
 }
 
-pub(in crate::resp) async fn zrangestore(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn zrangestore(args: &[Bytes], mut sources: Vec<KeyState>) -> Result<Value, CommandError> {
     let options = RangeOptions::parse(None, false, &args[5..])?;
     if options.with_scores {
         return Err(CommandError::SYNTAX);
     }
-    store(&scope, &args[1], select(&scope, &args[2..5], options).await?).await
+    let mut members = select(sources.pop().unwrap_or_default(), &args[3..5], options)?;
+    members.sort_by(by_score);
+    Ok(Value::SortedSet(members))
 }
 
-pub(in crate::resp) async fn zrange(scope: CommandScope, args: Args) -> CommandResult {
-    range(&scope, &args, RangeOptions::parse(None, false, &args[4..])?).await
+pub(in crate::resp) fn zrange(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    range(args, current, RangeOptions::parse(None, false, &args[4..])?)
 }
 
-pub(in crate::resp) async fn zrevrange(scope: CommandScope, args: Args) -> CommandResult {
-    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Rank), true, &args[4..])?).await
+pub(in crate::resp) fn zrevrange(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    range(args, current, RangeOptions::parse(Some(RangeKind::Rank), true, &args[4..])?)
 }
 
-pub(in crate::resp) async fn zrangebyscore(scope: CommandScope, args: Args) -> CommandResult {
-    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Score), false, &args[4..])?).await
+pub(in crate::resp) fn zrangebyscore(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    range(args, current, RangeOptions::parse(Some(RangeKind::Score), false, &args[4..])?)
 }
 
-pub(in crate::resp) async fn zrevrangebyscore(scope: CommandScope, args: Args) -> CommandResult {
-    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Score), true, &args[4..])?).await
+pub(in crate::resp) fn zrevrangebyscore(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    range(args, current, RangeOptions::parse(Some(RangeKind::Score), true, &args[4..])?)
 }
 
-pub(in crate::resp) async fn zrangebylex(scope: CommandScope, args: Args) -> CommandResult {
-    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Member), false, &args[4..])?).await
+pub(in crate::resp) fn zrangebylex(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    range(args, current, RangeOptions::parse(Some(RangeKind::Member), false, &args[4..])?)
 }
 
-pub(in crate::resp) async fn zrevrangebylex(scope: CommandScope, args: Args) -> CommandResult {
-    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Member), true, &args[4..])?).await
+pub(in crate::resp) fn zrevrangebylex(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    range(args, current, RangeOptions::parse(Some(RangeKind::Member), true, &args[4..])?)
 }
 
-pub(in crate::resp) async fn zcount(scope: CommandScope, args: Args) -> CommandResult {
-    count(&scope, &args, RangeKind::Score).await
+pub(in crate::resp) fn zcount(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    count(args, current, RangeKind::Score)
 }
 
-pub(in crate::resp) async fn zlexcount(scope: CommandScope, args: Args) -> CommandResult {
-    count(&scope, &args, RangeKind::Member).await
+pub(in crate::resp) fn zlexcount(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    count(args, current, RangeKind::Member)
 }
 
-async fn count(scope: &CommandScope, args: &Args, kind: RangeKind) -> CommandResult {
+fn count(args: &[Bytes], current: KeyState, kind: RangeKind) -> CommandResult {
     let bounds = Bounds::parse(kind, &args[2], &args[3])?;
-    Ok(Reply::count(bounds.indices(&read(scope, &args[1]).await?).len()))
+    Ok(Reply::count(bounds.indices(&current.collection(ValueKind::SortedSet)?).len()))
 }
 
 pub(in crate::resp) fn zremrangebyrank(args: &[Bytes]) -> Parsed<'_> {
@@ -233,9 +248,10 @@ pub(in crate::resp) fn zremrangebylex(args: &[Bytes]) -> Parsed<'_> {
 fn remove(args: &[Bytes], kind: RangeKind) -> Parsed<'_> {
     let bounds = Bounds::parse(kind, &args[2], &args[3])?;
     update(move |_, current| {
-        let mut sorted = scored(current.value)?;
-        let removed = sorted.drain(bounds.indices(&sorted)).count();
-        let write = if removed > 0 { Write::Value(Value::SortedSet(sorted)) } else { Write::Nothing };
-        Ok((write, Reply::count(removed)))
+        let sorted = current.collection(ValueKind::SortedSet)?;
+        let indices = bounds.indices(&sorted);
+        let (removed, mut edit) = (Reply::count(indices.len()), sorted.edit());
+        edit.remove(sorted.span(indices));
+        Ok((Write::edit(edit)?, removed))
     })
 }

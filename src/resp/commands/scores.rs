@@ -1,34 +1,21 @@
 //! Commands on sorted sets, except for the range commands.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
-use crate::model::collection::{EncodedValue, Value, ValueKind, by_score};
+use crate::model::collection::{EncodedValue, Member, ValueKind};
 use crate::resp::args::{float, is, parse_count};
 use crate::resp::commands::hashes::{scan_options, single_page};
-use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
-use crate::resp::parse::Args;
+use crate::resp::commands::members::{End, look_up, name_reply, parse_sample_args, pop_from_end, remove, sample};
 use crate::resp::reply::{CommandError, CommandResult, Reply, format_score};
-use crate::resp::scope::CommandScope;
-use crate::resp::update::{Parsed, Write, update};
-use crate::wire::command::Expiry;
+use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
 /// A member with its score.
 pub(super) type Scored = (f64, Bytes);
 
-pub(super) fn scored(value: Option<EncodedValue>) -> Result<Vec<Scored>, CommandError> {
-    match value.map(|value| value.read()) {
-        None => Ok(Vec::new()),
-        Some(Value::SortedSet(members)) => Ok(members),
-        Some(_) => Err(CommandError::WRONG_TYPE),
-    }
-}
-
-fn name(member: &Scored) -> &Bytes {
-    &member.1
-}
-
-pub(super) async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Scored>, CommandError> {
-    scored(scope.read(key).await?.value)
+pub(super) fn scored(sorted: &EncodedValue, member: Member<'_>) -> Scored {
+    (member.score, sorted.part(member.name))
 }
 
 /// The options of `ZADD`.
@@ -104,93 +91,77 @@ fn add(options: AddOptions, pairs: &[Bytes]) -> Parsed<'_> {
     let given: Vec<(f64, &Bytes)> = given.collect::<Result<_, CommandError>>()?;
 
     update(move |_, current| {
-        let mut members = Members::new(scored(current.value)?, given.len(), name);
-        let mut added = 0;
-        let mut changed = 0;
+        let sorted = current.collection(ValueKind::SortedSet)?;
+        let found = sorted.find_all(given.iter().map(|(_, name)| *name));
+        // The scores that this command has set so far.
+        let mut updated: BTreeMap<&[u8], f64> = BTreeMap::new();
+        let (mut added, mut changed) = (0, 0);
         let mut last = None;
 
-        for (score, member) in &given {
-            let old = members.find(member);
-            last = options.score(old.as_ref().map(|old| old.0), *score)?;
-            match (old, last) {
-                (_, None) => {}
-                (Some(old), Some(new)) => {
-                    changed += usize::from(old.0 != new);
-                    old.0 = new;
-                }
-                (None, Some(new)) => {
-                    members.push((new, Bytes::clone(member)));
-                    added += 1;
-                }
+        for (score, name) in &given {
+            let name = &name[..];
+            let old = updated.get(name).copied().or_else(|| found.get(name).map(|entry| entry.member.score));
+            last = options.score(old, *score)?;
+            if let Some(new) = last.filter(|new| old != Some(*new)) {
+                updated.insert(name, new);
+                added += usize::from(old.is_none());
+                changed += usize::from(old.is_some());
             }
         }
 
-        let mut sorted = members.into_vec();
-        sorted.sort_by(by_score);
-        let write = if added + changed > 0 { Write::Value(Value::SortedSet(sorted)) } else { Write::Nothing };
+        let mut edit = sorted.edit();
+        updated.keys().filter_map(|name| found.get(name)).for_each(|entry| edit.remove(entry.span.clone()));
+        edit.insert_sorted(updated.into_iter().map(|(name, score)| Member::scored(name, score)).collect());
         let count = if options.counts_changed { added + changed } else { added };
         let reply = if options.increments { last.map_or(Reply::Null, Reply::Double) } else { Reply::count(count) };
-        Ok((write, reply))
+        Ok((Write::edit(edit)?, reply))
     })
 }
 
 pub(in crate::resp) fn zrem(args: &[Bytes]) -> Parsed<'_> {
-    update(move |_, current| {
-        let mut sorted = scored(current.value)?;
-        let removed = remove(&mut sorted, &args[2..], name);
-        let write = if removed > 0 { Write::Value(Value::SortedSet(sorted)) } else { Write::Nothing };
-        Ok((write, Reply::count(removed)))
-    })
+    remove(ValueKind::SortedSet, &args[2..])
 }
 
-pub(in crate::resp) async fn zcard(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::count(scope.read_typed(&args[1], ValueKind::SortedSet).await?.map_or(0, |sorted| sorted.len())))
+pub(in crate::resp) fn zcard(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::count(current.collection(ValueKind::SortedSet)?.len()))
 }
 
-pub(in crate::resp) async fn zscore(scope: CommandScope, args: Args) -> CommandResult {
-    let sorted = scope.read_typed(&args[1], ValueKind::SortedSet).await?;
-    let member = sorted.as_ref().and_then(|sorted| sorted.member(&args[2]));
-    Ok(member.map_or(Reply::Null, |member| Reply::Double(member.score)))
+pub(in crate::resp) fn zscore(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let sorted = current.collection(ValueKind::SortedSet)?;
+    Ok(sorted.member(&args[2]).map_or(Reply::Null, |member| Reply::Double(member.score)))
 }
 
-pub(in crate::resp) async fn zmscore(scope: CommandScope, args: Args) -> CommandResult {
-    let mut members = Members::new(read(&scope, &args[1]).await?, args.len() - 2, name);
-    let mut score = |arg: &Bytes| members.find(arg).map_or(Reply::Null, |member| Reply::Double(member.0));
-    Ok(Reply::Array(args[2..].iter().map(&mut score).collect()))
+pub(in crate::resp) fn zmscore(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let sorted = current.collection(ValueKind::SortedSet)?;
+    Ok(look_up(&sorted, &args[2..], |member| Reply::Double(member.score), &Reply::Null))
 }
 
-pub(in crate::resp) async fn zrank(scope: CommandScope, args: Args) -> CommandResult {
-    let rank = rank(&scope, &args).await?;
+pub(in crate::resp) fn zrank(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let rank = rank(current, &args[2])?;
     Ok(rank.map_or(Reply::Null, |(rank, _)| Reply::count(rank)))
 }
 
-pub(in crate::resp) async fn zrevrank(scope: CommandScope, args: Args) -> CommandResult {
-    let rank = rank(&scope, &args).await?;
+pub(in crate::resp) fn zrevrank(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let rank = rank(current, &args[2])?;
     Ok(rank.map_or(Reply::Null, |(rank, members)| Reply::count(members - 1 - rank)))
 }
 
 /// Returns a member's rank and the size of the set.
-async fn rank(scope: &CommandScope, args: &Args) -> Result<Option<(usize, usize)>, CommandError> {
-    let Some(sorted) = scope.read_typed(&args[1], ValueKind::SortedSet).await? else { return Ok(None) };
-    let rank = sorted.members().position(|member| member.name == args[2]);
+fn rank(current: KeyState, name: &[u8]) -> Result<Option<(usize, usize)>, CommandError> {
+    let sorted = current.collection(ValueKind::SortedSet)?;
+    let rank = sorted.members().position(|member| member.name == name);
     Ok(rank.map(|rank| (rank, sorted.len())))
 }
 
 pub(in crate::resp) fn zpopmin(args: &[Bytes]) -> Parsed<'_> {
-    pop(args, false)
+    pop(args, End::Left)
 }
 
 pub(in crate::resp) fn zpopmax(args: &[Bytes]) -> Parsed<'_> {
-    pop(args, true)
+    pop(args, End::Right)
 }
 
-/// Removes up to `count` members from one end of a sorted set.
-pub(super) fn pop_from_end(sorted: &mut Vec<Scored>, from_end: bool, count: usize) -> Vec<Scored> {
-    let count = count.min(sorted.len());
-    if from_end { sorted.drain(sorted.len() - count..).rev().collect() } else { sorted.drain(..count).collect() }
-}
-
-fn pop(args: &[Bytes], from_end: bool) -> Parsed<'_> {
+fn pop(args: &[Bytes], end: End) -> Parsed<'_> {
     let count = match &args[2..] {
         [] => None,
         [count] => Some(parse_count(count)?),
@@ -198,36 +169,26 @@ fn pop(args: &[Bytes], from_end: bool) -> Parsed<'_> {
     };
 
     update(move |_, current| {
-        let mut sorted = scored(current.value)?;
-        let popped = pop_from_end(&mut sorted, from_end, count.unwrap_or(1));
-        let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::SortedSet(sorted)) };
-
-        let pairs = popped.into_iter().map(|(score, member)| (Reply::Bulk(member), Reply::Double(score)));
+        let sorted = current.collection(ValueKind::SortedSet)?;
+        let (edit, popped) = pop_from_end(&sorted, end, count.unwrap_or(1));
+        let pairs = popped.into_iter().map(|member| (name_reply(&sorted, member), Reply::Double(member.score)));
         let reply = match count {
             Some(_) => Reply::Pairs(pairs.collect()),
             None => Reply::Array(pairs.flat_map(|(member, score)| [member, score]).collect()),
         };
-        Ok((write, reply))
+        Ok((Write::edit(edit)?, reply))
     })
 }
 
-pub(in crate::resp) async fn zrandmember(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn zrandmember(args: &[Bytes], context: UpdateContext, current: KeyState) -> CommandResult {
     let (count, with_scores) = parse_sample_args(&args[2..], "withscores")?;
-    let sorted = read(&scope, &args[1]).await?;
-    let sampled = sample_indices(scope.server.env.rng("draw"), sorted.len(), count.unwrap_or(1))?;
-    let mut sampled = sampled.into_iter().map(|index| sorted[index].clone());
+    let sorted = current.collection(ValueKind::SortedSet)?;
+    let sampled = sample(&sorted, context.rng(), count.unwrap_or(1))?;
+    let mut sampled = sampled.into_iter().map(|entry| scored(&sorted, entry.member));
     Ok(match count {
         None => Reply::bulk_or_null(sampled.next().map(|(_, member)| member)),
         Some(_) => members_reply(sampled, with_scores),
     })
-}
-
-/// Overwrites a key with a sorted set, and replies with the set's size.
-pub(super) async fn store(scope: &CommandScope, key: &Bytes, mut members: Vec<Scored>) -> CommandResult {
-    members.sort_by(by_score);
-    let count = Reply::count(members.len());
-    scope.set(key, Value::SortedSet(members), Expiry::NamespaceDefault).await?;
-    Ok(count)
 }
 
 /// Builds a reply that lists members, optionally with their scores.
@@ -238,9 +199,9 @@ pub(super) fn members_reply(members: impl Iterator<Item = Scored>, with_scores: 
     Reply::bulk_array(members.map(|(_, member)| member))
 }
 
-pub(in crate::resp) async fn zscan(scope: CommandScope, args: Args) -> CommandResult {
-    let sorted = read(&scope, &args[1]).await?;
-    let options = scan_options(&args, !sorted.is_empty())?;
-    let sorted = sorted.into_iter().filter(|(_, member)| options.matches(member));
-    Ok(single_page(sorted.flat_map(|(score, member)| [member, format_score(score).into()])))
+pub(in crate::resp) fn zscan(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let sorted = current.collection(ValueKind::SortedSet)?;
+    let options = scan_options(args, !sorted.is_empty())?;
+    let members = sorted.members().filter(|member| options.matches(member.name));
+    Ok(single_page(members.flat_map(|member| [sorted.part(member.name), format_score(member.score).into()])))
 }

@@ -13,7 +13,7 @@ use crate::resp::decimal;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
-use crate::resp::update::{Parsed, Write, update};
+use crate::resp::update::{KeyState, Parsed, Put, UpdateContext, Write, update};
 use crate::wire::command::Expiry;
 
 const TOO_LONG: CommandError =
@@ -24,17 +24,17 @@ pub(super) fn string(value: Option<EncodedValue>) -> Result<Option<Bytes>, Comma
     value.map(|value| value.into_string().ok_or(CommandError::WRONG_TYPE)).transpose()
 }
 
-pub(in crate::resp) async fn get(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::bulk_or_null(string(scope.read(&args[1]).await?.value)?))
+pub(in crate::resp) fn get(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::bulk_or_null(string(current.value)?))
 }
 
-pub(in crate::resp) async fn strlen(scope: CommandScope, args: Args) -> CommandResult {
-    Ok(Reply::count(string(scope.read(&args[1]).await?.value)?.map_or(0, |bytes| bytes.len())))
+pub(in crate::resp) fn strlen(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    Ok(Reply::count(string(current.value)?.map_or(0, |bytes| bytes.len())))
 }
 
-pub(in crate::resp) async fn getrange(scope: CommandScope, args: Args) -> CommandResult {
+pub(in crate::resp) fn getrange(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let (first, last) = (integer(&args[2])?, integer(&args[3])?);
-    let bytes = string(scope.read(&args[1]).await?.value)?.unwrap_or_default();
+    let bytes = string(current.value)?.unwrap_or_default();
     let range = byte_range(first, last, bytes.len());
     Ok(Reply::Bulk(bytes.slice(range)))
 }
@@ -50,8 +50,7 @@ pub(super) fn byte_range(first: i64, last: i64, length: usize) -> Range<usize> {
     }
 }
 
-pub(in crate::resp) async fn mget(scope: CommandScope, args: Args) -> CommandResult {
-    let states = scope.read_all(&args[1..]).await?;
+pub(in crate::resp) fn mget(_: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     // `MGET` reports a key of another type as missing.
     Ok(Reply::Array(states.into_iter().map(|state| Reply::bulk_or_null(string(state.value).unwrap_or(None))).collect()))
 }
@@ -148,28 +147,32 @@ fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
     })
 }
 
-pub(in crate::resp) async fn setnx(scope: CommandScope, args: Args) -> CommandResult {
-    let created = scope.create(&args[1], Value::String(args[2].clone()), Expiry::NamespaceDefault).await?;
-    Ok(Reply::boolean(created))
+pub(in crate::resp) fn setnx(args: &[Bytes], _: u64) -> Result<Put, CommandError> {
+    Ok(put_if_absent(&args[2]))
 }
 
-pub(in crate::resp) async fn setex(scope: CommandScope, args: Args) -> CommandResult {
-    set_with_ttl(&scope, &args, ExpiryUnit::Seconds, "setex").await
+fn put_if_absent(value: &Bytes) -> Put {
+    Put {
+        value: Value::String(value.clone()),
+        expiry: Expiry::NamespaceDefault,
+        reply: Reply::boolean(true),
+        if_exists: Some(Ok(Reply::boolean(false))),
+    }
 }
 
-pub(in crate::resp) async fn psetex(scope: CommandScope, args: Args) -> CommandResult {
-    set_with_ttl(&scope, &args, ExpiryUnit::Millis, "psetex").await
+pub(in crate::resp) fn setex(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> {
+    let expiry = ExpiryUnit::Seconds.expiry(now_ms, &args[2], "setex")?;
+    Ok(Put { value: Value::String(args[3].clone()), expiry, reply: Reply::OK, if_exists: None })
 }
 
-async fn set_with_ttl(scope: &CommandScope, args: &Args, unit: ExpiryUnit, name: &str) -> CommandResult {
-    let expiry = unit.expiry(scope.now_ms(), &args[2], name)?;
-    scope.set(&args[1], Value::String(args[3].clone()), expiry).await?;
-    Ok(Reply::OK)
+pub(in crate::resp) fn psetex(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> {
+    let expiry = ExpiryUnit::Millis.expiry(now_ms, &args[2], "psetex")?;
+    Ok(Put { value: Value::String(args[3].clone()), expiry, reply: Reply::OK, if_exists: None })
 }
 
 pub(in crate::resp) async fn mset(scope: CommandScope, args: Args) -> CommandResult {
     if args.len().is_multiple_of(2) {
-        return Err(CommandError::from_static("ERR wrong number of arguments for 'mset' command"));
+        return Err(CommandError::wrong_arity("mset"));
     }
 
     // If a key is listed twice, its last value wins.
@@ -181,9 +184,17 @@ pub(in crate::resp) async fn mset(scope: CommandScope, args: Args) -> CommandRes
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn msetnx(scope: CommandScope, args: Args) -> CommandResult {
+/// The form of `MSET` in which all keys are the same.
+pub(in crate::resp) fn mset_update(args: &[Bytes]) -> Parsed<'_> {
     if args.len().is_multiple_of(2) {
-        return Err(CommandError::from_static("ERR wrong number of arguments for 'msetnx' command"));
+        return Err(CommandError::wrong_arity("mset"));
+    }
+    replace(&args[args.len() - 1], SetOptions::default())
+}
+
+pub(in crate::resp) fn msetnx(args: &[Bytes], _: u64) -> Result<Put, CommandError> {
+    if args.len().is_multiple_of(2) {
+        return Err(CommandError::wrong_arity("msetnx"));
     }
     if args[1..].chunks(2).any(|pair| pair[0] != args[1]) {
         return Err(CommandError::from_static(
@@ -193,8 +204,7 @@ pub(in crate::resp) async fn msetnx(scope: CommandScope, args: Args) -> CommandR
     }
 
     // If the key is listed twice, its last value wins.
-    let value = args[args.len() - 1].clone();
-    Ok(Reply::boolean(scope.create(&args[1], Value::String(value), Expiry::NamespaceDefault).await?))
+    Ok(put_if_absent(&args[args.len() - 1]))
 }
 
 pub(in crate::resp) fn getset(args: &[Bytes]) -> Parsed<'_> {
@@ -211,7 +221,8 @@ pub(in crate::resp) fn getdel(_: &[Bytes]) -> Parsed<'_> {
 /// Runs `GETEX`, which is a plain read if it has no options.
 pub(in crate::resp) async fn getex(scope: CommandScope, args: Args) -> CommandResult {
     if args.len() == 2 {
-        return get(scope, args).await;
+        let current = scope.read(&args[1]).await?;
+        return get(&args, scope.context(), current);
     }
     getex_update(&args).map(drop)?;
     scope.update(&args[1], &args).await

@@ -186,7 +186,9 @@ impl Evaluator<'_> {
         };
 
         let seed = id.client ^ id.sequence.rotate_left(32) ^ index as u64;
-        let Effect { change, reply } = interpret(Inputs { command, current: self.current().as_ref(), now_ms, seed });
+        let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
+        let Effect { change, reply } =
+            interpret(Inputs { command, current: self.current().as_ref(), now_ms, seed, default_expiry });
         let entry = match change {
             KeyChange::Keep => return Outcome::Replied(reply),
             KeyChange::Delete => None,
@@ -195,7 +197,7 @@ impl Evaluator<'_> {
                     return Outcome::Failed(error);
                 }
                 let expires_at = match expiry {
-                    Expiry::NamespaceDefault => policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl))),
+                    Expiry::NamespaceDefault => default_expiry,
                     Expiry::At(at) => Some(at),
                     Expiry::Never => None,
                 };

@@ -5,10 +5,13 @@
 //! mistaken for an encoded value is wrapped in the same format. This module knows nothing about keys, expiry or
 //! commands.
 
+mod edit;
+
 use std::cmp::Ordering;
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
+pub use edit::{Edit, Entry, Position};
 
 use crate::common::limits;
 
@@ -65,33 +68,11 @@ impl Value {
             return Ok(bytes.clone());
         }
 
-        let members = self.len();
-        let size = self.size();
-        if members > limits::COLLECTION_MEMBERS_MAX {
-            return Err(CollectionError::Members(members));
-        }
-        if size > limits::VALUE_MAX {
-            return Err(CollectionError::Bytes(size));
-        }
-
-        let mut buffer = BytesMut::with_capacity(size);
-        buffer.put_slice(&MAGIC);
-        buffer.put_slice(&[VERSION, self.kind() as u8]);
-        put_length(&mut buffer, members);
-        match self {
-            Self::String(bytes) => put_bytes(&mut buffer, bytes),
-            Self::Set(members) | Self::List(members) => {
-                members.iter().for_each(|member| put_bytes(&mut buffer, member))
-            }
-            Self::Hash(fields) => fields.iter().for_each(|(field, value)| {
-                put_bytes(&mut buffer, field);
-                put_bytes(&mut buffer, value);
-            }),
-            Self::SortedSet(members) => members.iter().for_each(|(score, member)| {
-                buffer.put_f64(*score);
-                put_bytes(&mut buffer, member);
-            }),
-        }
+        let kind = self.kind();
+        let mut size = 0;
+        self.for_each_member(|member| size += member.encoded_len(kind));
+        let mut buffer = start_encoding(kind, self.len(), size)?;
+        self.for_each_member(|member| member.encode(kind, &mut buffer));
         Ok(buffer.freeze())
     }
 
@@ -125,17 +106,14 @@ impl Value {
         }
     }
 
-    /// Returns an upper bound on the encoded size, in bytes.
-    fn size(&self) -> usize {
-        /// The maximum size of a varint length, in bytes.
-        const VARINT_MAX: usize = 5;
-        let members: usize = match self {
-            Self::String(bytes) => bytes.len() + VARINT_MAX,
-            Self::Hash(fields) => fields.iter().map(|(field, value)| field.len() + value.len() + 2 * VARINT_MAX).sum(),
-            Self::Set(members) | Self::List(members) => members.iter().map(|member| member.len() + VARINT_MAX).sum(),
-            Self::SortedSet(members) => members.iter().map(|(_, member)| member.len() + VARINT_MAX + 8).sum(),
-        };
-        MAGIC.len() + 2 + VARINT_MAX + members
+    /// Visits the members in stored order. A string counts as one member.
+    fn for_each_member(&self, mut visit: impl FnMut(Member<'_>)) {
+        match self {
+            Self::String(bytes) => visit(Member::named(bytes)),
+            Self::Hash(fields) => fields.iter().for_each(|(name, value)| visit(Member::field(name, value))),
+            Self::Set(members) | Self::List(members) => members.iter().for_each(|name| visit(Member::named(name))),
+            Self::SortedSet(members) => members.iter().for_each(|(score, name)| visit(Member::scored(name, *score))),
+        }
     }
 }
 
@@ -166,6 +144,28 @@ impl fmt::Display for Value {
         let kind = if matches!(self, Self::SortedSet(_)) { "sorted set" } else { self.name() };
         write!(f, "{kind} of {}: {}", self.len(), members.join(", "))
     }
+}
+
+/// Checks the limits, and returns a buffer that holds the header and has capacity for `members_len` more bytes.
+fn start_encoding(kind: ValueKind, count: usize, members_len: usize) -> Result<BytesMut, CollectionError> {
+    let size = MAGIC.len() + 2 + varint_len(count) + members_len;
+    if count > limits::COLLECTION_MEMBERS_MAX {
+        return Err(CollectionError::Members(count));
+    }
+    if size > limits::VALUE_MAX {
+        return Err(CollectionError::Bytes(size));
+    }
+
+    let mut buffer = BytesMut::with_capacity(size);
+    buffer.put_slice(&MAGIC);
+    buffer.put_slice(&[VERSION, kind as u8]);
+    put_length(&mut buffer, count);
+    Ok(buffer)
+}
+
+/// Returns the number of bytes that [`put_length`] writes.
+fn varint_len(length: usize) -> usize {
+    (length | 1).ilog2() as usize / 7 + 1
 }
 
 fn put_length(buffer: &mut BytesMut, length: usize) {
@@ -224,6 +224,8 @@ pub struct EncodedValue {
     count: usize,
     /// The encoded members without the header, or the contents of a string.
     bytes: Bytes,
+    /// The whole value as it is stored.
+    stored: Bytes,
 }
 
 /// A member of a stored collection.
@@ -237,6 +239,47 @@ pub struct Member<'a> {
     pub score: f64,
 }
 
+impl<'a> Member<'a> {
+    /// Creates a member of a set or a list.
+    pub fn named(name: &'a [u8]) -> Self {
+        Self { name, value: &[], score: 0.0 }
+    }
+
+    /// Creates a field of a hash.
+    pub fn field(name: &'a [u8], value: &'a [u8]) -> Self {
+        Self { name, value, score: 0.0 }
+    }
+
+    /// Creates a member of a sorted set.
+    pub fn scored(name: &'a [u8], score: f64) -> Self {
+        Self { name, value: &[], score }
+    }
+
+    /// Compares members of a sorted set.
+    fn order(&self, other: &Self) -> Ordering {
+        order((self.score, self.name), (other.score, other.name))
+    }
+
+    fn encoded_len(&self, kind: ValueKind) -> usize {
+        let prefixed = |bytes: &[u8]| varint_len(bytes.len()) + bytes.len();
+        match kind {
+            ValueKind::Hash => prefixed(self.name) + prefixed(self.value),
+            ValueKind::SortedSet => size_of::<f64>() + prefixed(self.name),
+            ValueKind::String | ValueKind::Set | ValueKind::List => prefixed(self.name),
+        }
+    }
+
+    fn encode(&self, kind: ValueKind, buffer: &mut BytesMut) {
+        if kind == ValueKind::SortedSet {
+            buffer.put_f64(self.score);
+        }
+        put_bytes(buffer, self.name);
+        if kind == ValueKind::Hash {
+            put_bytes(buffer, self.value);
+        }
+    }
+}
+
 impl EncodedValue {
     /// Validates a stored value. Bytes that start like a collection but are malformed are treated as a string.
     ///
@@ -246,15 +289,15 @@ impl EncodedValue {
         match stored.strip_prefix(&MAGIC) {
             Some([VERSION, kind, body @ ..]) => {
                 let found = ValueKind::from_discriminant(*kind).and_then(|kind| Self::validate(stored, kind, body));
-                Ok(found.unwrap_or_else(|| Self::string(stored.clone())))
+                Ok(found.unwrap_or_else(|| Self::string(stored, stored)))
             }
             Some([version, _, ..]) if *version > VERSION => Err(CollectionError::Newer(*version)),
-            _ => Ok(Self::string(stored.clone())),
+            _ => Ok(Self::string(stored, stored)),
         }
     }
 
-    fn string(bytes: Bytes) -> Self {
-        Self { kind: ValueKind::String, count: 1, bytes }
+    fn string(stored: &Bytes, contents: &[u8]) -> Self {
+        Self { kind: ValueKind::String, count: 1, bytes: stored.slice_ref(contents), stored: stored.clone() }
     }
 
     /// Validates `body`, the bytes that follow the kind. Returns `None` if they are malformed.
@@ -265,8 +308,7 @@ impl EncodedValue {
         let mut last: Option<Member<'_>> = None;
         for _ in 0..count {
             let member = reader.member()?;
-            let is_sorted = |last: Member<'_>| order((last.score, last.name), (member.score, member.name)).is_lt();
-            if kind == ValueKind::SortedSet && !last.is_none_or(is_sorted) {
+            if kind == ValueKind::SortedSet && last.is_some_and(|last| last.order(&member).is_ge()) {
                 return None;
             }
             last = Some(member);
@@ -275,9 +317,14 @@ impl EncodedValue {
             return None;
         }
         match kind {
-            ValueKind::String => last.filter(|_| count == 1).map(|only| Self::string(stored.slice_ref(only.name))),
-            _ => Some(Self { kind, count, bytes: members }),
+            ValueKind::String => last.filter(|_| count == 1).map(|only| Self::string(stored, only.name)),
+            _ => Some(Self { kind, count, bytes: members, stored: stored.clone() }),
         }
+    }
+
+    /// Returns the value as it is stored.
+    pub fn stored(&self) -> &Bytes {
+        &self.stored
     }
 
     pub fn kind(&self) -> ValueKind {
@@ -296,9 +343,12 @@ impl EncodedValue {
 
     /// Iterates over the members in stored order. Yields nothing for a string.
     pub fn members(&self) -> impl Iterator<Item = Member<'_>> {
-        let mut reader =
-            Reader { kind: self.kind, rest: if self.kind == ValueKind::String { &[] } else { &self.bytes } };
+        let mut reader = self.reader();
         std::iter::from_fn(move || reader.member())
+    }
+
+    fn reader(&self) -> Reader<'_> {
+        Reader { kind: self.kind, rest: if self.kind == ValueKind::String { &[] } else { &self.bytes } }
     }
 
     /// Finds a member by name, using a linear scan.
@@ -355,6 +405,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    #[inline]
     fn member(&mut self) -> Option<Member<'a>> {
         let score = if self.kind == ValueKind::SortedSet { self.score()? } else { 0.0 };
         let name = self.bytes()?;

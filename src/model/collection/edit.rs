@@ -1,0 +1,237 @@
+//! Changes to an encoded collection. The unchanged members are copied as bytes, without decoding them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+
+use crate::model::collection::{CollectionError, EncodedValue, Member, Reader, ValueKind, start_encoding};
+
+/// The number of names up to which [`EncodedValue::find_all`] scans once for each name.
+const SEPARATE_SCANS_MAX: usize = 4;
+
+/// The boundary before a member, or the end of a collection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    /// The number of members before the boundary.
+    pub index: usize,
+    /// The number of encoded bytes before the boundary.
+    offset: usize,
+}
+
+/// A member with its location in the collection.
+#[derive(Debug, Clone)]
+pub struct Entry<'a> {
+    /// The member.
+    pub member: Member<'a>,
+    /// The boundaries before and after the member.
+    pub span: Range<Position>,
+}
+
+impl EncodedValue {
+    /// Returns a collection without members. It is a starting point for edits, and is never stored.
+    pub fn empty(kind: ValueKind) -> Self {
+        Self { kind, count: 0, bytes: Bytes::new(), stored: Bytes::new() }
+    }
+
+    /// Like [`Self::members`], with the location of each member.
+    pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
+        let mut reader = self.reader();
+        let mut next = Position::default();
+        std::iter::from_fn(move || {
+            let member = reader.member()?;
+            let end = Position { index: next.index + 1, offset: self.bytes.len() - reader.rest.len() };
+            Some(Entry { member, span: std::mem::replace(&mut next, end)..end })
+        })
+    }
+
+    /// Returns the entries that have one of the given names, by name.
+    pub fn find_all<'n>(&self, names: impl ExactSizeIterator<Item = &'n Bytes>) -> BTreeMap<&[u8], Entry<'_>> {
+        if names.len() <= SEPARATE_SCANS_MAX {
+            let found = names.filter_map(|name| self.entries().find(|entry| entry.member.name == name));
+            return found.map(|entry| (entry.member.name, entry)).collect();
+        }
+        let names: BTreeSet<&[u8]> = names.map(|name| &name[..]).collect();
+        let found = self.entries().filter(|entry| names.contains(entry.member.name)).take(names.len());
+        found.map(|entry| (entry.member.name, entry)).collect()
+    }
+
+    /// Returns the boundary before the member with this index, or the end if there is no such member.
+    pub fn position(&self, index: usize) -> Position {
+        let entry = if index < self.count { self.entries().nth(index) } else { None };
+        entry.map_or(self.end(), |entry| entry.span.start)
+    }
+
+    /// Returns the boundary after the last member.
+    pub fn end(&self) -> Position {
+        Position { index: self.count, offset: self.bytes.len() }
+    }
+
+    /// Returns the boundaries of the members with these indices.
+    pub fn span(&self, indices: Range<usize>) -> Range<Position> {
+        self.position(indices.start)..self.position(indices.end)
+    }
+
+    /// Iterates over the members between two boundaries of this collection.
+    pub fn members_in(&self, span: &Range<Position>) -> impl Iterator<Item = Member<'_>> + use<'_> {
+        let rest = self.bytes.get(span.start.offset..span.end.offset).unwrap_or_default();
+        let mut reader = Reader { kind: self.kind, rest };
+        std::iter::from_fn(move || reader.member())
+    }
+
+    /// Starts a set of changes to this collection.
+    pub fn edit(&self) -> Edit<'_> {
+        Edit { base: self, splices: Vec::new() }
+    }
+}
+
+/// A set of changes to a collection. All positions refer to the unchanged collection, and spans must not overlap.
+///
+/// The caller keeps the members of a hash or set distinct, and those of a sorted set in order.
+#[derive(Debug)]
+pub struct Edit<'a> {
+    base: &'a EncodedValue,
+    splices: Vec<Splice<'a>>,
+}
+
+#[derive(Debug)]
+struct Splice<'a> {
+    removed: Range<Position>,
+    inserted: Option<Member<'a>>,
+}
+
+impl<'a> Edit<'a> {
+    /// Inserts a member, after any that were inserted at the same position before.
+    pub fn insert(&mut self, position: Position, member: Member<'a>) {
+        self.replace(position..position, member);
+    }
+
+    /// Replaces the members in a span with one member.
+    pub fn replace(&mut self, span: Range<Position>, member: Member<'a>) {
+        self.splices.push(Splice { removed: span, inserted: Some(member) });
+    }
+
+    /// Removes the members in a span.
+    pub fn remove(&mut self, span: Range<Position>) {
+        if !span.is_empty() {
+            self.splices.push(Splice { removed: span, inserted: None });
+        }
+    }
+
+    /// Inserts members into a sorted set, each at the position that its score and name determine.
+    pub fn insert_sorted(&mut self, mut members: Vec<Member<'a>>) {
+        members.sort_by(Member::order);
+        let base = self.base;
+        let mut entries = base.entries().peekable();
+        for member in members {
+            while entries.next_if(|entry| entry.member.order(&member).is_lt()).is_some() {}
+            self.insert(entries.peek().map_or(base.end(), |entry| entry.span.start), member);
+        }
+    }
+
+    /// Returns whether the edit has no changes.
+    pub fn is_empty(&self) -> bool {
+        self.splices.is_empty()
+    }
+
+    /// Returns the changed collection, which may be empty.
+    ///
+    /// # Errors
+    /// Fails if the collection would exceed the member or size limit.
+    pub fn apply(self) -> Result<EncodedValue, CollectionError> {
+        let Self { base, mut splices } = self;
+        // The sort is stable, and puts an insertion before a removal that starts at the same position.
+        splices.sort_by_key(|splice| (splice.removed.start, splice.removed.end));
+
+        let (mut count, mut size) = (base.count, base.bytes.len());
+        for Splice { removed, inserted } in &splices {
+            count = count + usize::from(inserted.is_some()) - (removed.end.index - removed.start.index);
+            size += inserted.map_or(0, |member| member.encoded_len(base.kind));
+            size -= removed.end.offset - removed.start.offset;
+        }
+
+        let mut buffer = start_encoding(base.kind, count, size)?;
+        let header_len = buffer.len();
+        let mut copied = 0;
+        for Splice { removed, inserted } in splices {
+            buffer.put_slice(&base.bytes[copied..removed.start.offset]);
+            if let Some(member) = inserted {
+                member.encode(base.kind, &mut buffer);
+            }
+            copied = removed.end.offset;
+        }
+        buffer.put_slice(&base.bytes[copied..]);
+
+        let stored = buffer.freeze();
+        Ok(EncodedValue { kind: base.kind, count, bytes: stored.slice(header_len..), stored })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::common::limits;
+    use crate::model::collection::{Value, by_score};
+
+    fn encoded(value: &Value) -> EncodedValue {
+        EncodedValue::new(&value.encode().unwrap()).unwrap()
+    }
+
+    /// Generates byte strings on both sides of the length at which the length prefix grows.
+    fn element() -> impl Strategy<Value = Bytes> {
+        prop::collection::vec(any::<u8>(), 0..140).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        #[test]
+        fn list_edit_equals_encoding_of_result(
+            steps in prop::collection::vec((element(), any::<bool>(), prop::option::of(element())), 0..140),
+        ) {
+            let list = encoded(&Value::List(steps.iter().map(|(element, ..)| element.clone()).collect()));
+            let (mut edit, mut expected) = (list.edit(), Vec::new());
+            for (entry, (element, is_removed, inserted)) in list.entries().zip(&steps) {
+                if *is_removed {
+                    edit.remove(entry.span.clone());
+                }
+                if let Some(inserted) = inserted {
+                    edit.insert(entry.span.start, Member::named(inserted));
+                }
+                expected.extend(inserted.iter().chain((!is_removed).then_some(element)).cloned());
+            }
+
+            let (edited, expected) = (edit.apply().unwrap(), Value::List(expected));
+            prop_assert_eq!(edited.stored(), &expected.encode().unwrap());
+            prop_assert_eq!(edited.read(), expected);
+        }
+
+        #[test]
+        fn sorted_insertion_keeps_order(scores in prop::collection::btree_map(element(), (-2..2, any::<bool>()), 0..30)) {
+            let select = |filter: fn(bool) -> bool| {
+                let selected = scores.iter().filter(|(_, (_, is_new))| filter(*is_new));
+                let mut members: Vec<_> = selected.map(|(name, (score, _))| (f64::from(*score), name.clone())).collect();
+                members.sort_by(by_score);
+                members
+            };
+            let (old, new) = (encoded(&Value::SortedSet(select(|is_new| !is_new))), select(|is_new| is_new));
+            let mut edit = old.edit();
+            edit.insert_sorted(new.iter().rev().map(|(score, name)| Member::scored(name, *score)).collect());
+            let edited = edit.apply().unwrap();
+            prop_assert_eq!(edited.stored(), &Value::SortedSet(select(|_| true)).encode().unwrap());
+        }
+    }
+
+    #[test]
+    fn edit_and_encoding_have_the_same_limit() {
+        let empty = EncodedValue::empty(ValueKind::List);
+        for length in [limits::VALUE_MAX - 11, limits::VALUE_MAX - 10] {
+            let element = Bytes::from(vec![0; length]);
+            let mut edit = empty.edit();
+            edit.insert(empty.end(), Member::named(&element));
+            let edited = edit.apply().map(|list| list.stored().len());
+            assert_eq!(edited, Value::List(vec![element]).encode().map(|stored| stored.len()));
+            assert_eq!(edited.is_ok(), length == limits::VALUE_MAX - 11);
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Commands that need neither a key nor a connection.
+
+use bytes::Bytes;
+
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+
+pub(in crate::resp) fn ping(args: &[Bytes], _: u64) -> CommandResult {
+    match &args[1..] {
+        [] => Ok(Reply::Simple("PONG")),
+        [arg] => Ok(Reply::Bulk(arg.clone())),
+        _ => Err(CommandError::wrong_arity("ping")),
+    }
+}
+
+pub(in crate::resp) fn echo(args: &[Bytes], _: u64) -> CommandResult {
+    Ok(Reply::Bulk(args[1].clone()))
+}
+
+pub(in crate::resp) fn time(_: &[Bytes], now_ms: u64) -> CommandResult {
+    Ok(Reply::Array(vec![
+        Reply::bulk_str(&(now_ms / 1_000).to_string()),
+        Reply::bulk_str(&(now_ms % 1_000 * 1_000).to_string()),
+    ]))
+}

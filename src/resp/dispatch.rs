@@ -1,0 +1,52 @@
+//! Runs a command against the store, in the way that its row in the command table prescribes.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::scope::CommandScope;
+use crate::resp::table::{Command, Run};
+use crate::resp::update::Put;
+use crate::wire::command::Expiry;
+
+/// Starts a command whose arity has been checked. Commands that need the session are the caller's responsibility.
+pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) -> BoxFuture<'static, CommandResult> {
+    match command.run {
+        Run::Async(run) | Run::Composite(run, _) => run(scope, args),
+        Run::Keyless(run) => Box::pin(async move { run(&args, scope.now_ms()) }),
+        Run::Read(read) => Box::pin(async move {
+            let current = scope.read(&args[1]).await?;
+            read(&args, scope.context(), current)
+        }),
+        Run::ReadAll(read) => Box::pin(async move {
+            let keys: Vec<Bytes> = command.keys_of(&args).cloned().collect();
+            read(&args, scope.read_all(&keys).await?)
+        }),
+        Run::Store(compute) => Box::pin(async move {
+            let sources: Vec<Bytes> = command.keys_of(&args).skip(1).cloned().collect();
+            let value = compute(&args, scope.read_all(&sources).await?)?;
+            let size = Reply::count(value.len());
+            scope.set(&args[1], value, Expiry::NamespaceDefault).await?;
+            Ok(size)
+        }),
+        Run::Put(parse) => Box::pin(async move { put(&scope, &args[1], parse(&args, scope.now_ms())?).await }),
+        Run::Update(parse) => Box::pin(async move {
+            // Argument errors are reported without contacting an owner.
+            parse(&args).map(drop)?;
+            scope.update(&args[1], &args).await
+        }),
+        Run::Immediate(_) => {
+            Box::pin(async move { Err(CommandError::err(format!("'{}' needs a connection", command.name))) })
+        }
+    }
+}
+
+async fn put(scope: &CommandScope, key: &Bytes, put: Put) -> CommandResult {
+    let Put { value, expiry, reply, if_exists } = put;
+    match if_exists {
+        None => scope.set(key, value, expiry).await.map(|()| reply),
+        Some(_) if scope.create(key, value, expiry).await? => Ok(reply),
+        Some(rejection) => rejection,
+    }
+}
