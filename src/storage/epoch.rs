@@ -58,8 +58,8 @@ pub(crate) enum EpochDecision {
     Renew(&'static str),
 }
 
-/// Decides whether the epoch can be kept. `is_complete` is the engine's own assessment, without comparing the two
-/// positions, that the store has lost nothing since the session in the position file began.
+/// Decides whether the epoch can be kept. `is_complete` is true if the engine's own checks found no data loss since the
+/// start of the session that the position file describes.
 pub(crate) fn decide(
     position: Option<&StoragePosition>,
     saved: Option<&SavedPosition>,

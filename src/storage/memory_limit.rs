@@ -20,8 +20,8 @@ const CRITICAL_PERCENT: u64 = 90;
 const RECOVERY_PERCENT: u64 = 95;
 /// Usage must fall this far below a threshold before the pressure drops, so that it does not flap.
 const HYSTERESIS_PERCENT: u64 = 2;
-/// The most memory that counts as available because the index has freed it. The allocator may keep freed memory
-/// resident for reuse, in which case deleting keys does not lower the measured usage.
+/// The maximum percentage of the limit that is treated as available because the index has freed it. The allocator may
+/// keep freed memory resident for reuse, in which case deleting keys does not lower the measured usage.
 const REUSABLE_PERCENT: u64 = 5;
 /// The index may grow by the limit divided by this number between two measurements.
 const SAMPLES_PER_LIMIT: u64 = 200;

@@ -62,8 +62,8 @@ pub struct Accept {
 pub struct Unprepared {
     /// The age of the proposal's oldest request.
     pub age_ms: u64,
-    /// Applied requests that the base lists and the proposal has no room for. Accepting the proposal also counts as a
-    /// vote for the base, so the owner must remember them as if it had stored the base.
+    /// The IDs of applied requests that the base record lists but that do not fit into the proposal. An owner that
+    /// accepts the proposal implicitly accepts the base, so it must add these IDs to its deduplication table.
     pub displaced: Vec<RequestId>,
 }
 
@@ -120,8 +120,8 @@ pub struct Write {
     pub request: RequestId,
     /// Whether another copy of the request may exist.
     pub retry: bool,
-    /// Whether the client reports success only after a retry has succeeded, once it has sent one. Clients of protocol 1
-    /// report success for any copy.
+    /// Whether the client, once it has sent a retry, reports success only after a retry has succeeded. Clients of
+    /// protocol 1 report success as soon as any attempt succeeds.
     pub resolves_duplicates: bool,
     /// The value; `None` deletes the key.
     pub value: Option<Blob>,

@@ -88,7 +88,8 @@ pub struct PutAck {
     pub acks: u8,
 }
 
-/// A causal context bound to its key. Used with another key, it would replace versions that nobody has read.
+/// A causal context that is bound to its key. If it were used with another key, it would replace versions that the
+/// client has not read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyContext {
     /// The key's position in the hash space.

@@ -15,7 +15,7 @@ pub struct HintsFor {
     pub bytes: u64,
     /// The age of the oldest hint or mark, in milliseconds.
     pub oldest_ms: u64,
-    /// The number of marked partitions, at the cluster's initial partition count. Hints that exceed the budget are
-    /// collapsed into a mark, which stands for all records that the node holds in the partition.
+    /// The number of bucket hints. A bucket is a partition at the cluster's initial partition count. Hints that exceed
+    /// the budget are collapsed into a bucket hint, which covers all records that the node holds in the bucket.
     pub marked: u64,
 }

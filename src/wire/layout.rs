@@ -43,9 +43,9 @@ pub enum Despite {
     /// Apply the change even if it is unsafe.
     Danger,
     /// Apply the change without a majority of the data owners, because those nodes are permanently lost. This can only
-    /// remove or replace a member that is down. If the missing nodes turn out to be alive, they are removed too as soon
-    /// as they make contact. They then hand over the data that only they hold, but writes that they acknowledged in the
-    /// meantime were not visible to the rest of the cluster.
+    /// remove or replace a member that is down. If the missing nodes turn out to be alive, they are removed as soon as
+    /// they reconnect, and hand over the data that only they hold. Until then, writes that they acknowledge are not
+    /// visible to the rest of the cluster.
     NoMajority,
 }
 

@@ -13,9 +13,9 @@ use crate::wire::replica::StorageKeyRef;
 pub struct ReapRequest {
     /// The digest of the caller's cluster view, which must match the responder's.
     pub view: u64,
-    /// `None` in the first phase, in which an owner confirms that it durably holds exactly this record, and any other
-    /// node that it holds nothing. In the second phase, the process epoch in which the owner agreed; the owner drops
-    /// the record only if that epoch is still current.
+    /// `None` in the first phase, in which each owner confirms that it durably holds exactly this record, and every
+    /// other node confirms that it holds no record of the key. In the second phase, the process epoch in which the
+    /// owner agreed. The owner drops the record only if that epoch is still current.
     #[serde(rename = "life")]
     pub process_epoch: Option<ProcessEpoch>,
     /// The records.

@@ -1,18 +1,18 @@
 //! Serves watches: reports the keys that have changed on this node.
 //!
-//! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by
-//! whichever owner has it first, or by the others if that owner goes down.
+//! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by the
+//! first owner that stores it, or by another owner if that one goes down.
 //!
-//! Whether a version is new depends on the client's watermark for the node that coordinated it, not on when it arrived
-//! here. So a version that arrives late (by a hint, anti-entropy or an ownership change) is still reported if the
-//! client has not seen it. If the client's offset is no longer in the journal, the node scans its records instead, so a
-//! resume token never expires. A response carries the current state of a key rather than each write, so a slow client
-//! sees only the latest state.
+//! The client keeps one watermark per coordinating node. A version is new to the client if it is later than the
+//! watermark of the node that coordinated it, regardless of when it arrived here. A version that arrives late (by a
+//! hint, anti-entropy or an ownership change) is therefore still reported. If the client's offset is no longer in the
+//! journal, the node scans its records instead, so a resume token never expires. A response carries the current state
+//! of a key rather than each write, so a slow client sees only the latest state.
 //!
 //! A node that was down may report a value that another node has already reported as replaced. To correct that, every
-//! write that replaces a local record is reported even if the client knows it, so the last report of a key is the state
-//! that the owners converge to. A scan cannot see what a record replaced, so it reads each changed key from a majority
-//! of the owners and reports the last minute again.
+//! write that replaces a local record is reported, even if the client has already seen the write. The last report of a
+//! key is therefore the state to which the owners converge. A scan cannot tell whether a record replaced another, so it
+//! reads each changed key from a majority of the owners, and repeats the changes of the last minute.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ use crate::wire::rpc::{KeyRead, ScanCursor, ServeError};
 
 /// The delay after a change, which lets further changes join the response and keeps responses few under load.
 const COALESCE_DELAY: Duration = Duration::from_millis(10);
-/// A scan reports again the changes from this many milliseconds before the node's last watermark.
+/// A scan repeats the changes that were made up to this many milliseconds before the node's last watermark.
 const REPLAY_MS: u64 = 60_000;
 /// The time after which a scan returns the results that it has so far.
 const SCAN_SLICE: Duration = Duration::from_millis(200);
@@ -199,8 +199,8 @@ impl WatchPoll<'_> {
         NodeCursor { node: self.coordinator.id, watermark: Some(watermark), offset, needs_scan: false }
     }
 
-    /// Tells the client to start a scan. The client records the journal offset before any record is reported, so a
-    /// write that replaces a scanned record is reported even if the scan is interrupted and restarted.
+    /// Tells the client to start a scan. The client saves the journal offset before the scan reports any record. A
+    /// write that replaces a scanned record is therefore reported even if the scan is interrupted and restarted.
     fn begin_scan(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
         let then = current_cursor(self.coordinator);
         let scan_start = node_cursor.filter(|node_cursor| node_cursor.needs_scan).map(|node_cursor| node_cursor.offset);
@@ -214,15 +214,16 @@ impl WatchPoll<'_> {
         }
     }
 
-    /// Checks whether the client knows this state. Siblings may have been reported one by one, so they never count as
-    /// known.
+    /// Checks whether the client has already seen this state. A state with siblings never counts as seen, because the
+    /// client may have seen each sibling only on its own.
     fn is_known(&self, state: &Siblings) -> bool {
         match state.versions() {
             // A record whose versions were all removed has no stamp to compare.
             [] => state.is_empty(),
             [version] if version.is_proposal() => {
-                // A proposal belongs to no node's sequence of writes. Every owner that accepts it reports it, so it is
-                // known once all nodes have reported well beyond its stamp.
+                // A consensus proposal has no coordinating node, so no single watermark covers it. Every owner that
+                // accepts the proposal reports it, so the client has seen it once the watermarks of all nodes are well
+                // past its stamp.
                 let reported = |node: &NodeId| {
                     let watermark = self.known.cursor(*node).and_then(|cursor| cursor.watermark);
                     watermark.is_some_and(|watermark| {
@@ -236,8 +237,8 @@ impl WatchPoll<'_> {
         }
     }
 
-    /// Checks whether a scan may skip this record. A version written shortly before this node's last watermark may have
-    /// replaced a value that the node reported then, so it is reported again.
+    /// Checks whether a scan may skip this record. A version that was written shortly before this node's last watermark
+    /// is never skipped, because it may have replaced a value that this node reported at that time.
     fn can_skip_in_scan(&self, state: &Siblings) -> bool {
         let watermark_ms = self
             .known

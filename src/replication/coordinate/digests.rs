@@ -44,7 +44,7 @@ impl Waiter {
         if let Self::Callback(slow_at, _) = self { Some(*slow_at) } else { None }
     }
 
-    /// Hands a callback a pending response, so that its read continues in a task of its own.
+    /// Invokes a callback with the still pending response, so that the read continues in its own task.
     fn into_task(self) -> Self {
         let Self::Callback(_, callback) = self else { return self };
         let (reply, receiver) = oneshot::channel();

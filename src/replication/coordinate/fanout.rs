@@ -1,7 +1,8 @@
 //! Replicates one version to its owners and tracks their responses.
 //!
-//! A [`Replication`] has no task of its own. The client gets its response once the quorum is decided. Slower replicas
-//! still update the shared state, and the last response drops it. Only storing hints, which is rare, spawns a task.
+//! A [`Replication`] has no task of its own. The client gets its response once the quorum is decided. Responses from
+//! slower replicas still update the shared state, which is dropped after the last response. A task is spawned only to
+//! store hints, which is rare.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
-/// A peer's response to a record: the earlier versions there that the record does not cover, if the peer reports them.
+/// A peer's response to a record. It lists the peer's earlier versions that the record does not supersede, if the peer
+/// reports them.
 type ReplicaResult = Result<Option<Context>, PeerError>;
 
 /// The state shared by all replications that this node coordinates.
@@ -208,7 +210,8 @@ impl Replication {
         Err(quorum_error(&self.replicator.base, Verb::Write, needed, quorum.acked(), &failures, may_appear))
     }
 
-    /// Leaves the slow replicas to the background. Returns `false` if the limit on background work is reached.
+    /// Continues waiting for the slow replicas in the background. Returns `false` if the limit on background work is
+    /// reached.
     pub(super) fn try_detach(self: &Arc<Self>) -> bool {
         let mut state = self.state();
         if state.is_done() {

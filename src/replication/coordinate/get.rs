@@ -97,7 +97,8 @@ pub(crate) async fn get(
         if client_kind == ClientKind::Native {
             return Ok(to_get_result(policy.conflict, &location, &state, wall_ms));
         }
-        // The newest version counts even if it has expired, so that a value that it replaced does not return.
+        // The newest version decides even if it has expired. Otherwise a value that it replaced would become visible
+        // again.
         coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
         Ok(to_get_result(ConflictPolicy::LastWriteWins, &location, &state, wall_ms))
     };
@@ -253,8 +254,8 @@ pub(super) async fn read(
     coordinator.read_hedge.on_read();
     let mut quorum_read = QuorumRead::start(coordinator, storage_key, scope, level, rtt, &candidates, false);
     if coordinator.read_hedge.is_far(rtt) {
-        // If the record comes from this node, it cannot be lost in transit, so the extra replica only needs to send a
-        // digest.
+        // If this node supplies the record, the record cannot be lost in transit, so the extra replica only needs to
+        // send a digest.
         let is_local = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
         quorum_read.hedge(is_local, quorum_read.started);
     }
@@ -381,7 +382,7 @@ pub(super) fn candidates(
 
     let mut candidates: Vec<(NodeId, Role)> = up.into_iter().map(|(_, node)| (node, Role::Owner)).collect();
     if policy.sloppy && !level.is_confirmed() && !down.is_empty() {
-        // An owner that is catching up still accepts its own writes, so it has no fallback node.
+        // An owner that is catching up still accepts writes, so no fallback node holds data for it.
         let missing_owners =
             down.iter().filter(|node| **node != coordinator.id && !coordinator.peer(**node).is_catching_up()).count();
         let fallbacks =
@@ -555,13 +556,15 @@ impl<'a> QuorumRead<'a> {
                     if timer.deadline() >= deadline {
                         return GetStep::Wait;
                     }
-                    // The proposer needs only a majority to respond, even if that majority does not confirm.
+                    // If a majority has responded without confirming, the proposer can complete the read, so stop
+                    // waiting for slow replicas.
                     if self.is_unconfirmed && delay >= hedge.max_delay(self.rtt) {
                         return GetStep::GiveUp;
                     }
                     if hedge.try_hedge(delay) {
                         since = Instant::now();
-                        // Request the full record, because the slow replica may be the one that was to send it.
+                        // Request the full record, because the slow replica may be the one that was asked for the
+                        // record.
                         self.hedge(false, since);
                     }
                     delay = hedge.max_delay(self.rtt);
@@ -633,7 +636,7 @@ impl<'a> QuorumRead<'a> {
         merged
     }
 
-    /// Returns the merged record and the owners that responded with something else. Fallback nodes are not repaired.
+    /// Returns the merged record and the owners whose response differed from it. Fallback nodes are not repaired.
     fn stale_owners(&self, owners: &[NodeId], state: &Siblings) -> (Bytes, Vec<NodeId>) {
         let merged = record::encode(self.coordinator.locator.hash(), &self.storage_key.key, state);
         let digest = record::digest(&merged);

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 
-/// The percentile of recent latencies that counts as normal. It excludes as many responses as the budget can hedge.
-/// With a higher percentile, a few slow responses would raise the threshold until nothing is hedged.
+/// Latencies above this percentile count as slow. The fraction above it equals the fraction of reads that the budget
+/// can hedge. With a higher percentile, a few slow responses would raise the threshold until nothing is hedged.
 const PERCENTILE: f64 = 0.90;
 /// The minimum delay is the configured maximum divided by this.
 const MIN_DELAY_DIVISOR: u32 = 5;
-/// A response may exceed the round-trip time by the round-trip time divided by this.
+/// The round-trip time is divided by this number to get the margin by which a response may be late.
 const RTT_MARGIN_DIVISOR: u32 = 4;
 /// One hedge per ten reads, with a burst of 50.
 const HEDGE_BUDGET: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };

@@ -94,7 +94,7 @@ impl KeyWrite {
             Availability::OldOwners => false,
             _ if is_conditional => true,
             Availability::Majority => is_quorum_write,
-            // If not even a sloppy quorum is possible, consensus fails the write without leaving a copy behind.
+            // If even a sloppy quorum is unavailable, use consensus, which fails the write without storing it anywhere.
             Availability::NoMajority => is_quorum_write && !(settings.sloppy && self.has_sloppy_quorum()),
         }
     }
@@ -140,7 +140,8 @@ impl KeyWrite {
                 Ok(Applied::Written { ballot, is_current, acks }) => {
                     context.position = self.location.position;
                     context.record_write(id);
-                    // The ballot of a later write would let the client replace a value that it has not seen.
+                    // Return the ballot only if this write is still current. With the ballot of a later write, the
+                    // client could replace a value that it has not seen.
                     if is_current {
                         context.context.add(ballot.dot());
                     }
@@ -168,8 +169,8 @@ impl KeyWrite {
         replaces_all(self.request.mode, item) && overwrite::has_old_owner(&self.request.coordinator, self.owners().read)
     }
 
-    /// Checks whether the peers may hold something that this node must see first: an earlier attempt of this write, or,
-    /// if the local clock is behind, a version with a later stamp that an overwrite has to replace.
+    /// Checks whether this node must read from its peers before writing. They may hold an earlier attempt of this write
+    /// or, if the local clock is behind, a version with a later stamp that an overwrite has to replace.
     fn must_read_peers(&self) -> bool {
         self.request.header.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
     }

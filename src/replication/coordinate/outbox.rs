@@ -73,8 +73,8 @@ impl<P: OutboxItem> Outbox<P> {
     }
 }
 
-/// Sends the queued items for one peer. It also removes them if its task is dropped before running, because they hold
-/// references that would keep the node alive.
+/// The task that sends the queued items for one peer. If the task is dropped before it runs, it discards the items,
+/// because they hold references that would keep the node alive.
 struct Delivery<P: OutboxItem>(Option<Arc<Outbox<P>>>, NodeId);
 
 impl<P: OutboxItem> Delivery<P> {
@@ -104,8 +104,8 @@ impl<P: OutboxItem> Drop for Delivery<P> {
     }
 }
 
-/// Yields once to the runnable tasks. Tokio's `yield_now` would wait until no task is runnable, as the lane writers do,
-/// and the message would miss the packet that carries the responses to the same peer.
+/// Yields once to the runnable tasks. Tokio's `yield_now` would wait until no task is runnable. The lane writers wait
+/// that long too, so the message would be too late for the packet that carries the responses to the same peer.
 async fn yield_once() {
     let mut has_waited = false;
     poll_fn(|context| {

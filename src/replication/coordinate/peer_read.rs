@@ -27,9 +27,9 @@ const STRAGGLER_FACTOR: u32 = 3;
 /// The minimum wait for stragglers. The maximum is the hedge delay of reads.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
-/// Merges the other owners' records of a key into the local replica, as far as they respond in time. Returns whether
-/// any owner reports `request` as already replaced. If `request` has the retry flag, the query also makes the owners
-/// store a retry marker.
+/// Merges the records of the other owners that respond in time into the local replica. Returns whether any owner
+/// reports `request` as already replaced. If `request` has the retry flag, the query also makes the owners store a
+/// retry marker.
 pub(super) async fn read_peers(
     coordinator: &Arc<Coordinator>,
     storage_key: &StorageKey,
@@ -38,7 +38,7 @@ pub(super) async fn read_peers(
     needed: [u8; 2],
     scope: RequestScope<'_>,
 ) -> bool {
-    // An unresponsive owner, which may be the cause of the retry, must leave time for the write itself.
+    // Limit the wait, so that an unresponsive owner, which may have caused the retry, leaves time for the write itself.
     let started = Instant::now();
     let timeout =
         (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);

@@ -19,7 +19,8 @@ use crate::replication::coordinate::key_write::{KeyWrite, WriteStep, slow_storag
 use crate::replication::replica::{Mint, MintResult, OpCapacity, Replica};
 use crate::wire::rpc::ServeError;
 
-/// The deadlines in a batch differ by at most the timeout divided by this. The batch's timer uses the earliest one.
+/// The request timeout is divided by this number to get the maximum difference between the deadlines in a batch. The
+/// batch's timer uses the earliest deadline.
 const DEADLINE_SLACK_DIVISOR: u32 = 64;
 /// The number of recent batches that a write tries to join. The limit matters if all clients have different deadlines.
 const BATCHES_SEARCHED: usize = 8;
@@ -82,8 +83,8 @@ impl<'a> BatcherGuard<'a> {
     }
 }
 
-/// Runs the queued batches. It also removes them if its task is dropped before running, because they hold references
-/// that would keep the node alive.
+/// The task that runs the queued batches. If the task is dropped before it runs, it discards the batches, because they
+/// hold references that would keep the node alive.
 struct BatchRunner(Option<Arc<PutBatcher>>);
 
 impl BatchRunner {

@@ -120,8 +120,8 @@ fn overwrite_cutoff(env: &Env, scope: RequestScope<'_>, max_delay: Duration) -> 
 }
 
 /// Returns how long an overwrite may be delayed and still replace all versions. A client retries after 15 to 60 ms, or
-/// after a second for a large request. Within this delay, the client cannot have both completed that retry and
-/// overwritten the key again unknown to this node.
+/// after a second for a large request. The delay is too short for a client to complete that retry on another node and
+/// then overwrite the key again.
 fn max_overwrite_delay(items: usize, bytes: usize) -> Duration {
     let base = if bytes > limits::LANE_FRAME_MAX { Duration::from_secs(1) } else { Duration::from_millis(100) };
     let scaled = |count: usize, each: Duration| each * u32::try_from(count).unwrap_or(u32::MAX);

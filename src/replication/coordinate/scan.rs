@@ -103,7 +103,7 @@ struct Page {
     skipped: usize,
 }
 
-/// Returns the key after which the contents of some page are unknown, if any page is incomplete.
+/// Returns the last key up to which all pages are complete, or `None` if no page was cut short.
 fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
     pages.filter_map(|page| page.resume.as_ref()).min().cloned()
 }
@@ -159,7 +159,8 @@ impl Scan<'_> {
             }
             concurrency = read_ahead(self.limit - items.len(), items.len(), next_bucket - start.0);
             if skipped > 0 {
-                // Do not read far beyond the bucket at which the dead records will end this page.
+                // A page ends after a fixed number of dead records, so do not read far beyond the bucket in which that
+                // will happen.
                 let buckets_read = next_bucket - start.0;
                 let affordable = read_ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, buckets_read);
                 concurrency = concurrency.min(affordable).min(2 * buckets_read as usize);

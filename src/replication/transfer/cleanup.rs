@@ -159,8 +159,8 @@ async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: 
     let mut walk = rebalancer.replica.walk(tree.partition, page).paced(&rebalancer.pace, &rebalancer.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
-        // This guard makes the confirmation of a newer layout wait for the page. Under that layout, this node may own
-        // the records again.
+        // Under a newer layout, this node may own these records again. The guard delays the confirmation of that layout
+        // until the page has been deleted.
         let _layout_guard = rebalancer.layout_users.begin();
         if rebalancer.view().version() != view.version() {
             return Err("the layout has changed".to_owned());

@@ -144,8 +144,8 @@ pub(super) fn gained_count(base: &Base) -> usize {
 
 /// Returns the trees that `node_id` will own and may be missing data for.
 ///
-/// A write may be missing on up to N - W current owners. While N is unchanged, the next quorums tolerate this as the
-/// current ones do, so a node that already owns a partition fetches it only if the replica count changes.
+/// A write may be missing on up to N - W current owners. If N is unchanged, the quorums of the next layout tolerate
+/// that too. A node that already owns a partition therefore fetches it only if the replica count changes.
 pub(super) fn gained(node_id: NodeId, view: &ClusterView) -> Vec<GainedTree> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
@@ -205,8 +205,8 @@ async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[GainedTree]
     ready
 }
 
-/// Returns the open consensus promises of the owners, and removes the owners that do not report them. Every round from
-/// now on includes the next owners, so these are the only promises that they could miss.
+/// Returns the open consensus promises of the owners, and removes from `owners` those that do not report them. Every
+/// later round includes the next owners, so the next owners can have missed only these promises.
 async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {

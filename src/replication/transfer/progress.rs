@@ -59,8 +59,8 @@ impl ProgressTracker {
 
         let Some(state) = guard.as_mut() else { return };
         if (state.progress.version, state.epoch) != (version, epoch) {
-            // Another layout involves other trees, and a new epoch may have lost the finished ones. The record and byte
-            // counters remain valid.
+            // A different layout involves different trees, and in a new epoch the finished trees may have been lost.
+            // The record and byte counters remain valid.
             state.done.clear();
             state.progress.version = version;
             state.epoch = epoch;

@@ -51,8 +51,8 @@ pub(super) async fn join(
     change(rebalancer, requested, |current| requested.apply(current), deadline).await
 }
 
-/// Proposes a change, and retries while the previous change is in its final stage. If this change declares a member
-/// dead, that is proposed meanwhile, so that the member cannot block the previous change.
+/// Proposes a change, and retries while the previous change is in its final stage. If the new change declares a member
+/// dead, that declaration is proposed on its own first, so that the dead member cannot block the previous change.
 pub(super) async fn change(
     rebalancer: &Arc<Rebalancer>,
     requested: &Change,
@@ -105,8 +105,8 @@ pub(super) async fn decide(
 ) -> Result<Layout, ProposeError> {
     let mut highest = Ballot::default();
     let mut proposed = false;
-    // The backoff grows because competing proposers preempt each other until one waits for the length of a whole
-    // attempt.
+    // The backoff must grow, because competing proposers preempt each other until one of them waits longer than a whole
+    // attempt takes.
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut rng = rebalancer.env.rng("ownership");
 

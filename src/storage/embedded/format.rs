@@ -94,7 +94,8 @@ impl Framing {
         head_and_entries.len() >= FRAME_HEAD_LEN && stored == Some(self.checksum(offset, &head_and_entries[8..]))
     }
 
-    /// A secret marker keeps fake frame heads in values from making recovery checksum the large ranges they claim.
+    /// Returns the marker that starts each frame. The marker is secret, so a value cannot contain a fake frame head
+    /// that makes recovery checksum a large range.
     fn marker(self) -> [u8; 4] {
         match self {
             Self::Unsalted => UNSALTED_MARKER,
@@ -106,7 +107,8 @@ impl Framing {
         let digest = xxh3_64(bytes);
         match self {
             Self::Unsalted => digest,
-            // XXH3 makes no promises against an adversary, even with a seed, so the salt keys SipHash instead.
+            // XXH3 is not collision-resistant against an adversary, even with a seed, so use SipHash with the salt as
+            // its key.
             Self::Salted(salt) => {
                 SipHasher13::new_with_key(&salt).hash([offset.to_le_bytes(), digest.to_le_bytes()].as_flattened())
             }

@@ -77,8 +77,8 @@ pub(crate) struct Log {
     pub(super) watermark: Watermark,
     /// Whether the [loss marker](super::loss) has yet to be created.
     pub(super) must_mark_loss: bool,
-    /// The salt of the next file. It changes only after a file has been started successfully: the head of a failed
-    /// attempt may be on disk, and the frames that a retry writes to the same file must stay valid under that head.
+    /// The salt of the next file. It changes only after a file has been started successfully. A failed attempt may have
+    /// left its file head on disk, and the frames that a retry writes to the same file must be valid under that head.
     pub(super) next_salt: Salt,
     pub(super) rng: StdRng,
 }
@@ -242,8 +242,8 @@ impl Log {
         };
 
         if let Err(error) = initialize_file(&spare, &head, &unsynced) {
-            // The new head may be on disk despite the error. Recovery would then ignore any frame that is appended to
-            // the previous file from now on.
+            // The new file's head may be on disk despite the error. Recovery would then ignore later frames in the
+            // previous file, so stop appending to that file.
             self.current = None;
             self.return_spare(spare);
             return Err(error);

@@ -43,8 +43,8 @@ impl EngineCore {
         }
     }
 
-    /// Completes the reserve with files shorter than `length`. If that fails, the store counts as full: new records
-    /// would use up the space that deletes need.
+    /// Fills the rest of the reserve with files shorter than `length`. If that fails, the store is treated as full,
+    /// because new records would use up the space that deletes need.
     fn secure_reserve(&self, mut length: u64) -> io::Result<()> {
         let file_min = self.writer().file_min;
         length = (length / 2).max(file_min);

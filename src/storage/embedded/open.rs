@@ -133,7 +133,8 @@ impl OpenParams {
         let is_new = recovered.trailer.is_none() && *saved == PositionFileState::Missing;
         let warning = decision.warning().filter(|_| !is_new);
 
-        // Skip ahead, so that no stale frame of an earlier session can pass as a successor of this session's frames.
+        // Leave a gap in the frame numbers, so that a stale frame from an earlier session cannot be mistaken for the
+        // successor of a frame from this session.
         let commits = position.commits.max(recovered.watermark).saturating_add(FRAMES_PER_SESSION);
         let position = StoragePosition { commits, ..position };
         let synced = self.durability == Durability::EveryBatch;

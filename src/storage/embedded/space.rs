@@ -102,8 +102,8 @@ impl Log {
         self.spare_bytes() - spare.capacity >= self.reserve_for(index, spare.capacity)
     }
 
-    /// Returns the length of a file that is created on demand for new records. The length exceeds the live bytes of the
-    /// fullest file only if the spare files have enough capacity to clean a file that long.
+    /// Returns the length of a file that is created on demand for new records. The file is longer than the live data of
+    /// the fullest existing file only if the spare files are large enough to clean a file of that length.
     pub(super) fn covered_file_length(&self, index: &Index) -> u64 {
         let spare = self.spare_bytes();
         let covered = spare.saturating_sub(self.file_min.max(spare / 3));

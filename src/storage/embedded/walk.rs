@@ -23,7 +23,7 @@ pub(super) struct Chain<'a> {
     pub(super) evidence: Evidence<'a>,
 }
 
-/// Facts about the log that come from outside the file being read, and that no value can therefore forge.
+/// Information about the log that comes from outside the file being read, so a stored value cannot forge it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Evidence<'a> {
     /// The sync watermark.
@@ -79,8 +79,8 @@ pub(super) fn walk(
         outcome.epoch = Some(head.trailer.position.epoch);
         offset += head.length();
 
-        // Nothing follows a clean shutdown, except in the next file, which may start with a copy of that frame. A copy
-        // never reports a sync later than the file's start.
+        // A frame that records a clean shutdown ends the log, unless it is the copy with which the next file starts. A
+        // copy is recognized because the sync that it reports is not later than the start of the file.
         if chain.last.is_none() && head.trailer.clean && head.durable > chain.follows {
             break;
         }
@@ -129,8 +129,8 @@ impl Chain<'_> {
         self.contains(head, outcome.last) && hole_was_synced && is_from_this_store
     }
 
-    /// Checks whether a frame that was found by searching may be applied. Without a salt, the frame could be part of a
-    /// value, so it takes outside evidence that the log really extends this far.
+    /// Checks whether a frame that was found by searching may be applied. In a file without a salt, the frame could be
+    /// part of a value, so there must be evidence from outside the file that the log extends this far.
     fn is_authentic(&self, head: &FrameHead, last: u64) -> bool {
         self.framing != Framing::Unsalted
             || self.last.is_some()

@@ -1,8 +1,9 @@
 //! The sync watermark: the number of the last frame that is known to be on disk, kept outside the log.
 //!
-//! The log alone cannot tell a corrupt end from a write that a crash interrupted. The watermark can: a frame at or
-//! below it was complete once. It is overwritten after every sync and is never synced itself. That is safe because any
-//! older value is still a valid lower bound, and it is enough because the page cache survives a crash of the process.
+//! From the log alone, a corrupt tail cannot be distinguished from a write that a crash interrupted. The watermark
+//! resolves this, because every frame at or below it was once complete. The watermark is overwritten after every sync,
+//! and is never synced itself. An older value is still a valid lower bound, and the page cache preserves the latest
+//! value if only the process crashes.
 
 use std::io;
 use std::io::ErrorKind;

@@ -76,9 +76,9 @@ pub(super) fn evaluate<'a>(
                 }
                 None => {
                     if follows_overwrite && write.condition.is_none() {
-                        // A value that is overwritten before any read needs no request ID, because a duplicate that is
-                        // applied later is the first attempt to have a visible effect. This lets any number of
-                        // overwrites share a round.
+                        // An overwrite that is itself overwritten before any read needs no request ID. Its value was
+                        // never visible, so applying a duplicate later is equivalent to applying the write once at that
+                        // time. This lets any number of overwrites share a round.
                         evaluator.requests.pop();
                     } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
                         break;
@@ -110,7 +110,7 @@ struct Written {
 }
 
 impl Evaluator<'_> {
-    /// Returns the key's live value. Of several siblings the newest counts, even if it is deleted or expired.
+    /// Returns the key's live value. If there are siblings, the newest one decides, even if it is deleted or expired.
     fn current(&self) -> Option<LiveValue> {
         let now_ms = self.environment.now_ms;
         match &self.written {
@@ -156,12 +156,14 @@ impl Evaluator<'_> {
             return false;
         }
         if self.base.versions().is_empty() {
-            // If the reader saw any write, the key may have been deleted since and its tombstone dropped.
+            // The key has no record. If the reader saw a write, the key was deleted since and its tombstone was
+            // collected.
             return read.request_ids.is_empty();
         }
 
-        // A ballot covers all lower ones, but the reader may have seen a proposal that lost. So a proposal must match
-        // exactly: by its ballot, or by its origin if it was proposed again since.
+        // A context with a ballot covers all lower ballots, but the reader may have seen a proposal that was not
+        // chosen. The current proposal must therefore be the very one that was read: it has the same ballot, or the
+        // same origin if it was proposed again since.
         let ballot = Ballot::of(&read.context);
         let has_proposal = self.base.proposal().is_none_or(|proposal| {
             proposal.dot == ballot.dot()

@@ -20,7 +20,7 @@ pub(super) enum Forwarded {
     RunHere,
 }
 
-/// Tries the owners in order. It moves on only while the operation has certainly had no effect.
+/// Tries the owners in order. The next owner is tried only if the operation has certainly had no effect so far.
 pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pending) -> Forwarded {
     let view = coordinator.view();
     let owners = Owners::at(&view, &key.namespace, key.location.position).read;

@@ -46,7 +46,7 @@ pub(in crate::replication::coordinate) fn availability(
 
 pub(super) fn can_vote(base: &Base, node: NodeId) -> bool {
     if node == base.id {
-        // A node that has just started finds out within seconds whether it is up to date, and requests wait for that.
+        // A node that has just started completes its startup check within seconds, and requests wait for that check.
         return base.replica.is_caught_up() || base.replica.gate().is_checking();
     }
     base.peer(node).can_vote()

@@ -28,12 +28,12 @@ use crate::wire::rpc::ServeError;
 
 /// The number of times that a fast round is retried if it encountered a write in progress and has sent no proposal.
 const FAST_RETRIES: u32 = 2;
-/// The bounds of the maximum backoff between rounds. Within them, the backoff is proportional to the duration of a
-/// round.
+/// The lower and upper limit for the backoff between rounds. Within these limits, the backoff is proportional to the
+/// duration of a round.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The maximum number of steps by which a prepare raises the ballot. A random increment overtakes a proposer that runs
-/// one fast round after another, and breaks ties.
+/// The maximum increment by which a prepare raises the ballot. A random increment breaks ties, and lets this node
+/// overtake a proposer that raises the ballot with every fast round.
 const BALLOT_STEPS_MAX: u64 = 1024;
 
 /// Submits an operation, and calls its responder when it is decided.
@@ -183,8 +183,9 @@ struct Batch<'a> {
     operations: Vec<Pending>,
     /// Earlier proposals for this batch that some owner may have stored. Any proposer may still get one of them chosen.
     undecided: Vec<Attempt>,
-    /// The number of leading operations that were part of a proposal that some owner may have stored. Even a proposal
-    /// that has lost may have been seen by a plain read, or have replaced the siblings of a `put`.
+    /// The number of leading operations that were part of a proposal that some owner may have stored. These operations
+    /// may have had an effect even if the proposal was not chosen: a plain read may have returned it, or it may have
+    /// replaced the siblings of a `put`.
     exposed: usize,
 }
 
@@ -434,7 +435,8 @@ impl Batch<'_> {
             None if base.is_empty() && self.undecided.is_empty() => {
                 Ok(Progress::Decided(Decision::unchanged(outcomes, None, base)))
             }
-            // Proposing the base again makes it chosen, rules out the undecided attempts and fulfils the promises.
+            // Proposing the base again ensures that it is chosen, prevents the undecided attempts from being chosen
+            // later, and clears the owners' promises.
             _ => {
                 let mut proposed = round.propose(base.propose_again(ballot), base.ballot(), None);
                 round.await_majority(&mut proposed).await?;

@@ -153,7 +153,8 @@ impl Round {
         has_quorums(self.owners(), self.majority, |node| counts(*node))
     }
 
-    /// Returns the number of owners that must respond. Above a majority, fallback nodes may take the place of owners.
+    /// Returns the number of owners that must respond. If the quorum is larger than a majority, fallback nodes may
+    /// supply the rest.
     fn owners_needed(&self) -> [u8; 2] {
         if self.sloppy { self.majority } else { self.needed }
     }
@@ -185,8 +186,7 @@ impl Round {
         (voters, failures)
     }
 
-    /// Returns the time at which to stop waiting for slow owners, after another owner has responded without deciding
-    /// the phase.
+    /// Returns the deadline for the remaining owners once one owner has responded and the phase is still undecided.
     fn grace_deadline(&self) -> Instant {
         let rtts = self.owners().read.iter().filter_map(|node| self.coordinator.peer(*node).rtt());
         self.deadline().min(Instant::now() + self.coordinator.read_hedge.max_delay(rtts.max().unwrap_or_default()))
@@ -236,7 +236,8 @@ impl Round {
         Ok(())
     }
 
-    /// Runs phase 1. `requests` may have been applied before, the oldest up to `age` ago.
+    /// Runs phase 1. `requests` are the requests that may already have been applied, and `age` is the age of the
+    /// oldest.
     pub(super) async fn prepare(
         &self,
         ballot: Ballot,
@@ -268,7 +269,7 @@ impl Round {
             };
             failures.extend(added.err().map(|reason| ReplicaFailure { node, reason, maybe_applied: false }));
 
-            // Once there are enough promises, one more may still save a round or an uncertain result.
+            // Even with enough promises, waiting for another can avoid an extra round or an uncertain result.
             let has_enough = is_enough(&|node| promises.has(node));
             let is_ideal =
                 has_enough && promises.is_base_chosen(self) && promises.history_covers(self, age + started.elapsed());
