@@ -418,6 +418,18 @@ pub const REDIS_COMMAND_MAX: usize = BATCH_BYTES_MAX + 1024 * 1024;
 pub const REDIS_UNAUTHENTICATED_ARGS_MAX: usize = 10;
 /// Maximum length of an argument before authentication.
 pub const REDIS_UNAUTHENTICATED_ARG_MAX: usize = 16 * 1024;
+/// Maximum size of an incomplete command before authentication.
+pub const REDIS_UNAUTHENTICATED_BYTES: usize = 20 * 1024;
+/// Time in which a client must complete the TLS handshake and authenticate.
+pub const REDIS_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Idle time after which TCP keepalive probes a client. Three probes follow at a third of this interval, as in Redis.
+pub const REDIS_KEEPALIVE: Duration = Duration::from_secs(300);
+/// Maximum size of the commands that a connection accepts while it waits for the client to read replies.
+pub const REDIS_BACKLOG_MAX: usize = 64 * 1024 * 1024;
+/// Time after which a connection with a full backlog is closed if the client reads nothing.
+pub const REDIS_UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a closing connection drops its last replies if the client reads nothing.
+pub const REDIS_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Buffer budget of one connection for commands and replies. A single command or reply may exceed it.
 pub const REDIS_CONNECTION_BYTES: usize = 16 * 1024 * 1024;
 /// Buffer budget of all connections together. Beyond it, large values are rejected, and a connection that keeps sending

@@ -7,4 +7,6 @@
 pub mod env;
 pub mod escape;
 pub mod limits;
+#[cfg(feature = "server")]
+pub(crate) mod log_limiter;
 pub mod meter;

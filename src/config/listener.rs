@@ -21,6 +21,8 @@ pub struct RedisListener {
     pub users: Option<PathBuf>,
     /// Whether connections use TLS. Always true unless the address is a loopback address.
     pub tls: bool,
+    /// Whether the commands of a connection run one at a time.
+    pub ordered_pipelines: bool,
 }
 
 /// Builds the listener configuration if `listen.redis` is set. Reports references to unknown namespaces.
@@ -40,5 +42,6 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
 
     let wants_tls = merged.get("redis.tls").is_some_and(|found| found.value == Value::Bool(true));
     let tls = wants_tls || !address.ip().is_loopback();
-    Some(RedisListener { address, databases, prefixes, users: merged.path("redis.users"), tls })
+    let ordered_pipelines = merged.text("redis.pipelines") == Some("ordered");
+    Some(RedisListener { address, databases, prefixes, users: merged.path("redis.users"), tls, ordered_pipelines })
 }

@@ -12,6 +12,7 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, S
         prefixes: listener_config.prefixes.clone(),
         users: listener_config.users.as_deref().map(Users::load).transpose()?,
         timeout: config.timeouts.request,
+        ordered_pipelines: listener_config.ordered_pipelines,
     };
 
     let listener = Redis::bind(listener_config.address, listener_config.tls.then(|| config.tls.clone())).await?;

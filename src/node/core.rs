@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::common::log_limiter::LogLimiter;
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::process_host::ProcessHost;
+use crate::node::redis_meters::RedisMeters;
 use crate::node::report_cache::ReportCache;
-use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
@@ -37,7 +38,8 @@ pub(crate) struct Core {
     /// Admission control for requests from other nodes.
     pub(crate) node_admission: Arc<Admission>,
     pub(crate) process: ProcessHost,
-    pub(crate) slow_log: SlowLog,
+    pub(crate) slow_log: LogLimiter,
+    pub(crate) redis_meters: RedisMeters,
     /// The client activity of the last hour.
     pub(crate) activity: ActivityHistory,
     /// The cached health and activity reports of all members.

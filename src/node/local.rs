@@ -14,6 +14,7 @@ use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, Tra
 use crate::model::version::RequestId;
 use crate::net::Identity;
 use crate::node::core::Core;
+use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
 use crate::placement::view::ClusterView;
@@ -220,6 +221,11 @@ impl Local {
             bytes,
         };
         self.0.serve.answer(caller, Ok(Traced { trace, layout: None, request })).await
+    }
+
+    /// Returns the counters of the Redis listener.
+    pub fn redis_meters(&self) -> &RedisMeters {
+        &self.core().redis_meters
     }
 
     /// Returns the node's current cluster view.

@@ -19,11 +19,11 @@ mod observer;
 mod own_state;
 mod process_host;
 mod readiness;
+mod redis_meters;
 mod report_cache;
 mod request;
 mod rights;
 mod serve;
-mod slow_log;
 mod startup_gate;
 mod status;
 mod tasks;
@@ -39,12 +39,13 @@ pub use admission::AdmissionLimits;
 pub use local::{Local, Principal};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
+pub use redis_meters::{DisconnectReason, RedisMeters};
 pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
 
 use crate::common::env::Env;
-#[cfg(doc)]
 use crate::common::limits;
+use crate::common::log_limiter::LogLimiter;
 use crate::membership::members::gossip::{self, DriverCommand, Gossip, GossipError, GossipParts};
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::{Views, override_warnings};
@@ -58,7 +59,6 @@ use crate::node::admission::Admission;
 use crate::node::core::Core;
 use crate::node::report_cache::ReportCache;
 use crate::node::serve::Serve;
-use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::TimeBudget;
 use crate::node::watch::Watchers;
@@ -270,7 +270,8 @@ impl Node {
             client_admission: Admission::new(bounds),
             node_admission: Admission::new(AdmissionLimits::NODES),
             process: oversight,
-            slow_log: SlowLog::default(),
+            slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
+            redis_meters: RedisMeters::default(),
             activity: ActivityHistory::new(),
             reports: ReportCache::default(),
             timeouts,

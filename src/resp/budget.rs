@@ -1,8 +1,8 @@
-//! Memory accounting for one connection: partly received commands, in-flight commands, and unsent replies.
+//! Memory accounting for one connection: unparsed input, in-flight commands, and unsent replies.
 //!
 //! A client may request many large values without reading any replies. A value that does not fit the budget is
-//! therefore dropped, and read again after all earlier replies have been sent. At that point, the connection's limit is
-//! waived.
+//! therefore dropped, and read again after all earlier commands are answered and the output has free space. At that
+//! point, the connection's limit is waived.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,7 +20,12 @@ const UNCOUNTED_MAX: usize = 4 * 1024;
 #[derive(Debug)]
 pub(super) struct MemoryBudget {
     server: Arc<Server>,
+    /// The size of the in-flight commands and of the replies.
     buffered_bytes: AtomicUsize,
+    /// The size of the input. It counts only towards the server's total, because running commands is what frees it.
+    input_bytes: AtomicUsize,
+    /// The size of the output, which is part of `buffered_bytes`.
+    output_bytes: AtomicUsize,
     /// The sequence number of the next command to be answered.
     next_sequence: AtomicU64,
     advanced: Notify,
@@ -31,6 +36,8 @@ impl MemoryBudget {
         Arc::new(Self {
             server: server.clone(),
             buffered_bytes: AtomicUsize::new(0),
+            input_bytes: AtomicUsize::new(0),
+            output_bytes: AtomicUsize::new(0),
             next_sequence: AtomicU64::new(0),
             advanced: Notify::new(),
         })
@@ -43,8 +50,32 @@ impl MemoryBudget {
                 && self.fits_server(bytes)
     }
 
-    fn fits_server(&self, bytes: usize) -> bool {
+    /// Returns whether `bytes` more fit within the limit of the server.
+    pub(super) fn fits_server(&self, bytes: usize) -> bool {
         self.server.buffered_bytes.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_BUFFERS_MAX
+    }
+
+    /// Returns whether all connections together exceed the limit of the server.
+    pub(super) fn is_server_overdrawn(&self) -> bool {
+        !self.fits_server(0)
+    }
+
+    /// Records the sizes of the connection's input and output. Returns whether the input has grown.
+    pub(super) fn set_buffers(&self, input: usize, output: usize) -> bool {
+        let old_output = self.output_bytes.load(Ordering::Relaxed);
+        if output != old_output {
+            self.output_bytes.store(output, Ordering::Relaxed);
+            self.remove(old_output);
+            self.add(output);
+        }
+
+        let old_input = self.input_bytes.load(Ordering::Relaxed);
+        if input != old_input {
+            self.input_bytes.store(input, Ordering::Relaxed);
+            self.server.buffered_bytes.fetch_sub(old_input, Ordering::Relaxed);
+            self.server.buffered_bytes.fetch_add(input, Ordering::Relaxed);
+        }
+        input > old_input
     }
 
     /// Charges an allocation to the budget.
@@ -65,8 +96,9 @@ impl MemoryBudget {
 
     /// Records that the command with this sequence number is the next to be answered.
     pub(super) fn advance_to(&self, sequence: u64) {
-        self.next_sequence.store(sequence, Ordering::Relaxed);
-        self.advanced.notify_waiters();
+        if self.next_sequence.swap(sequence, Ordering::Relaxed) != sequence {
+            self.advanced.notify_waiters();
+        }
     }
 
     /// Waits until all commands before the given one have been answered.
@@ -94,6 +126,7 @@ impl MemoryBudget {
 
 impl Drop for MemoryBudget {
     fn drop(&mut self) {
-        self.server.buffered_bytes.fetch_sub(*self.buffered_bytes.get_mut(), Ordering::Relaxed);
+        let bytes = *self.buffered_bytes.get_mut() + *self.input_bytes.get_mut();
+        self.server.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 }

@@ -1,37 +1,45 @@
 //! One client connection. Commands start as they arrive, and their replies are sent in the same order.
 //!
-//! Commands on different keys run concurrently within this one task. A command waits if it uses a key that an earlier
-//! command writes, or writes a key that an earlier command reads, so a client always sees its own writes.
+//! Commands run concurrently within this one task, as far as [`Claim`] allows. The task never waits for the socket
+//! alone: many clients send a whole pipeline before they read a reply, so a node that only wrote would deadlock with
+//! them. If the client does not read, the connection buffers replies, then buffers unparsed input, and finally closes.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::io;
-use std::mem::MaybeUninit;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::task::unconstrained;
-use tokio::time::Instant;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::task::{unconstrained, yield_now};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::common::limits;
+use crate::node::DisconnectReason;
 use crate::resp::budget::MemoryBudget;
-use crate::resp::parse::{Args, ParseError, Parser};
+use crate::resp::input::{Input, ReadMode};
+use crate::resp::order::Claim;
+use crate::resp::output::Output;
+use crate::resp::parse::{Args, ParseError};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
-use crate::resp::table::{Command, KeyAccess, Run};
+use crate::resp::table::{Command, Run};
 use crate::resp::transaction::TransactionGuard;
 use crate::resp::{dispatch, table, unsupported};
 
-/// The size of one read from the socket, except within large arguments.
-const READ_CHUNK: usize = 16 * 1024;
+/// The number of commands that are parsed before the connection lets other tasks run.
+const COMMANDS_PER_TURN: usize = 1024;
+/// The size of the unsent replies at which a client that is not authenticated must read before it sends more.
+const UNAUTHENTICATED_OUTPUT_MAX: usize = 1024;
+/// The time for which a closed connection still accepts input.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// A reply, with the connection settings that were in effect when its command started.
 struct CompletedReply {
@@ -42,42 +50,36 @@ struct CompletedReply {
     wants_reply: bool,
 }
 
-/// The keys that a command uses.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum KeyScope {
-    Nothing,
-    Key(Bytes),
-    /// Several keys, or a whole namespace.
-    Many,
+/// The reason why no further command can start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stall {
+    NeedsInput,
+    /// An in-flight command must complete first.
+    Busy,
+    /// The client must read replies first.
+    OutputFull,
+    /// Other tasks must get a turn first.
+    TurnUsedUp,
 }
 
-/// The keys and memory that an in-flight command holds, for deciding whether a later command must wait.
-#[derive(Debug)]
-struct Claim {
-    keys_used: KeyScope,
-    writes: bool,
-    /// The total size of the command's arguments.
-    bytes: usize,
+/// A condition that must end in time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Timeout {
+    /// The client is not authenticated.
+    Login,
+    /// The buffers for both replies and input are full, and the client reads nothing.
+    UnreadReplies,
+    /// The connection is closing, and the client reads nothing.
+    Close,
 }
 
-impl Claim {
-    fn for_command(command: &Command, args: &Args) -> Self {
-        let mut keys = command.keys_of(args);
-        let keys_used = match (command.access, keys.next(), keys.next()) {
-            (KeyAccess::Nothing, ..) => KeyScope::Nothing,
-            (_, Some(key), None) => KeyScope::Key(key.clone()),
-            _ => KeyScope::Many,
-        };
-        Self { keys_used, writes: command.access == KeyAccess::Write, bytes: args.iter().map(Bytes::len).sum() }
-    }
-
-    fn conflicts_with(&self, later: &Self) -> bool {
-        let overlap = match (&self.keys_used, &later.keys_used) {
-            (KeyScope::Nothing, _) | (_, KeyScope::Nothing) => false,
-            (KeyScope::Key(one), KeyScope::Key(other)) => one == other,
-            _ => true,
-        };
-        overlap && (self.writes || later.writes)
+impl Timeout {
+    fn duration(self) -> Duration {
+        match self {
+            Self::Login => limits::REDIS_LOGIN_TIMEOUT,
+            Self::UnreadReplies => limits::REDIS_UNREAD_TIMEOUT,
+            Self::Close => limits::REDIS_CLOSE_TIMEOUT,
+        }
     }
 }
 
@@ -86,35 +88,35 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     let mut connection = Connection {
         stream,
         budget: MemoryBudget::new(&session.server),
+        // The TLS handshake has used part of the time for the login.
+        timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
         session,
-        parser: Parser::default(),
         transaction: TransactionGuard::default(),
-        input: BytesMut::new(),
-        output: Vec::new(),
+        input: Input::default(),
+        output: Output::default(),
         in_flight: FuturesOrdered::new(),
         claims: VecDeque::new(),
         blocked: None,
         completed: 0,
-        partial_bytes: 0,
         pipeline_len: 0,
     };
 
     let result = connection.run().await;
     // Commands that have started run to completion even if the client has disconnected.
-    while let Some(completed) = connection.in_flight.next().await {
+    loop {
+        connection.output = Output::default();
+        connection.budget.advance_to(connection.completed);
+        let Some(completed) = connection.in_flight.next().await else { return result };
         connection.write_oldest(completed);
-        connection.output.clear();
     }
-    result
 }
 
 struct Connection<S> {
     stream: S,
     session: Session,
-    parser: Parser,
     transaction: TransactionGuard,
-    input: BytesMut,
-    output: Vec<u8>,
+    input: Input,
+    output: Output,
     in_flight: FuturesOrdered<BoxFuture<'static, CompletedReply>>,
     /// The claims of the in-flight commands, in the same order.
     claims: VecDeque<Claim>,
@@ -122,11 +124,11 @@ struct Connection<S> {
     blocked: Option<(&'static Command, Args, Claim)>,
     /// The number of in-flight commands that have completed.
     completed: u64,
-    /// The bytes of partly received commands that are charged to the memory budget.
-    partial_bytes: usize,
     /// The number of commands received since the connection was last idle.
     pipeline_len: usize,
     budget: Arc<MemoryBudget>,
+    /// The running timeout and its deadline.
+    timer: Option<(Timeout, Instant)>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -135,66 +137,149 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let mut stopped = std::pin::pin!(env.stopped());
 
         loop {
-            self.start_commands();
-            self.charge_partial_input();
-            if self.in_flight.is_empty() {
-                self.flush().await?;
+            let stall = self.start_commands();
+            self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
+            self.charge_buffers(stall);
+            if self.in_flight.is_empty() && self.output.is_empty() {
                 if self.session.closing {
-                    return self.finish().await;
+                    return self.shut_down().await;
                 }
                 if self.is_drained() {
                     self.pipeline_len = 0;
                 }
             }
 
-            let has_capacity = self.in_flight.len() < limits::REDIS_IN_FLIGHT_MAX;
-            let can_read = has_capacity && self.blocked.is_none() && !self.session.closing;
-            let Self { stream, input, in_flight, .. } = self;
-
+            let mode = self.apply_backpressure(stall);
+            let Self { stream, input, output, in_flight, timer, session, .. } = self;
             tokio::select! {
                 biased;
-                Some(completed) = in_flight.next() => self.send_completed(completed).await?,
-                read = read(stream, input), if can_read => {
-                    if read? == 0 {
-                        return self.finish().await;
+                timeout = expired(*timer) => self.on_timeout(timeout)?,
+                progress = transfer(stream, input, mode, output) => {
+                    if progress? == Progress::Sent {
+                        // A client that reads, however slowly, is not stuck.
+                        self.timer.take_if(|(timeout, _)| *timeout != Timeout::Login);
                     }
                 }
-                () = &mut stopped => return self.finish().await,
+                Some(completed) = in_flight.next() => self.on_completed(completed).await?,
+                () = &mut stopped, if !session.closing => self.session.closing = true,
+                () = yield_now(), if stall == Stall::TurnUsedUp => {}
             }
         }
     }
 
     /// Parses buffered input and starts commands, until one has to wait or the input runs out.
-    fn start_commands(&mut self) {
-        while self.in_flight.len() < limits::REDIS_IN_FLIGHT_MAX && !self.session.closing {
-            if let Some((command, args, claim)) = self.blocked.take() {
-                let has_capacity = self.in_flight.is_empty() || self.budget.fits(claim.bytes);
-                if !has_capacity || self.claims.iter().any(|earlier| earlier.conflicts_with(&claim)) {
-                    self.blocked = Some((command, args, claim));
-                    return;
-                }
-                self.start(command, args, claim);
-                continue;
+    fn start_commands(&mut self) -> Stall {
+        for _ in 0..COMMANDS_PER_TURN {
+            if self.in_flight.len() >= limits::REDIS_IN_FLIGHT_MAX || self.session.closing {
+                return Stall::Busy;
+            }
+            if self.is_output_full() {
+                return Stall::OutputFull;
             }
 
-            match self.parser.next(&mut self.input, self.session.state.principal.is_some()) {
-                Ok(None) => {
-                    // Release the input buffer, so that an idle connection holds no memory.
-                    if self.input.is_empty() && !self.parser.is_mid_command() {
-                        self.input = BytesMut::new();
+            if self.blocked.is_none() {
+                match self.input.next_command(self.is_authenticated()) {
+                    Ok(None) => return Stall::NeedsInput,
+                    Ok(Some(args)) => self.on_command(args),
+                    Err(error) => {
+                        if error == ParseError::Http {
+                            self.session.server.warn_about_http_request(self.session.state.address);
+                        }
+                        self.close_with(CommandError::err(error));
                     }
-                    return;
-                }
-                Ok(Some(args)) => self.on_command(args),
-                Err(error) => {
-                    if error == ParseError::Http {
-                        self.session.server.warn_about_http_request(self.session.state.address);
-                    }
-                    self.queue_reply(Reply::Error(CommandError::err(error)));
-                    self.session.closing = true;
                 }
             }
+
+            if let Some((command, args, claim)) = self.blocked.take() {
+                if !self.may_start(&claim) {
+                    self.blocked = Some((command, args, claim));
+                    return Stall::Busy;
+                }
+                self.start(command, args, claim);
+            }
         }
+        Stall::TurnUsedUp
+    }
+
+    fn may_start(&self, claim: &Claim) -> bool {
+        let ordered = self.session.server.settings.ordered_pipelines;
+        self.in_flight.is_empty()
+            || self.budget.fits(claim.bytes)
+                && !self.claims.iter().any(|earlier| earlier.conflicts_with(claim, ordered))
+    }
+
+    fn is_authenticated(&self) -> bool {
+        self.session.state.principal.is_some()
+    }
+
+    /// Returns whether further commands must wait until the client has read replies.
+    fn is_output_full(&self) -> bool {
+        let unsent = self.output.len();
+        if !self.is_authenticated() {
+            return unsent >= UNAUTHENTICATED_OUTPUT_MAX;
+        }
+        unsent >= limits::REDIS_FLUSH_BYTES
+            && (unsent >= limits::REDIS_CONNECTION_BYTES || !self.budget.fits(limits::REDIS_FLUSH_BYTES))
+    }
+
+    /// Decides how to read from the socket, and starts the timeout of a client that must act for the connection to make
+    /// progress.
+    fn apply_backpressure(&mut self, stall: Stall) -> ReadMode {
+        let is_output_full = stall == Stall::OutputFull || self.is_output_full();
+        if !is_output_full {
+            self.budget.advance_to(self.completed);
+        }
+
+        let may_read_ahead = || {
+            self.input.backlog_bytes() < limits::REDIS_BACKLOG_MAX && self.budget.fits_server(limits::REDIS_FLUSH_BYTES)
+        };
+        let (mode, timeout) = match (self.is_authenticated(), stall) {
+            (false, Stall::NeedsInput) => (ReadMode::Parse, Some(Timeout::Login)),
+            (false, _) => (ReadMode::Paused, Some(Timeout::Login)),
+            _ if self.session.closing => (ReadMode::Discard, (!self.output.is_empty()).then_some(Timeout::Close)),
+            (_, Stall::NeedsInput) => (ReadMode::Parse, None),
+            _ if !is_output_full || self.input.has_ended() => (ReadMode::Paused, None),
+            _ if may_read_ahead() => (ReadMode::Ahead, None),
+            _ => (ReadMode::Paused, Some(Timeout::UnreadReplies)),
+        };
+
+        if self.timer.map(|(running, _)| running) != timeout {
+            self.timer = timeout.map(|timeout| (timeout, Instant::now() + timeout.duration()));
+        }
+        mode
+    }
+
+    fn on_timeout(&mut self, timeout: Timeout) -> io::Result<()> {
+        let server = &self.session.server;
+        let seconds = timeout.duration().as_secs();
+        match timeout {
+            Timeout::Login => {
+                server.local.redis_meters().disconnects(DisconnectReason::LoginTimeout).increment();
+                Err(io::Error::other(format!("the client did not authenticate within {seconds} s")))
+            }
+            Timeout::Close => {
+                Err(io::Error::other(format!("the client read none of its last replies for {seconds} s")))
+            }
+            Timeout::UnreadReplies => {
+                server.record_disconnect(self.session.state.address, DisconnectReason::UnreadReplies);
+                self.close_with(CommandError::err(format!(
+                    "the pipeline exceeds the buffers for unread replies ({} bytes) and waiting commands ({} bytes, or \
+                     {} for all connections); this and later commands were not executed; send smaller pipelines",
+                    limits::REDIS_CONNECTION_BYTES,
+                    limits::REDIS_BACKLOG_MAX,
+                    limits::REDIS_BUFFERS_MAX,
+                )));
+                Ok(())
+            }
+        }
+    }
+
+    /// Drops the commands that have not started, and closes the connection after the pending replies and `error`.
+    fn close_with(&mut self, error: CommandError) {
+        self.input.clear();
+        self.blocked = None;
+        self.queue_reply(Reply::Error(error));
+        self.session.closing = true;
     }
 
     /// Validates a parsed command, and either queues an error reply or makes it the next command to start.
@@ -212,7 +297,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
 
         let allowed_without_auth = ["auth", "hello", "quit", "reset"].contains(&command.name);
-        if self.session.state.principal.is_none() && !allowed_without_auth {
+        if !self.is_authenticated() && !allowed_without_auth {
             return self.queue_reply(Reply::Error(CommandError::from_static("NOAUTH Authentication required.")));
         }
 
@@ -265,7 +350,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return self.write(&CompletedReply { reply, bytes: 0, resp3, wants_reply });
         }
         self.in_flight.push_back(ready(CompletedReply { reply, bytes: 0, resp3, wants_reply }).boxed());
-        self.claims.push_back(Claim { keys_used: KeyScope::Nothing, writes: false, bytes: 0 });
+        self.claims.push_back(Claim::NONE);
     }
 
     /// Returns whether the current command gets a reply, according to `CLIENT REPLY`. Counts down skipped replies.
@@ -284,7 +369,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn write(&mut self, completed: &CompletedReply) {
         self.session.server.commands.fetch_add(1, Ordering::Relaxed);
         if completed.wants_reply {
-            completed.reply.write(&mut self.output, completed.resp3);
+            self.output.push(&completed.reply, completed.resp3);
         }
     }
 
@@ -295,11 +380,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.budget.remove(args_bytes);
         self.budget.remove(completed.bytes);
         self.completed += 1;
-        self.budget.advance_to(self.completed);
     }
 
-    /// Sends a completed reply, together with any later replies that are also ready.
-    async fn send_completed(&mut self, mut completed: CompletedReply) -> io::Result<()> {
+    /// Queues a completed reply for sending, together with any later replies that are also ready.
+    async fn on_completed(&mut self, mut completed: CompletedReply) -> io::Result<()> {
         // Client libraries resend a whole pipeline after `TRYAGAIN`, which would repeat its other writes.
         if let Reply::Error(error) = &mut completed.reply
             && let Some(try_again) = error.as_try_again()
@@ -311,7 +395,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.write_oldest(completed);
         if !self.in_flight.is_empty() {
             // Commands that started together usually finish together. Yield, so that their replies share one write.
-            tokio::task::yield_now().await;
+            yield_now().await;
         }
 
         while self.output.len() < limits::REDIS_FLUSH_BYTES
@@ -324,7 +408,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             // Input that arrives before these replies are sent belongs to the same pipeline.
             self.read_available()?;
         }
-        self.flush().await
+        Ok(())
     }
 
     /// Returns whether the command that just completed is the only one that the client has sent and not had answered.
@@ -333,68 +417,82 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return Ok(false);
         }
         // Yielding lets the runtime notice that the socket has become readable.
-        tokio::task::yield_now().await;
+        yield_now().await;
         self.read_available()?;
         Ok(self.is_drained())
     }
 
     /// Returns whether nothing remains of the received input: every command is complete and none is partly read.
     fn is_drained(&self) -> bool {
-        self.in_flight.is_empty() && self.blocked.is_none() && self.input.is_empty() && !self.parser.is_mid_command()
+        self.in_flight.is_empty() && self.blocked.is_none() && self.input.is_empty()
     }
 
-    /// Reads from the socket without waiting, if the connection has no other work. The main loop handles the input, and
-    /// also sees the end of the stream again.
+    /// Reads from the socket without waiting, if the connection has no other work. The main loop handles the input.
     fn read_available(&mut self) -> io::Result<()> {
         if self.is_drained() {
+            let read = poll_fn(|context| self.input.poll_read(&mut self.stream, ReadMode::Parse, context));
             // Without `unconstrained`, an exhausted task budget would make a readable socket look empty.
-            unconstrained(read(&mut self.stream, &mut self.input)).now_or_never().transpose()?;
+            unconstrained(read).now_or_never().transpose()?;
         }
         Ok(())
     }
 
-    async fn flush(&mut self) -> io::Result<()> {
-        if self.output.is_empty() {
-            return Ok(());
-        }
-        self.stream.write_all(&self.output).await?;
-        self.stream.flush().await?;
-        self.output.clear();
-        self.output.shrink_to(limits::REDIS_FLUSH_BYTES);
-        Ok(())
+    /// Closes the connection after all replies were sent.
+    async fn shut_down(&mut self) -> io::Result<()> {
+        let env = self.session.server.env.clone();
+        let Self { stream, input, .. } = self;
+        let close = async {
+            stream.shutdown().await?;
+            // Input that reaches a closed socket resets the connection. A client that is still sending, for example the
+            // rest of an oversized value, would then never read the error.
+            while !input.has_ended() && !env.is_stopping() {
+                poll_fn(|context| input.poll_read(stream, ReadMode::Discard, context)).await?;
+            }
+            Ok(())
+        };
+        timeout(LINGER, close).await.unwrap_or(Ok(()))
     }
 
-    /// Sends the replies of all in-flight commands and closes the connection.
-    async fn finish(&mut self) -> io::Result<()> {
-        while let Some(completed) = self.in_flight.next().await {
-            self.send_completed(completed).await?;
-        }
-        self.flush().await?;
-        self.stream.shutdown().await
-    }
-
-    /// Charges partly received commands to the memory budget, and closes the connection if the node's limit is
-    /// exceeded.
-    fn charge_partial_input(&mut self) {
-        // Small buffers are not counted, since every connection may have one.
-        let bytes = Some(self.input.capacity() + self.parser.buffered_bytes())
-            .filter(|bytes| *bytes > 2 * READ_CHUNK)
-            .unwrap_or(0);
-        if bytes == self.partial_bytes {
-            return;
-        }
-
-        self.budget.remove(self.partial_bytes);
-        self.partial_bytes = bytes;
-        self.budget.add(bytes);
-
-        if self.session.server.buffered_bytes.load(Ordering::Relaxed) > limits::REDIS_BUFFERS_MAX {
+    /// Charges the input and output to the memory budget. Closes the connection if the rest of a command does not fit
+    /// within the node's limit.
+    fn charge_buffers(&mut self, stall: Stall) {
+        // The buffers of a client that is not authenticated are small, and must not use up the budget of the others.
+        let input = if self.is_authenticated() { self.input.chargeable_bytes() } else { 0 };
+        let has_input_grown = self.budget.set_buffers(input, self.output.len());
+        if has_input_grown && stall == Stall::NeedsInput && self.budget.is_server_overdrawn() {
             let limit = limits::REDIS_BUFFERS_MAX;
             let message = format!("Redis connections buffer more than {limit} bytes of commands and replies in total");
-            self.queue_reply(Reply::Error(CommandError::err(message)));
-            self.session.closing = true;
+            self.close_with(CommandError::err(message));
         }
     }
+}
+
+/// The direction in which a socket has transferred bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Sent,
+    Received,
+}
+
+/// Waits until the socket has accepted output or delivered input.
+async fn transfer<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: &mut S,
+    input: &mut Input,
+    mode: ReadMode,
+    output: &mut Output,
+) -> io::Result<Progress> {
+    poll_fn(|context| match output.poll_write(stream, context) {
+        Poll::Ready(result) => Poll::Ready(result.map(|()| Progress::Sent)),
+        Poll::Pending => input.poll_read(stream, mode, context).map_ok(|()| Progress::Received),
+    })
+    .await
+}
+
+/// Waits until a timer expires. Without a timer, it waits forever.
+async fn expired(timer: Option<(Timeout, Instant)>) -> Timeout {
+    let Some((timeout, deadline)) = timer else { return pending().await };
+    sleep_until(deadline).await;
+    timeout
 }
 
 fn unknown_command(args: &Args) -> CommandError {
@@ -414,22 +512,4 @@ fn unknown_command(args: &Args) -> CommandError {
 
     let name: String = name.chars().take(128).collect();
     CommandError::err(format!("unknown command '{name}', with args beginning with: {preview}"))
-}
-
-/// Reads available input, and returns 0 at the end of the stream. Data goes through a stack buffer, so that an idle
-/// connection needs no heap buffer. If space was reserved for a large argument, data is read directly into it.
-async fn read<S: AsyncRead + Unpin>(stream: &mut S, input: &mut BytesMut) -> io::Result<usize> {
-    if input.capacity() - input.len() > READ_CHUNK {
-        return tokio::io::AsyncReadExt::read_buf(stream, input).await;
-    }
-
-    poll_fn(|context| {
-        let mut chunk = [const { MaybeUninit::uninit() }; READ_CHUNK];
-        let mut chunk = ReadBuf::uninit(&mut chunk);
-        Pin::new(&mut *stream).poll_read(context, &mut chunk).map_ok(|()| {
-            input.extend_from_slice(chunk.filled());
-            chunk.filled().len()
-        })
-    })
-    .await
 }

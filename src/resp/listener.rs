@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -15,7 +16,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::net::grants::{Grant, Permissions};
 use crate::net::{Grants, Identity, TlsFiles};
-use crate::node::{Local, Principal};
+use crate::node::{DisconnectReason, Local, Principal};
 use crate::resp::interpreter::interpret;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
@@ -153,20 +154,27 @@ async fn handle_connection(
     let Some(_open) = server.connections.hold_within(limits::REDIS_CONNECTIONS_MAX, 1) else {
         return stream.write_all(b"-ERR max number of clients reached\r\n").await;
     };
+    let connected_at = Instant::now();
     stream.set_nodelay(true)?;
+    let keepalive = TcpKeepalive::new().with_time(limits::REDIS_KEEPALIVE).with_interval(limits::REDIS_KEEPALIVE / 3);
+    SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3))?;
 
     let Some(tls) = tls else {
         let session = new_session(server, address, id, loopback_identity(server));
         return connection::serve(stream, session).await;
     };
 
-    let accepted = timeout(limits::HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await;
-    let stream = accepted.map_err(|_| io::Error::other("TLS handshake timed out"))??;
+    let Ok(accepted) = timeout(limits::REDIS_LOGIN_TIMEOUT, tls.acceptor().accept(stream)).await else {
+        server.local.redis_meters().disconnects(DisconnectReason::LoginTimeout).increment();
+        return Err(io::Error::other("TLS handshake timed out"));
+    };
+    let stream = accepted?;
     let presented = tls::identity(stream.get_ref().1).map_err(io::Error::other)?;
 
     // A TLS client without a certificate is unauthenticated, unless the `default` user has no password.
     let identity = presented.or_else(|| server.settings.users.as_ref()?.anonymous().cloned());
-    let session = new_session(server, address, id, identity);
+    let mut session = new_session(server, address, id, identity);
+    Arc::make_mut(&mut session.state).connected_at = connected_at;
     Box::pin(connection::serve(stream, session)).await
 }
 

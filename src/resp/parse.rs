@@ -117,9 +117,11 @@ impl Parser {
 
     fn parse_bulk_length(&mut self, digits: &[u8], authenticated: bool) -> Result<usize, ParseError> {
         let length = parse_integer(digits).and_then(|length| usize::try_from(length).ok());
-        let Some(length) = length.filter(|length| *length <= limits::VALUE_MAX) else {
-            return malformed("invalid bulk length");
-        };
+        let Some(length) = length else { return malformed("invalid bulk length") };
+        if length > limits::VALUE_MAX {
+            let limit = limits::VALUE_MAX;
+            return malformed(format!("invalid bulk length: an argument has {length} bytes, the limit is {limit}"));
+        }
         if !authenticated && length > limits::REDIS_UNAUTHENTICATED_ARG_MAX {
             return malformed("unauthenticated bulk length");
         }
@@ -289,7 +291,10 @@ mod tests {
         assert_eq!(error(b"*11\r\n", false), "Protocol error: unauthenticated multibulk length");
         assert_eq!(error(b"*1\r\n:1\r\n", true), "Protocol error: expected '$', got ':'");
         assert_eq!(error(b"*1\r\n$-1\r\n", true), "Protocol error: invalid bulk length");
-        assert_eq!(error(b"*1\r\n$9000000000\r\n", true), "Protocol error: invalid bulk length");
+        assert_eq!(
+            error(b"*1\r\n$9000000000\r\n", true),
+            "Protocol error: invalid bulk length: an argument has 9000000000 bytes, the limit is 8388608"
+        );
         assert_eq!(error(b"*1\r\n$20000\r\n", false), "Protocol error: unauthenticated bulk length");
         assert_eq!(error(b"get \"a\r\n", true), "Protocol error: unbalanced quotes in request");
         assert_eq!(error(&[b'a'; 70_000], true), "Protocol error: too big inline request");

@@ -2,20 +2,23 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::common::env::Env;
+use crate::common::log_limiter::LogLimiter;
 use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
-use crate::node::Local;
+use crate::node::{DisconnectReason, Local};
 use crate::resp::users::Users;
 use crate::wire::command::Interpreter;
 
-/// Minimum interval between two warnings about HTTP requests, in seconds.
-const HTTP_WARNING_INTERVAL_S: u64 = 60;
+/// Minimum interval between two warnings about HTTP requests.
+const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum interval between two warnings about failed logins, and between two warnings about closed connections.
+const CLIENT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings of the Redis listener.
 #[derive(Debug, Clone)]
@@ -28,6 +31,8 @@ pub struct Settings {
     pub users: Option<Users>,
     /// The timeout of one command.
     pub timeout: Duration,
+    /// Whether the commands of a connection run one at a time, even if they use different keys.
+    pub ordered_pipelines: bool,
 }
 
 impl Default for Settings {
@@ -37,6 +42,7 @@ impl Default for Settings {
             prefixes: Vec::new(),
             users: None,
             timeout: Duration::from_secs(5),
+            ordered_pipelines: false,
         }
     }
 }
@@ -59,8 +65,9 @@ pub(super) struct Server {
     pub(super) commands: AtomicU64,
     /// The bytes of commands and replies that all connections currently buffer.
     pub(super) buffered_bytes: AtomicUsize,
-    /// Earliest time for the next warning about an HTTP request, in seconds since `started`.
-    next_http_warning_s: AtomicU64,
+    http_warnings: LogLimiter,
+    login_warnings: LogLimiter,
+    disconnect_warnings: LogLimiter,
 }
 
 impl Server {
@@ -77,19 +84,38 @@ impl Server {
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             buffered_bytes: AtomicUsize::new(0),
-            next_http_warning_s: AtomicU64::new(0),
+            http_warnings: LogLimiter::new(1, HTTP_WARNING_INTERVAL),
+            login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
+            disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
         })
     }
 
     /// Logs that a client sent an HTTP request. The warning is rate-limited, because anyone can trigger it.
     pub(super) fn warn_about_http_request(&self, address: SocketAddr) {
-        let now = self.started.elapsed().as_secs();
-        let postpone = |next| (now >= next).then_some(now + HTTP_WARNING_INTERVAL_S);
-        if self.next_http_warning_s.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
+        if self.http_warnings.may_log().is_some() {
             tracing::warn!(
                 %address,
                 "received an HTTP request on the Redis port, possibly a cross-protocol attack; closing the connection"
             );
+        }
+    }
+
+    /// Counts and logs an attempt to authenticate with a wrong name or password.
+    pub(super) fn record_failed_login(&self, address: SocketAddr, user: &[u8]) {
+        self.local.redis_meters().failed_logins.increment();
+        if let Some(suppressed) = self.login_warnings.may_log() {
+            // An unknown name is not logged, because it may be a password that was sent in the wrong position.
+            let is_known = |name: &&str| self.settings.users.as_ref().is_some_and(|users| users.contains(name));
+            let user = std::str::from_utf8(user).ok().filter(is_known).unwrap_or("(unknown)");
+            tracing::warn!(%address, user, suppressed, "failed to authenticate a Redis client: wrong name or password");
+        }
+    }
+
+    /// Counts and logs that the node closes the connection of an authenticated client.
+    pub(super) fn record_disconnect(&self, address: SocketAddr, reason: DisconnectReason) {
+        self.local.redis_meters().disconnects(reason).increment();
+        if let Some(suppressed) = self.disconnect_warnings.may_log() {
+            tracing::warn!(%address, reason = reason.label(), suppressed, "closing a Redis connection");
         }
     }
 

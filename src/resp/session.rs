@@ -44,8 +44,10 @@ impl Session {
         };
 
         let identity = std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)).cloned();
-        let identity = identity
-            .ok_or(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."))?;
+        let Some(identity) = identity else {
+            self.server.record_failed_login(self.state.address, name);
+            return Err(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."));
+        };
         let principal = Principal::new(identity, self.state.address);
         self.state_mut().principal = Some(principal);
         Ok(())

@@ -62,6 +62,11 @@ impl Users {
         is_correct.then_some(&user.identity)
     }
 
+    /// Returns whether a user has this name.
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
     /// Returns the identity of unauthenticated clients: the `default` user, if it exists and has no password.
     pub(super) fn anonymous(&self) -> Option<&Identity> {
         self.0.get(DEFAULT).filter(|user| user.password.is_none()).map(|user| &user.identity)

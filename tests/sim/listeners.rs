@@ -18,14 +18,18 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of a connection in each direction.
 const PIPE_BYTES: usize = 64 * 1024;
 
+/// Returns the settings with which every listener starts.
+pub(crate) fn settings() -> Settings {
+    Settings { timeout: COMMAND_TIMEOUT, ..Settings::default() }
+}
+
 /// The listeners of the running nodes. Clones share them, so clients can connect while a test mutates the cluster.
 #[derive(Clone, Default)]
 pub(crate) struct Listeners(Rc<RefCell<BTreeMap<usize, StreamListener>>>);
 
 impl Listeners {
     pub(crate) fn open(&self, number: usize, node: &Node, env: &Env) {
-        let settings = Settings { timeout: COMMAND_TIMEOUT, ..Settings::default() };
-        self.open_with(number, node, settings, env);
+        self.open_with(number, node, settings(), env);
     }
 
     pub(crate) fn open_with(&self, number: usize, node: &Node, settings: Settings, env: &Env) {

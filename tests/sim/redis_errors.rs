@@ -8,7 +8,7 @@ use dynamomini::types::Namespace;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup};
-use crate::listeners::COMMAND_TIMEOUT;
+use crate::listeners::settings;
 use crate::network::Conditions;
 use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
@@ -21,10 +21,6 @@ async fn start(simulation: Simulation, nodes: usize) -> Cluster {
     let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
     sleep(DETECTION_TIME).await;
     cluster
-}
-
-fn settings() -> Settings {
-    Settings { timeout: COMMAND_TIMEOUT, ..Settings::default() }
 }
 
 async fn assert_fails(client: &mut Connection, command: &str, prefix: &str) {

@@ -58,6 +58,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("redis.prefixes", Kind::Text(|text| validation_result(prefixes(text)), "PREFIX=NAMESPACE, separated by commas"), Absent, "Routes Redis keys with these prefixes to fixed namespaces, regardless of the selected database."),
     Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. If this file is not set and the listener does not use TLS, anyone who can connect has full access."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
+    Setting::new("redis.pipelines", Kind::Choice(&["concurrent", "ordered"]), Value("concurrent"), "Whether pipelined commands on different keys run concurrently, or one at a time in the order in which they were sent."),
     Setting::new("tls.ca", Kind::Path, Required, "CA certificate (PEM) used to verify the certificates of other nodes and of clients."),
     Setting::new("tls.cert", Kind::Path, Required, "This node's certificate (PEM)."),
     Setting::new("tls.key", Kind::Path, Required, "Private key for tls.cert (PEM, unencrypted). Must be readable only by its owner."),

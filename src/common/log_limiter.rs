@@ -1,15 +1,17 @@
-//! Rate-limits the log lines for slow requests.
+//! Rate-limits log lines that clients can trigger.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::common::limits;
-
-/// A per-second rate limiter for log lines.
-#[derive(Debug, Default)]
-pub(crate) struct SlowLog(Mutex<Window>);
+/// A fixed-window rate limiter for one kind of log line.
+#[derive(Debug)]
+pub(crate) struct LogLimiter {
+    lines_max: u32,
+    interval: Duration,
+    window: Mutex<Window>,
+}
 
 #[derive(Debug, Default)]
 struct Window {
@@ -18,16 +20,21 @@ struct Window {
     suppressed: u64,
 }
 
-impl SlowLog {
+impl LogLimiter {
+    /// Creates a limiter that admits `lines_max` lines per `interval`.
+    pub(crate) fn new(lines_max: u32, interval: Duration) -> Self {
+        Self { lines_max, interval, window: Mutex::default() }
+    }
+
     /// Returns `None` if the line must be suppressed, and otherwise the number of lines suppressed since the last one.
     pub(crate) fn may_log(&self) -> Option<u64> {
-        let mut window = self.0.lock();
-        if window.started.is_none_or(|started| started.elapsed() >= Duration::from_secs(1)) {
+        let mut window = self.window.lock();
+        if window.started.is_none_or(|started| started.elapsed() >= self.interval) {
             window.started = Some(Instant::now());
             window.lines = 0;
         }
 
-        if window.lines >= limits::SLOW_LOGGED_PER_SECOND {
+        if window.lines >= self.lines_max {
             window.suppressed += 1;
             return None;
         }
@@ -43,9 +50,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lines_above_the_rate_are_counted() {
-        let log = SlowLog::default();
-        let admitted = (0..25).filter(|_| log.may_log().is_some()).count();
-        assert_eq!(admitted, usize::try_from(limits::SLOW_LOGGED_PER_SECOND).unwrap());
+        let log = LogLimiter::new(10, Duration::from_secs(1));
+        assert_eq!((0..25).filter(|_| log.may_log().is_some()).count(), 10);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(log.may_log(), Some(15));
         assert_eq!(log.may_log(), Some(0));

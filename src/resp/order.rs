@@ -1,0 +1,95 @@
+//! Decides which commands of one connection may run concurrently.
+//!
+//! A command waits if it uses a key that an earlier command writes, or writes a key that an earlier command reads, so a
+//! client always sees its own writes. A barrier waits for all earlier commands, and later commands wait for the barrier.
+
+use bytes::Bytes;
+
+use crate::resp::parse::Args;
+use crate::resp::table::{Command, KeyAccess};
+
+/// The state that a command uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Footprint {
+    Nothing,
+    Key(Bytes),
+    /// Several keys, or a whole namespace.
+    ManyKeys,
+    /// A barrier that may overlap with others of its kind, because a message takes its position in the order of
+    /// delivery when its command starts.
+    Publish,
+    Barrier,
+}
+
+/// The state and memory that an in-flight command holds, for deciding whether a later command must wait.
+#[derive(Debug)]
+pub(super) struct Claim {
+    footprint: Footprint,
+    writes: bool,
+    /// The total size of the command's arguments.
+    pub(super) bytes: usize,
+}
+
+impl Claim {
+    /// The claim of a reply that only waits for its turn to be sent.
+    pub(super) const NONE: Self = Self { footprint: Footprint::Nothing, writes: false, bytes: 0 };
+
+    pub(super) fn for_command(command: &Command, args: &Args) -> Self {
+        let bytes = args.iter().map(Bytes::len).sum();
+        let mut keys = command.keys_of(args);
+        let footprint = match (command.name, command.access, keys.next(), keys.next()) {
+            ("exec" | "wait", ..) => return Self::barrier(bytes),
+            ("publish" | "spublish", ..) => Footprint::Publish,
+            (_, KeyAccess::Nothing, ..) => Footprint::Nothing,
+            (_, _, Some(key), None) => Footprint::Key(key.clone()),
+            _ => Footprint::ManyKeys,
+        };
+        Self { footprint, writes: command.access == KeyAccess::Write, bytes }
+    }
+
+    /// Returns the claim of a command that runs alone.
+    pub(super) const fn barrier(bytes: usize) -> Self {
+        Self { footprint: Footprint::Barrier, writes: true, bytes }
+    }
+
+    /// Returns whether `later` must wait for this claim. In an `ordered` pipeline, all commands on keys conflict.
+    pub(super) fn conflicts_with(&self, later: &Self, ordered: bool) -> bool {
+        use Footprint::{Barrier, Key, Nothing, Publish};
+        match (&self.footprint, &later.footprint) {
+            (Publish, Publish) | (Nothing, Publish) => false,
+            (Barrier | Publish, _) | (_, Barrier | Publish) => true,
+            (Nothing, _) | (_, Nothing) => false,
+            _ if ordered => true,
+            (Key(one), Key(other)) if one != other => false,
+            _ => self.writes || later.writes,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::table;
+
+    fn claim(line: &str) -> Claim {
+        let args: Args = line.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+        Claim::for_command(table::find(&args[0]).unwrap(), &args)
+    }
+
+    #[test]
+    fn conflicts_depend_on_keys_and_barriers() {
+        // Each row has two commands, and whether they conflict in a concurrent and in an ordered pipeline.
+        for (earlier, later, expected) in [
+            ("get a", "get a", [false, true]),
+            ("set a 1", "get b", [false, true]),
+            ("set a 1", "get a", [true, true]),
+            ("mget a b", "incr c", [true, true]),
+            ("set a 1", "ping", [false, false]),
+            ("get a", "wait 1 0", [true, true]),
+            ("wait 1 0", "get a", [true, true]),
+        ] {
+            let conflicts = [false, true].map(|ordered| claim(earlier).conflicts_with(&claim(later), ordered));
+            assert_eq!(conflicts, expected, "{earlier}, then {later}");
+        }
+    }
+}
