@@ -442,6 +442,38 @@ pub const REDIS_REPLY_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of keys in a reply.
 pub const REDIS_LISTED_MAX: usize = 1_000_000;
 
+// Pub/sub.
+
+/// Maximum size of the messages that a node keeps for the other nodes to read.
+pub const PUBSUB_LOG_BYTES: usize = 64 * 1024 * 1024;
+/// Age from which those messages may be freed.
+pub const PUBSUB_RETENTION: Duration = Duration::from_secs(10);
+/// Size at which a batch of messages between two nodes ends.
+pub const PUBSUB_BATCH_BYTES: usize = 1024 * 1024;
+/// Time for which a publisher or a query waits for another node.
+pub const PUBSUB_ACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for which a node holds a poll before it replies without messages.
+pub const PUBSUB_HEARTBEAT: Duration = Duration::from_secs(1);
+/// Time without a reply from a peer after which a node disconnects its subscribers.
+pub const PUBSUB_SILENCE_MAX: Duration = Duration::from_secs(4);
+/// Time after which a subscription fails if most nodes are unreachable.
+pub const PUBSUB_SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum size of the unread messages of one subscriber. Beyond it, the subscriber is disconnected.
+pub const PUBSUB_SUBSCRIBER_BYTES: usize = 32 * 1024 * 1024;
+/// Maximum memory of the unread messages of a node's subscribers. Beyond it, the slowest are disconnected.
+pub const PUBSUB_QUEUED_BYTES: usize = 256 * 1024 * 1024;
+/// Maximum memory of the subscriptions on a node.
+pub const PUBSUB_SUBSCRIPTION_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum total length of the distinct patterns on a node, counted from the first wildcard of each. Matching a message
+/// takes at most this many steps for each byte of the channel name.
+pub const PUBSUB_PATTERN_BYTES: usize = 8 * 1024;
+/// Maximum number of steps that matching the pattern of `PUBSUB CHANNELS` could take on one node.
+pub const PUBSUB_QUERY_STEPS: usize = 128 * 1024 * 1024;
+
+const _: () = assert!(PUBSUB_BATCH_BYTES + 2 * VALUE_MAX <= FRAME_MAX && PUBSUB_SUBSCRIPTION_BYTES <= FRAME_MAX);
+const _: () = assert!(2 * VALUE_MAX <= PUBSUB_SUBSCRIBER_BYTES && 2 * REDIS_CONNECTION_BYTES <= PUBSUB_LOG_BYTES);
+const _: () = assert!(2 * PUBSUB_HEARTBEAT.as_secs() < PUBSUB_SILENCE_MAX.as_secs());
+
 // Anti-entropy and background work.
 
 /// Total number of hash tree leaves on a node, per replication factor. A leaf takes 16 bytes.

@@ -9,6 +9,7 @@ use crate::common::log_limiter::LogLimiter;
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::process_host::ProcessHost;
+use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::report_cache::ReportCache;
 use crate::node::startup_gate::StartupGate;
@@ -39,7 +40,8 @@ pub(crate) struct Core {
     pub(crate) node_admission: Arc<Admission>,
     pub(crate) process: ProcessHost,
     pub(crate) slow_log: LogLimiter,
-    pub(crate) redis_meters: RedisMeters,
+    pub(crate) redis_meters: Arc<RedisMeters>,
+    pub(crate) pubsub: Arc<Relay>,
     /// The client activity of the last hour.
     pub(crate) activity: ActivityHistory,
     /// The cached health and activity reports of all members.

@@ -14,6 +14,7 @@ use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, Tra
 use crate::model::version::RequestId;
 use crate::net::Identity;
 use crate::node::core::Core;
+use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
@@ -224,8 +225,13 @@ impl Local {
     }
 
     /// Returns the counters of the Redis listener.
-    pub fn redis_meters(&self) -> &RedisMeters {
+    pub fn redis_meters(&self) -> &Arc<RedisMeters> {
         &self.core().redis_meters
+    }
+
+    /// Returns the service that carries pub/sub messages between the nodes.
+    pub fn pubsub(&self) -> &Arc<Relay> {
+        &self.core().pubsub
     }
 
     /// Returns the node's current cluster view.

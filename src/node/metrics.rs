@@ -42,6 +42,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.extend(layout(core));
     families.extend(tombstones(core));
     families.extend(core.redis_meters.families());
+    families.extend(core.pubsub.families());
     families.extend(peers(core));
     families.extend(gossip(&core.gossip).await);
     families.extend(network(&core.peers));

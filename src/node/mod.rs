@@ -18,6 +18,7 @@ mod metrics;
 mod observer;
 mod own_state;
 mod process_host;
+mod pubsub;
 mod readiness;
 mod redis_meters;
 mod report_cache;
@@ -39,6 +40,7 @@ pub use admission::AdmissionLimits;
 pub use local::{Local, Principal};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
+pub use pubsub::{Coverage, Interest, Relay, Subscribers};
 pub use redis_meters::{DisconnectReason, RedisMeters};
 pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
@@ -265,13 +267,14 @@ impl Node {
             coordinator,
             rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
             repairer,
+            pubsub: Relay::new(&base),
             base,
             startup_gate: StartupGate::default(),
             client_admission: Admission::new(bounds),
             node_admission: Admission::new(AdmissionLimits::NODES),
             process: oversight,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
-            redis_meters: RedisMeters::default(),
+            redis_meters: Arc::default(),
             activity: ActivityHistory::new(),
             reports: ReportCache::default(),
             timeouts,
@@ -364,6 +367,7 @@ impl Node {
     /// a new epoch at the next start.
     pub async fn shutdown(self) -> Result<(), StoreError> {
         let budget = TimeBudget::new(self.core.timeouts.shutdown);
+        self.core.pubsub.close((budget.remaining() / 8).min(limits::PUBSUB_ACK_TIMEOUT)).await;
         recovery::send_final_checkpoint(&self.core.repairer, (budget.remaining() / 8).min(FINAL_CHECKPOINT_TIMEOUT))
             .await;
 

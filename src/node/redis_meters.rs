@@ -7,6 +7,8 @@ labels! {
     pub DisconnectReason {
         LoginTimeout => "login_timeout",
         UnreadReplies => "unread_replies",
+        SlowSubscriber => "slow_subscriber",
+        MissedMessages => "missed_messages",
     }
 }
 
@@ -15,6 +17,10 @@ labels! {
 pub struct RedisMeters {
     /// Attempts to authenticate with a wrong name or password.
     pub failed_logins: Counter,
+    /// Messages published through this node.
+    pub messages_published: Counter,
+    /// Messages queued for this node's subscribers, once for each subscription.
+    pub messages_delivered: Counter,
     disconnects: [Counter; DisconnectReason::ALL.len()],
 }
 
@@ -32,7 +38,20 @@ impl RedisMeters {
             disconnects = disconnects.with([("reason", reason.label())], count);
         }
 
-        let help = "Attempts of Redis clients to authenticate with a wrong name or password.";
-        vec![disconnects, Family::counter("dynamomini_redis_failed_logins_total", help, self.failed_logins.get())]
+        let counters = [
+            (
+                "dynamomini_redis_failed_logins_total",
+                "Attempts of Redis clients to authenticate with a wrong name or password.",
+                &self.failed_logins,
+            ),
+            ("dynamomini_pubsub_published_total", "Messages published through this node.", &self.messages_published),
+            (
+                "dynamomini_pubsub_delivered_total",
+                "Messages queued for this node's subscribers, once for each subscription.",
+                &self.messages_delivered,
+            ),
+        ];
+        let counters = counters.map(|(name, help, counter)| Family::counter(name, help, counter.get()));
+        counters.into_iter().chain([disconnects]).collect()
     }
 }

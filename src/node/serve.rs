@@ -229,6 +229,9 @@ impl Serve {
                 Err(ServeError::Unavailable("tombstones are kept until all members are upgraded".to_owned()))
             }
             Request::Gc(request) => Box::pin(gc::serve(&core.repairer, request)).await.map(Reply::Gc),
+            Request::Pubsub(request) => {
+                Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
+            }
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::Layout(order) => Box::pin(core.rebalancer.serve(order, scope.deadline)).await.map(Reply::Layout),

@@ -32,7 +32,7 @@ use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, Run};
 use crate::resp::transaction::TransactionGuard;
-use crate::resp::{dispatch, table, unsupported};
+use crate::resp::{dispatch, pubsub, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -58,6 +58,8 @@ enum Stall {
     Busy,
     /// The client must read replies first.
     OutputFull,
+    /// The node must receive the messages of the other nodes before it confirms a subscription.
+    NeedsCoverage,
     /// Other tasks must get a turn first.
     TurnUsedUp,
 }
@@ -71,6 +73,8 @@ enum Timeout {
     UnreadReplies,
     /// The connection is closing, and the client reads nothing.
     Close,
+    /// A subscription cannot be confirmed, because most nodes are unreachable.
+    Subscribe,
 }
 
 impl Timeout {
@@ -78,6 +82,7 @@ impl Timeout {
         match self {
             Self::Login => limits::REDIS_LOGIN_TIMEOUT,
             Self::UnreadReplies => limits::REDIS_UNREAD_TIMEOUT,
+            Self::Subscribe => limits::PUBSUB_SUBSCRIBE_TIMEOUT,
             Self::Close => limits::REDIS_CLOSE_TIMEOUT,
         }
     }
@@ -102,6 +107,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     };
 
     let result = connection.run().await;
+    connection.session.subscriber = None;
     // Commands that have started run to completion even if the client has disconnected.
     loop {
         connection.output = Output::default();
@@ -139,6 +145,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         loop {
             let stall = self.start_commands();
             self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
+            self.serve_subscriber()?;
             self.charge_buffers(stall);
             if self.in_flight.is_empty() && self.output.is_empty() {
                 if self.session.closing {
@@ -156,11 +163,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 timeout = expired(*timer) => self.on_timeout(timeout)?,
                 progress = transfer(stream, input, mode, output) => {
                     if progress? == Progress::Sent {
+                        if self.session.subscriber.is_some() {
+                            // Writing has priority, and a busy channel could otherwise keep a command unread.
+                            self.read_available()?;
+                        }
                         // A client that reads, however slowly, is not stuck.
-                        self.timer.take_if(|(timeout, _)| *timeout != Timeout::Login);
+                        self.timer.take_if(|(timeout, _)| matches!(timeout, Timeout::UnreadReplies | Timeout::Close));
                     }
                 }
                 Some(completed) = in_flight.next() => self.on_completed(completed).await?,
+                () = subscriber_changed(session, stall) => {}
                 () = &mut stopped, if !session.closing => self.session.closing = true,
                 () = yield_now(), if stall == Stall::TurnUsedUp => {}
             }
@@ -191,9 +203,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
 
             if let Some((command, args, claim)) = self.blocked.take() {
-                if !self.may_start(&claim) {
+                if let Some(stall) = self.obstacle(command, &claim) {
                     self.blocked = Some((command, args, claim));
-                    return Stall::Busy;
+                    return stall;
                 }
                 self.start(command, args, claim);
             }
@@ -201,11 +213,58 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Stall::TurnUsedUp
     }
 
-    fn may_start(&self, claim: &Claim) -> bool {
+    /// Returns the reason why a command cannot start yet.
+    fn obstacle(&mut self, command: &Command, claim: &Claim) -> Option<Stall> {
         let ordered = self.session.server.settings.ordered_pipelines;
-        self.in_flight.is_empty()
-            || self.budget.fits(claim.bytes)
-                && !self.claims.iter().any(|earlier| earlier.conflicts_with(claim, ordered))
+        let conflicts = || self.claims.iter().any(|earlier| earlier.conflicts_with(claim, ordered));
+        if !self.in_flight.is_empty() && (!self.budget.fits(claim.bytes) || conflicts()) {
+            return Some(Stall::Busy);
+        }
+        (command.subscribes() && !pubsub::prepare_subscription(&mut self.session)).then_some(Stall::NeedsCoverage)
+    }
+
+    /// Moves messages from the mailbox to the output, until the output has this size.
+    fn queue_messages(&mut self, output_max: usize) {
+        let Some(subscriber) = &self.session.subscriber else { return };
+        while self.output.len() < output_max
+            && let Some(frame) = subscriber.mailbox.pop()
+        {
+            self.output.push_frame(&frame.items, self.session.state.resp3);
+        }
+    }
+
+    /// Queues the next messages of a subscriber, or disconnects a subscriber that has lost messages. No error is sent,
+    /// because client libraries resubscribe after a lost connection, but not after an error.
+    fn serve_subscriber(&mut self) -> io::Result<()> {
+        let Some(subscriber) = &self.session.subscriber else { return Ok(()) };
+        if let Some(reason) = subscriber.mailbox.closed() {
+            self.session.server.record_disconnect(self.session.state.address, reason);
+            if reason == DisconnectReason::SlowSubscriber {
+                return Err(io::Error::other("the subscriber has fallen behind"));
+            }
+            self.session.closing = true;
+        }
+
+        if self.session.closing {
+            self.queue_messages(usize::MAX);
+            self.session.subscriber = None;
+        } else {
+            self.queue_messages(limits::REDIS_FLUSH_BYTES);
+        }
+        Ok(())
+    }
+
+    /// Follows up on a command that may have changed the subscriptions or the principal of a subscriber.
+    fn update_subscriber(&mut self, command: &Command) {
+        self.queue_messages(usize::MAX);
+        self.session
+            .subscriber
+            .take_if(|subscriber| !subscriber.is_subscribed() && subscriber.mailbox.closed().is_none());
+        if matches!(command.name, "auth" | "hello")
+            && let Err(error) = pubsub::check_subscriptions(&self.session)
+        {
+            self.close_with(error);
+        }
     }
 
     fn is_authenticated(&self) -> bool {
@@ -238,6 +297,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             (false, _) => (ReadMode::Paused, Some(Timeout::Login)),
             _ if self.session.closing => (ReadMode::Discard, (!self.output.is_empty()).then_some(Timeout::Close)),
             (_, Stall::NeedsInput) => (ReadMode::Parse, None),
+            (_, Stall::NeedsCoverage) => (ReadMode::Paused, Some(Timeout::Subscribe)),
             _ if !is_output_full || self.input.has_ended() => (ReadMode::Paused, None),
             _ if may_read_ahead() => (ReadMode::Ahead, None),
             _ => (ReadMode::Paused, Some(Timeout::UnreadReplies)),
@@ -259,6 +319,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             Timeout::Close => {
                 Err(io::Error::other(format!("the client read none of its last replies for {seconds} s")))
+            }
+            Timeout::Subscribe => {
+                // Closing makes the client try again, possibly on another node.
+                self.close_with(CommandError::from_static(
+                    "UNAVAILABLE failed to subscribe: most nodes are unreachable",
+                ));
+                Ok(())
             }
             Timeout::UnreadReplies => {
                 server.record_disconnect(self.session.state.address, DisconnectReason::UnreadReplies);
@@ -285,6 +352,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Validates a parsed command, and either queues an error reply or makes it the next command to start.
     fn on_command(&mut self, args: Args) {
         self.pipeline_len = self.pipeline_len.saturating_add(1);
+        if self.session.subscriber.is_some() {
+            // Clients use `PING` to learn that they have received all earlier messages.
+            self.queue_messages(usize::MAX);
+            let command = table::find(&args[0]).filter(|command| command.accepts_arity(args.len()));
+            if let Some(reply) = command.and_then(|command| pubsub::intercept(&self.session, command.name, &args)) {
+                return self.queue_reply(reply);
+            }
+        }
         if let Some(reply) = self.transaction.intercept(&args) {
             return self.queue_reply(reply);
         }
@@ -310,6 +385,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Run::Immediate(run) => {
                 let result = run(&mut self.session, &args);
                 self.queue_reply(result.into());
+                if self.session.subscriber.is_some() {
+                    self.update_subscriber(command);
+                }
             }
             Run::Keyless(run) => self.queue_reply(run(&args, self.session.server.env.wall_ms()).into()),
             _ => self.submit(claim, |scope| dispatch::run(command, scope, args)),
@@ -458,7 +536,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn charge_buffers(&mut self, stall: Stall) {
         // The buffers of a client that is not authenticated are small, and must not use up the budget of the others.
         let input = if self.is_authenticated() { self.input.chargeable_bytes() } else { 0 };
-        let has_input_grown = self.budget.set_buffers(input, self.output.len());
+        let has_input_grown = self.budget.set_buffers(input, self.output.chargeable_bytes());
         if has_input_grown && stall == Stall::NeedsInput && self.budget.is_server_overdrawn() {
             let limit = limits::REDIS_BUFFERS_MAX;
             let message = format!("Redis connections buffer more than {limit} bytes of commands and replies in total");
@@ -486,6 +564,14 @@ async fn transfer<S: AsyncRead + AsyncWrite + Unpin>(
         Poll::Pending => input.poll_read(stream, mode, context).map_ok(|()| Progress::Received),
     })
     .await
+}
+
+/// Waits until a subscriber has something to do. For other connections, it waits forever.
+async fn subscriber_changed(session: &Session, stall: Stall) {
+    match &session.subscriber {
+        Some(subscriber) => subscriber.changed(stall == Stall::NeedsCoverage).await,
+        None => pending().await,
+    }
 }
 
 /// Waits until a timer expires. Without a timer, it waits forever.

@@ -205,5 +205,11 @@ fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Opt
         connected_at: Instant::now(),
         reply_mode: ReplyMode::On,
     };
-    Session { server: server.clone(), state: Arc::new(state), initial_principal: principal, closing: false }
+    Session {
+        server: server.clone(),
+        state: Arc::new(state),
+        initial_principal: principal,
+        closing: false,
+        subscriber: None,
+    }
 }

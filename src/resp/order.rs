@@ -40,6 +40,7 @@ impl Claim {
         let footprint = match (command.name, command.access, keys.next(), keys.next()) {
             ("exec" | "wait", ..) => return Self::barrier(bytes),
             ("publish" | "spublish", ..) => Footprint::Publish,
+            (_, KeyAccess::Nothing, ..) if command.changes_subscriptions() => return Self::barrier(bytes),
             (_, KeyAccess::Nothing, ..) => Footprint::Nothing,
             (_, _, Some(key), None) => Footprint::Key(key.clone()),
             _ => Footprint::ManyKeys,
@@ -87,6 +88,10 @@ mod tests {
             ("set a 1", "ping", [false, false]),
             ("get a", "wait 1 0", [true, true]),
             ("wait 1 0", "get a", [true, true]),
+            ("set a 1", "publish c m", [true, true]),
+            ("publish c m", "set a 1", [true, true]),
+            ("publish c m", "spublish d m", [false, false]),
+            ("get a", "subscribe c", [true, true]),
         ] {
             let conflicts = [false, true].map(|ordered| claim(earlier).conflicts_with(&claim(later), ordered));
             assert_eq!(conflicts, expected, "{earlier}, then {later}");

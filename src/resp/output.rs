@@ -9,14 +9,26 @@ use bytes::{Buf, Bytes};
 use tokio::io::AsyncWrite;
 
 use crate::common::limits;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Reply, write_header};
+
+/// The size from which a string in a message is sent from its shared buffer instead of being copied.
+const SHARED_MIN: usize = 16 * 1024;
+
+#[derive(Debug)]
+struct Block {
+    bytes: Bytes,
+    /// Whether the bytes belong to a message, whose memory is counted once for all subscribers.
+    is_shared: bool,
+}
 
 /// A queue of bytes to send.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     /// The bytes that precede `tail`. Each block is freed as soon as it is sent.
-    blocks: VecDeque<Bytes>,
+    blocks: VecDeque<Block>,
     blocks_len: usize,
+    /// The part of `blocks_len` that is in shared blocks.
+    shared_len: usize,
     /// The buffer into which replies are encoded. It is reused as long as the socket accepts it in one write.
     tail: Vec<u8>,
     /// Whether the stream may still buffer written bytes, as TLS does.
@@ -27,6 +39,11 @@ impl Output {
     /// Returns the number of bytes that are not written yet.
     pub(super) fn len(&self) -> usize {
         self.blocks_len + self.tail.len()
+    }
+
+    /// Returns the memory that only this connection holds.
+    pub(super) fn chargeable_bytes(&self) -> usize {
+        self.len() - self.shared_len
     }
 
     /// Returns whether everything was written and flushed.
@@ -42,10 +59,30 @@ impl Output {
         }
     }
 
+    /// Appends a pub/sub message or confirmation.
+    pub(super) fn push_frame(&mut self, items: &[Reply], resp3: bool) {
+        let length = |length: usize| i64::try_from(length).unwrap_or(i64::MAX);
+        write_header(&mut self.tail, if resp3 { b'>' } else { b'*' }, length(items.len()));
+        for item in items {
+            match item {
+                Reply::Bulk(bytes) if bytes.len() >= SHARED_MIN => {
+                    write_header(&mut self.tail, b'$', length(bytes.len()));
+                    self.seal_tail();
+                    self.blocks_len += bytes.len();
+                    self.blocks.push_back(Block { bytes: bytes.clone(), is_shared: true });
+                    self.shared_len += bytes.len();
+                    self.tail.extend_from_slice(b"\r\n");
+                }
+                item => self.push(item, resp3),
+            }
+        }
+    }
+
     fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
             self.blocks_len += self.tail.len();
-            self.blocks.push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
+            let bytes = std::mem::take(&mut self.tail).into_boxed_slice().into();
+            self.blocks.push_back(Block { bytes, is_shared: false });
         }
     }
 
@@ -71,7 +108,7 @@ impl Output {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while self.len() > 0 {
-            let bytes = self.blocks.front().map_or(&self.tail[..], |block| &block[..]);
+            let bytes = self.blocks.front().map_or(&self.tail[..], |block| &block.bytes[..]);
             let count = ready!(Pin::new(&mut *stream).poll_write(context, bytes))?;
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -94,9 +131,10 @@ impl Output {
             self.seal_tail();
         }
         if let Some(block) = self.blocks.front_mut() {
-            block.advance(count);
+            block.bytes.advance(count);
+            self.shared_len -= if block.is_shared { count } else { 0 };
             self.blocks_len -= count;
-            if block.is_empty() {
+            if block.bytes.is_empty() {
                 self.blocks.pop_front();
             }
         }

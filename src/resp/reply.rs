@@ -170,7 +170,7 @@ impl Reply {
     }
 
     /// Returns the approximate encoded size in bytes.
-    fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         const HEADER_SIZE: usize = 16;
         let total = |items: &[Self]| items.iter().map(Self::size).sum::<usize>();
         let payload = match self {
@@ -248,7 +248,7 @@ fn write_line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-fn write_header(out: &mut Vec<u8>, kind: u8, number: i64) {
+pub(super) fn write_header(out: &mut Vec<u8>, kind: u8, number: i64) {
     out.push(kind);
     // Writing to a `Vec` cannot fail.
     drop(write!(out, "{number}\r\n"));

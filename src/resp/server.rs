@@ -12,6 +12,7 @@ use crate::common::log_limiter::LogLimiter;
 use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, Local};
+use crate::resp::subscriptions::Registry;
 use crate::resp::users::Users;
 use crate::wire::command::Interpreter;
 
@@ -65,6 +66,7 @@ pub(super) struct Server {
     pub(super) commands: AtomicU64,
     /// The bytes of commands and replies that all connections currently buffer.
     pub(super) buffered_bytes: AtomicUsize,
+    pub(super) subscriptions: Arc<Registry>,
     http_warnings: LogLimiter,
     login_warnings: LogLimiter,
     disconnect_warnings: LogLimiter,
@@ -74,6 +76,8 @@ impl Server {
     /// Creates the shared state and registers `interpreter` with the node.
     pub(super) fn new(local: Local, interpreter: Interpreter, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
         local.set_interpreter(interpreter);
+        let subscriptions = Registry::new(local.redis_meters().clone());
+        local.pubsub().set_subscribers(subscriptions.clone());
         Arc::new(Self {
             local,
             env: env.clone(),
@@ -84,6 +88,7 @@ impl Server {
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             buffered_bytes: AtomicUsize::new(0),
+            subscriptions,
             http_warnings: LogLimiter::new(1, HTTP_WARNING_INTERVAL),
             login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),

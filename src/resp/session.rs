@@ -13,6 +13,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::{ConnectionState, ReplyMode};
+use crate::resp::subscriptions::Subscriber;
 use crate::resp::{unsupported, users};
 
 /// The Redis version that is emulated and reported to clients.
@@ -28,6 +29,8 @@ pub(super) struct Session {
     pub(super) initial_principal: Option<Principal>,
     /// Whether to close the connection after the pending replies.
     pub(super) closing: bool,
+    /// The pub/sub state, while the connection has a subscription.
+    pub(super) subscriber: Option<Subscriber>,
 }
 
 impl Session {
@@ -136,6 +139,7 @@ pub(super) fn quit(session: &mut Session, _: &Args) -> CommandResult {
 }
 
 pub(super) fn reset(session: &mut Session, _: &Args) -> CommandResult {
+    session.subscriber = None;
     let principal = session.initial_principal.clone();
     let state = session.state_mut();
     state.principal = principal;

@@ -14,7 +14,7 @@ use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::{ParsePut, ParseUpdate, Read, ReadAll, Store};
-use crate::resp::{cluster, session};
+use crate::resp::{cluster, pubsub, session};
 
 /// The maximum length of a command name.
 const NAME_MAX: usize = 24;
@@ -90,6 +90,16 @@ impl Command {
         if self.arity < 0 { count >= -self.arity } else { count == self.arity }
     }
 
+    /// Returns whether the command adds or removes subscriptions.
+    pub(super) fn changes_subscriptions(&self) -> bool {
+        self.name.ends_with("subscribe")
+    }
+
+    /// Returns whether the command adds subscriptions.
+    pub(super) fn subscribes(&self) -> bool {
+        matches!(self.name, "subscribe" | "psubscribe" | "ssubscribe")
+    }
+
     /// Returns the arguments that are keys.
     pub(super) fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
         let (first, last, step) = self.keys;
@@ -125,7 +135,16 @@ impl Command {
         };
         let mut flags = vec![Reply::Simple(flag)];
 
-        let (first, mut last, mut step) = self.keys;
+        if self.changes_subscriptions() || matches!(self.name, "publish" | "spublish" | "pubsub") {
+            flags.push(Reply::Simple("pubsub"));
+        }
+
+        // Cluster clients route a shard channel like a key.
+        let (first, mut last, mut step) = match self.name {
+            "spublish" => (1, 1, 1),
+            "ssubscribe" | "sunsubscribe" => (1, -1, 1),
+            _ => self.keys,
+        };
         if self.has_key_count() {
             // This flag tells clients to use `COMMAND GETKEYS`.
             flags.push(Reply::Simple("movablekeys"));
@@ -315,7 +334,11 @@ static COMMANDS: &[Command] = &[
     read("pexpiretime", 2, expiry::pexpiretime),
     keyless("ping", -1, keyless::ping),
     put("psetex", 4, strings::psetex),
+    immediate("psubscribe", -2, pubsub::psubscribe),
     read("pttl", 2, expiry::pttl),
+    row!("publish", 3, Nothing, (0, 0, 0), pubsub::publish_command),
+    row!("pubsub", -2, Nothing, (0, 0, 0), pubsub::pubsub),
+    immediate("punsubscribe", -1, pubsub::punsubscribe),
     immediate("quit", -1, session::quit),
     row!("randomkey", 1, Read, (0, 0, 0), keys::randomkey),
     immediate("readonly", 1, session::ok),
@@ -345,18 +368,23 @@ static COMMANDS: &[Command] = &[
     read("smembers", 2, sets::smembers),
     read("smismember", -3, sets::smismember),
     update("spop", -2, sets::spop),
+    row!("spublish", 3, Nothing, (0, 0, 0), pubsub::publish_command),
     read("srandmember", -2, sets::srandmember),
     update("srem", -3, sets::srem),
     read("sscan", -3, sets::sscan),
+    immediate("ssubscribe", -2, pubsub::ssubscribe),
     read("strlen", 2, strings::strlen),
+    immediate("subscribe", -2, pubsub::subscribe),
     read("substr", 4, strings::getrange),
     read_all("sunion", -2, (1, -1, 1), sets::sunion),
     store("sunionstore", -3, (1, -1, 1), sets::sunionstore),
+    immediate("sunsubscribe", -1, pubsub::sunsubscribe),
     keyless("time", 1, keyless::time),
     read_all("touch", -2, (1, -1, 1), keys::exists),
     read("ttl", 2, expiry::ttl),
     read("type", 2, keys::type_of),
     row!("unlink", -2, Write, (1, -1, 1), keys::del, keys::del_update),
+    immediate("unsubscribe", -1, pubsub::unsubscribe),
     row!("wait", 3, Nothing, (0, 0, 0), keys::wait),
     update("zadd", -4, scores::zadd),
     read("zcard", 2, scores::zcard),

@@ -13,21 +13,7 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
         &["eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro"],
         "scripting is unavailable; use an atomic single-key command, or a conditional put from the client library",
     ),
-    (
-        &[
-            "subscribe",
-            "unsubscribe",
-            "psubscribe",
-            "punsubscribe",
-            "ssubscribe",
-            "sunsubscribe",
-            "publish",
-            "spublish",
-            "pubsub",
-            "monitor",
-        ],
-        "pub/sub is unavailable; use a message broker, or poll a key",
-    ),
+    (&["monitor"], "a node sees only the commands of its own clients; use `dynamomini top` or the metrics"),
     (
         &["blpop", "brpop", "blmove", "blmpop", "brpoplpush", "bzpopmin", "bzpopmax", "bzmpop"],
         "blocking commands are unavailable; poll with LPOP, RPOP, ZPOPMIN or ZPOPMAX",

@@ -19,6 +19,7 @@ pub mod hints;
 pub mod layout;
 pub mod normalize;
 pub mod properties;
+pub mod pubsub;
 pub mod reap;
 pub mod recovery;
 mod replica;

@@ -146,6 +146,7 @@ impl Request {
             Self::Gc(_) => (3, RequestKind::Reap, Nobody, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nobody, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
+            Self::Pubsub(_) => (3, RequestKind::Watch, Nobody, Members, 0),
             Self::Drain => (1, RequestKind::Drain, Nobody, Members, 0),
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
             Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
@@ -230,6 +231,7 @@ impl Reply {
             | Self::Applied(_)
             | Self::Fenced(_)
             | Self::FetchPage { .. }
+            | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,
         }

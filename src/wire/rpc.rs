@@ -22,6 +22,7 @@ use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Exp
 use crate::wire::gc::{GcReply, GcRequest};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
+use crate::wire::pubsub::{PubsubReply, PubsubRequest};
 use crate::wire::reap::{ReapReply, ReapRequest};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 pub use crate::wire::replica::{
@@ -187,6 +188,8 @@ pub enum Request {
     Clock,
     /// Protocol 3, peers only: like [`Request::FetchPage`], but without deleted and expired records.
     FetchLivePage(LivePageRequest),
+    /// Protocol 3, peers only: read the node's pub/sub messages, or count its subscriptions.
+    Pubsub(PubsubRequest),
 }
 
 /// A node's reply to a request.
@@ -271,6 +274,8 @@ pub enum Reply {
     Clock(u64),
     /// A page of a partition without its deleted and expired records.
     LivePage(LivePage),
+    /// The reply to a pub/sub request.
+    Pubsub(PubsubReply),
 }
 
 impl From<ExplainableRequest> for Request {

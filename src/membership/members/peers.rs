@@ -207,6 +207,16 @@ impl Peers {
         }
     }
 
+    /// Returns all peers, whether or not they are connected.
+    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+        self.table().peers.keys().copied().collect()
+    }
+
+    /// Returns whether a node is a peer.
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.table().peers.contains_key(&node)
+    }
+
     /// Returns the peers whose connections are up, regardless of gossip.
     pub(crate) fn linked(&self) -> Vec<NodeId> {
         self.table().peers.iter().filter(|(_, peer)| peer.is_up()).map(|(id, _)| *id).collect()

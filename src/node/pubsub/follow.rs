@@ -1,0 +1,317 @@
+//! Reads the logs of all other nodes while this node has subscribers, and disconnects the subscribers whenever they may
+//! have missed a message.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
+use crate::model::types::NodeId;
+use crate::replication::base::Base;
+use crate::wire::blob::Blob;
+use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
+use crate::wire::rpc::{Reply, Request, ServeError};
+
+/// The interval at which new members are discovered.
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay after a failed poll.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The time for which a node keeps following after its last subscriber has left. Lock libraries subscribe briefly and
+/// often, and should not wait for all peers each time.
+const LINGER: Duration = Duration::from_secs(30);
+
+/// The subscribers that are connected to this node. No method may block.
+pub trait Subscribers: Send + Sync {
+    /// Queues a message for its subscribers, and returns their number.
+    fn deliver(&self, message: &Message) -> u64;
+
+    /// Disconnects all subscribers, because they may have missed a message. Returns their number.
+    fn disconnect_all(&self) -> usize;
+
+    /// Returns channels or patterns, each with its number of subscribers.
+    ///
+    /// # Errors
+    /// Fails if the query is too expensive.
+    fn query(&self, query: &SubscriptionQuery) -> Result<Vec<(Blob, u64)>, ServeError>;
+
+    /// Returns the number of connections that have a subscription.
+    fn subscriber_count(&self) -> usize;
+}
+
+/// The extent to which a node receives the messages of the other nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Coverage {
+    /// The first poll of some node is still in progress.
+    Pending,
+    /// Subscriptions may be confirmed.
+    Sufficient,
+    /// Most nodes are unreachable.
+    Isolated,
+}
+
+/// The state of the stream of messages from one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SourceState {
+    /// The first poll is in progress.
+    Attaching,
+    /// The subscribers have received all messages up to the cursor, and the peer is not overdue.
+    Current,
+    /// The peer runs a release without pub/sub.
+    Unsupported,
+    /// The peer is unreachable, and the subscribers of that time were disconnected.
+    Lost,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    interests: usize,
+    /// The time at which the last interest ended.
+    idle_since: Option<Instant>,
+    /// Whether the task that follows the peers exists.
+    is_running: bool,
+    /// The peers that are followed, or `None` if the node does not follow.
+    sources: Option<BTreeMap<NodeId, SourceState>>,
+}
+
+/// The receiving side of a node's pub/sub service.
+pub(super) struct Following {
+    base: Base,
+    env: Env,
+    subscribers: RwLock<Option<Arc<dyn Subscribers>>>,
+    state: Mutex<State>,
+    /// Notified when the sources or their states change.
+    changed: Notify,
+}
+
+/// A guard that keeps a node following the other nodes.
+pub struct Interest(Arc<Following>);
+
+impl std::fmt::Debug for Interest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Interest").field(&self.coverage()).finish()
+    }
+}
+
+impl Interest {
+    /// Returns the extent to which the node currently receives messages.
+    pub fn coverage(&self) -> Coverage {
+        let state = self.0.state.lock();
+        let Some(sources) = &state.sources else { return Coverage::Pending };
+        let count = |wanted| sources.values().filter(|source| **source == wanted).count();
+        if count(SourceState::Attaching) > 0 {
+            Coverage::Pending
+        } else if 2 * count(SourceState::Lost) > sources.len() + 1 {
+            Coverage::Isolated
+        } else {
+            Coverage::Sufficient
+        }
+    }
+
+    /// Waits until the coverage is sufficient.
+    pub async fn covered(&self) {
+        loop {
+            let changed = self.0.changed.notified();
+            if self.coverage() == Coverage::Sufficient {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+impl Drop for Interest {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        state.interests -= 1;
+        state.idle_since = (state.interests == 0).then(Instant::now);
+    }
+}
+
+impl Following {
+    pub(super) fn new(base: &Base) -> Arc<Self> {
+        Arc::new(Self {
+            base: base.clone(),
+            env: base.env.child(),
+            subscribers: RwLock::default(),
+            state: Mutex::default(),
+            changed: Notify::new(),
+        })
+    }
+
+    pub(super) fn set_subscribers(&self, subscribers: Arc<dyn Subscribers>) {
+        *self.subscribers.write() = Some(subscribers);
+    }
+
+    /// Returns the subscribers, or `None` if the node has no listener.
+    pub(super) fn subscribers(&self) -> Option<Arc<dyn Subscribers>> {
+        self.subscribers.read().clone()
+    }
+
+    pub(super) fn register_interest(self: &Arc<Self>) -> Interest {
+        let mut state = self.state.lock();
+        state.interests += 1;
+        state.idle_since = None;
+        let is_first = !std::mem::replace(&mut state.is_running, true);
+        drop(state);
+
+        if is_first {
+            self.env.spawn("pubsub/follow", self.clone().run());
+        }
+        Interest(self.clone())
+    }
+
+    /// Stops following for good, and waits until the peers know.
+    pub(super) async fn close(&self) {
+        self.env.shutdown(limits::PUBSUB_ACK_TIMEOUT).await;
+    }
+
+    async fn run(self: Arc<Self>) {
+        while !self.env.is_stopping() {
+            self.env.until_stopped(self.follow_all()).await;
+            self.state.lock().sources = None;
+            // Subscribers remain only if the node is shutting down.
+            if let Some(subscribers) = self.subscribers() {
+                subscribers.disconnect_all();
+            }
+            self.unfollow_all().await;
+
+            // A subscriber that arrived in the meantime had to wait, so that no `Unfollow` overtakes its first poll.
+            let mut state = self.state.lock();
+            state.is_running = state.interests > 0;
+            if !state.is_running {
+                return;
+            }
+        }
+    }
+
+    /// Follows every peer until the node has had no subscribers for a while.
+    async fn follow_all(&self) {
+        let mut followed = FuturesUnordered::new();
+        // A member that appears later has no earlier process whose messages could be missing, unless its start number
+        // says otherwise.
+        let mut initial = (SourceState::Attaching, Cursor::Unknown);
+        loop {
+            let peers = self.base.peers.nodes();
+            {
+                let mut state = self.state.lock();
+                if state.idle_since.is_some_and(|since| since.elapsed() >= LINGER) {
+                    // This happens under the lock, so that no new interest sees the sources as current.
+                    state.sources = None;
+                    return;
+                }
+                let sources = state.sources.get_or_insert_default();
+                for node in peers {
+                    sources.entry(node).or_insert_with(|| {
+                        followed.push(self.follow(node, initial.0, initial.1));
+                        initial.0
+                    });
+                }
+            }
+            self.changed.notify_waiters();
+            initial = (SourceState::Current, Cursor::Start(1));
+
+            tokio::select! {
+                biased;
+                () = self.env.tick(DISCOVERY_INTERVAL) => {}
+                Some(node) = followed.next() => drop(self.state.lock().sources.as_mut().map(|all| all.remove(&node))),
+            }
+        }
+    }
+
+    /// Delivers the messages of one peer for as long as it is a member, and then returns its ID.
+    async fn follow(&self, node: NodeId, mut state: SourceState, mut cursor: Cursor) -> NodeId {
+        let mut receivers = Vec::new();
+        let is_attaching = state == SourceState::Attaching;
+        let mut due =
+            Instant::now() + if is_attaching { limits::PUBSUB_ACK_TIMEOUT } else { limits::PUBSUB_SILENCE_MAX };
+
+        while self.base.peers.contains(node) {
+            let is_overdue = matches!(state, SourceState::Lost | SourceState::Unsupported);
+            let deadline = if is_overdue { Instant::now() + limits::PUBSUB_SILENCE_MAX } else { due };
+            match self.poll(node, cursor, receivers.clone(), deadline).await {
+                Ok(batch) => {
+                    if batch.follows_gap {
+                        self.disconnect_subscribers(node, "its messages cannot be read from the last position");
+                    }
+                    let subscribers = self.subscribers();
+                    let deliver = |message| subscribers.as_ref().map_or(0, |subscribers| subscribers.deliver(message));
+                    receivers = batch.messages.iter().map(deliver).collect();
+                    cursor = batch.cursor;
+                    due = Instant::now() + limits::PUBSUB_SILENCE_MAX;
+                    self.set_state(node, &mut state, SourceState::Current);
+                }
+                Err(error) => {
+                    let peer = self.base.peer(node);
+                    if matches!(cursor, Cursor::Start(_)) && peer.is_down() {
+                        // The peer has shut down cleanly. Its silence counts only once it is running again.
+                        due = Instant::now() + limits::PUBSUB_SILENCE_MAX;
+                    } else if peer.predates_consensus() && !matches!(cursor, Cursor::At { .. }) {
+                        self.set_state(node, &mut state, SourceState::Unsupported);
+                    } else if Instant::now() >= due || state == SourceState::Attaching && peer.is_down() {
+                        if state == SourceState::Current {
+                            self.disconnect_subscribers(node, &error.reason);
+                        }
+                        self.set_state(node, &mut state, SourceState::Lost);
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+
+        if !matches!(cursor, Cursor::Start(_)) && state != SourceState::Unsupported {
+            self.disconnect_subscribers(node, "it was removed before its last messages were read");
+        }
+        node
+    }
+
+    async fn poll(
+        &self,
+        node: NodeId,
+        cursor: Cursor,
+        receivers: Vec<u64>,
+        deadline: Instant,
+    ) -> Result<Batch, PeerError> {
+        let request = Request::Pubsub(PubsubRequest::Poll { cursor, receivers });
+        let options = CallOptions::internal(deadline.saturating_duration_since(Instant::now()));
+        match self.base.peers.request(node, request, options).await? {
+            Reply::Pubsub(PubsubReply::Batch(batch)) => Ok(batch),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    fn set_state(&self, node: NodeId, current: &mut SourceState, next: SourceState) {
+        if std::mem::replace(current, next) != next {
+            if let Some(sources) = &mut self.state.lock().sources {
+                sources.insert(node, next);
+            }
+            self.changed.notify_waiters();
+        }
+    }
+
+    fn disconnect_subscribers(&self, node: NodeId, reason: &str) {
+        let Some(subscribers) = self.subscribers() else { return };
+        if subscribers.disconnect_all() > 0 {
+            let peer = self.base.views.name_of(node);
+            tracing::warn!(%peer, reason, "messages from a peer may have been missed; disconnecting all subscribers");
+        }
+    }
+
+    /// Notifies the peers, whose publishers would otherwise wait for this node.
+    async fn unfollow_all(&self) {
+        let peers = &self.base.peers;
+        let options = CallOptions::internal(limits::PUBSUB_ACK_TIMEOUT);
+        let unfollow = |node| peers.request(node, Request::Pubsub(PubsubRequest::Unfollow), options);
+        for error in join_all(peers.linked().into_iter().map(unfollow)).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(reason = error.reason, "failed to unfollow a peer; it will time out");
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! The recent messages that were published through this process, and the progress of the nodes that read them.
+//!
+//! The log performs no I/O, and takes the time as an argument. Only a cursor decides whether a follower has missed a
+//! message. The table of followers merely decides how long a publisher waits, so a delayed or repeated request can
+//! make a receiver count inexact, but cannot hide a gap.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::wire::pubsub::{Batch, Cursor, Message};
+use crate::wire::rpc::ServeError;
+
+/// The approximate memory of an entry without its channel and payload.
+const ENTRY_OVERHEAD: usize = 256;
+
+#[derive(Debug)]
+struct Entry {
+    message: Message,
+    published_at: Instant,
+    /// The number of receivers that followers have reported.
+    receivers: u64,
+    /// Takes `receivers` to the publisher.
+    publisher: Option<oneshot::Sender<u64>>,
+}
+
+impl Entry {
+    fn size(&self) -> usize {
+        self.message.channel.len() + self.message.payload.len() + ENTRY_OVERHEAD
+    }
+}
+
+/// A node whose acknowledgements publishers wait for.
+#[derive(Debug)]
+struct Follower {
+    /// The sequence number of the first message that the follower has not acknowledged.
+    next: u64,
+    polled_at: Instant,
+}
+
+/// A bounded log of messages with consecutive sequence numbers.
+#[derive(Debug, Default)]
+pub(super) struct MessageLog {
+    id: u64,
+    /// The sequence number of the first entry.
+    first: u64,
+    entries: VecDeque<Entry>,
+    bytes: usize,
+    /// The sequence number of the first message whose publisher is still waiting.
+    unanswered: u64,
+    followers: BTreeMap<NodeId, Follower>,
+    /// The cursor that follows the last message, once the log is closed.
+    successor: Option<Cursor>,
+}
+
+impl MessageLog {
+    pub(super) fn new(id: u64) -> Self {
+        Self { id, ..Self::default() }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn has_followers(&self) -> bool {
+        !self.followers.is_empty()
+    }
+
+    fn end(&self) -> u64 {
+        self.first + self.entries.len() as u64
+    }
+
+    fn index(&self, sequence: u64) -> Option<usize> {
+        usize::try_from(sequence.checked_sub(self.first)?).ok()
+    }
+
+    fn entry_mut(&mut self, sequence: u64) -> Option<&mut Entry> {
+        let index = self.index(sequence)?;
+        self.entries.get_mut(index)
+    }
+
+    /// Appends a message. Returns its sequence number, and a channel for the number of receivers on the followers.
+    pub(super) fn append(
+        &mut self,
+        message: Message,
+        now: Instant,
+    ) -> Result<(u64, oneshot::Receiver<u64>), ServeError> {
+        if self.successor.is_some() {
+            return Err(ServeError::Unavailable("the node is shutting down".to_owned()));
+        }
+        let silence_max = limits::PUBSUB_HEARTBEAT + limits::PUBSUB_ACK_TIMEOUT;
+        self.retain_followers(|follower| now < follower.polled_at + silence_max);
+
+        let (publisher, receivers) = oneshot::channel();
+        let entry = Entry { message, published_at: now, receivers: 0, publisher: Some(publisher) };
+        while self.bytes + entry.size() > limits::PUBSUB_LOG_BYTES {
+            // Evicting a message that a healthy follower is about to read would disconnect the follower's subscribers.
+            if !self.evict_first() {
+                let limit = limits::PUBSUB_LOG_BYTES;
+                return Err(ServeError::Overloaded(format!("{limit} bytes of messages are waiting for other nodes")));
+            }
+        }
+
+        let sequence = self.end();
+        self.bytes += entry.size();
+        self.entries.push_back(entry);
+        self.answer_publishers();
+        Ok((sequence, receivers))
+    }
+
+    /// Removes the first entry unless its publisher is still waiting. Returns whether an entry was removed.
+    fn evict_first(&mut self) -> bool {
+        if self.first >= self.unanswered {
+            return false;
+        }
+        self.bytes -= self.entries.pop_front().map_or(0, |entry| entry.size());
+        self.first += 1;
+        true
+    }
+
+    /// Removes the messages that are older than the retention time.
+    pub(super) fn trim(&mut self, now: Instant) {
+        while self.entries.front().is_some_and(|entry| now >= entry.published_at + limits::PUBSUB_RETENTION) {
+            self.give_up_on(self.first);
+            self.evict_first();
+        }
+        self.entries.shrink_to(2 * self.entries.len());
+    }
+
+    /// Stops waiting for the followers that have not acknowledged a message. They may still read it.
+    pub(super) fn give_up_on(&mut self, sequence: u64) {
+        self.retain_followers(|follower| follower.next > sequence);
+    }
+
+    pub(super) fn unfollow(&mut self, node: NodeId) {
+        self.followers.remove(&node);
+        self.answer_publishers();
+    }
+
+    fn retain_followers(&mut self, keep: impl Fn(&Follower) -> bool) {
+        self.followers.retain(|_, follower| keep(follower));
+        self.answer_publishers();
+    }
+
+    /// Answers the publishers of the messages that all followers have acknowledged.
+    fn answer_publishers(&mut self) {
+        let acknowledged = self.followers.values().map(|follower| follower.next).min().unwrap_or(self.end());
+        for sequence in self.unanswered..acknowledged {
+            if let Some(entry) = self.entry_mut(sequence)
+                && let Some(publisher) = entry.publisher.take()
+            {
+                // The publisher may have stopped waiting.
+                publisher.send(entry.receivers).ok();
+            }
+        }
+        self.unanswered = self.unanswered.max(acknowledged);
+    }
+
+    /// Rejects further messages, and refers followers that have read everything to the node's next process.
+    pub(super) fn close(&mut self, start: u64) {
+        self.successor = Some(Cursor::Start(start.saturating_add(1)));
+    }
+
+    /// Returns the sequence number to which a cursor points, or `None` if the log cannot continue from the cursor.
+    /// `start` is the start number of this process.
+    fn resolve(&self, cursor: Cursor, start: u64) -> Option<u64> {
+        let sequence = match cursor {
+            Cursor::At { log, sequence } if log == self.id => sequence,
+            Cursor::Start(number) if number == start => 0,
+            _ => return None,
+        };
+        (self.first..=self.end()).contains(&sequence).then_some(sequence)
+    }
+
+    /// Records a poll: the node has delivered all messages before `cursor`, the last ones to this many `receivers`.
+    pub(super) fn acknowledge(&mut self, node: NodeId, cursor: Cursor, receivers: &[u64], start: u64, now: Instant) {
+        if self.successor == Some(cursor) {
+            return self.unfollow(node);
+        }
+
+        let resolved = self.resolve(cursor, start);
+        let next = resolved.unwrap_or(self.end());
+        let counted = match self.followers.get(&node) {
+            Some(follower) => follower.next,
+            None => {
+                // A node that is far behind would stall the publishers again.
+                let is_stale = |entry: &mut Entry| now > entry.published_at + limits::PUBSUB_ACK_TIMEOUT / 2;
+                if self.entry_mut(next).is_some_and(is_stale) {
+                    return;
+                }
+                next
+            }
+        };
+
+        if resolved.is_some() {
+            // A repeated poll has no messages after `counted`, so its receivers are not added again.
+            for (sequence, count) in (counted..next).rev().zip(receivers.iter().rev()) {
+                if let Some(entry) = self.entry_mut(sequence) {
+                    entry.receivers = entry.receivers.saturating_add(*count);
+                }
+            }
+        }
+        self.followers.insert(node, Follower { next: next.max(counted), polled_at: now });
+        self.answer_publishers();
+    }
+
+    /// Returns the batch that follows `cursor`. If there is nothing new, the batch has the same cursor.
+    pub(super) fn read(&self, cursor: Cursor, start: u64) -> Batch {
+        if self.successor == Some(cursor) {
+            return Batch { follows_gap: false, messages: Vec::new(), cursor };
+        }
+
+        let resolved = self.resolve(cursor, start);
+        let from = resolved.unwrap_or(self.end());
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        for entry in self.entries.range(self.index(from).unwrap_or(self.entries.len())..) {
+            if bytes >= limits::PUBSUB_BATCH_BYTES {
+                break;
+            }
+            bytes += entry.size();
+            messages.push(entry.message.clone());
+        }
+
+        let position = Cursor::At { log: self.id, sequence: from + messages.len() as u64 };
+        let cursor = self.successor.filter(|_| messages.is_empty()).unwrap_or(position);
+        Batch { follows_gap: resolved.is_none(), messages, cursor }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::wire::blob::Blob;
+    use crate::wire::pubsub::ChannelKind;
+
+    const ID: u64 = 7;
+    const START: u64 = 3;
+
+    fn at(sequence: u64) -> Cursor {
+        Cursor::At { log: ID, sequence }
+    }
+
+    fn message(size: usize) -> Message {
+        Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob(Bytes::from(vec![0; size])) }
+    }
+
+    #[test]
+    fn repeated_poll_is_counted_once() {
+        let (mut log, now) = (MessageLog::new(ID), Instant::now());
+        for node in [1, 2] {
+            log.acknowledge(NodeId(node), Cursor::Unknown, &[], START, now);
+        }
+        let (_, mut receivers) = log.append(message(1), now).unwrap();
+        for _ in 0..2 {
+            log.acknowledge(NodeId(1), at(1), &[5], START, now);
+        }
+        assert!(receivers.try_recv().is_err(), "the second follower has not acknowledged the message");
+        log.acknowledge(NodeId(2), at(1), &[1], START, now);
+        assert_eq!(receivers.try_recv(), Ok(6));
+    }
+
+    #[test]
+    fn only_provable_continuity_is_no_gap() {
+        let (mut log, now) = (MessageLog::new(ID), Instant::now());
+        log.append(message(1), now).unwrap();
+        let other_log = Cursor::At { log: ID + 1, sequence: 0 };
+        let cursors = [at(0), at(1), Cursor::Start(START), at(2), other_log, Cursor::Start(2), Cursor::Unknown];
+        let gaps = |log: &MessageLog| cursors.map(|cursor| log.read(cursor, START).follows_gap);
+        assert_eq!(gaps(&log), [false, false, false, true, true, true, true]);
+        log.trim(now + limits::PUBSUB_RETENTION);
+        assert_eq!(gaps(&log), [true, false, true, true, true, true, true]);
+    }
+
+    #[test]
+    fn closed_log_is_read_to_its_end() {
+        let (mut log, now) = (MessageLog::new(ID), Instant::now());
+        log.append(message(1), now).unwrap();
+        log.close(START);
+        assert!(log.append(message(1), now).is_err());
+        let next = Cursor::Start(START + 1);
+        let batches = [at(0), at(1), next].map(|cursor| log.read(cursor, START));
+        let batches = batches.map(|batch| (batch.follows_gap, batch.messages.len(), batch.cursor));
+        assert_eq!(batches, [(false, 1, at(1)), (false, 0, next), (false, 0, next)]);
+    }
+
+    #[test]
+    fn full_log_evicts_only_answered_messages() {
+        let (mut log, now) = (MessageLog::new(ID), Instant::now());
+        log.acknowledge(NodeId(1), Cursor::Unknown, &[], START, now);
+        let large = message(limits::PUBSUB_LOG_BYTES / 8);
+        assert_eq!((0..9).filter(|_| log.append(large.clone(), now).is_ok()).count(), 7);
+        log.give_up_on(0);
+        assert!(log.append(large, now).is_ok() && log.read(at(0), START).follows_gap);
+
+        // Publishers wait for the follower again only once it has caught up.
+        let later = now + limits::PUBSUB_ACK_TIMEOUT;
+        log.acknowledge(NodeId(1), at(7), &[], START, later);
+        assert!(!log.has_followers());
+        log.acknowledge(NodeId(1), at(8), &[], START, later);
+        assert!(log.has_followers());
+    }
+}

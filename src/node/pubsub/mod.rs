@@ -1,0 +1,263 @@
+//! Carries pub/sub messages between nodes. `docs/design/pubsub.md` explains the protocol.
+//!
+//! A node appends the messages of its publishers to an in-memory `log`. A node that has subscribers reads the logs of
+//! all other nodes (`follow`). The subscribers themselves belong to the listener, which implements [`Subscribers`].
+
+mod follow;
+mod log;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+pub use follow::{Coverage, Interest, Subscribers};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rand::Rng;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::common::limits;
+use crate::common::meter::Family;
+use crate::membership::members::peers::CallOptions;
+use crate::model::hash::ClusterHash;
+use crate::model::types::NodeId;
+use crate::net::Identity;
+use crate::node::pubsub::follow::Following;
+use crate::node::pubsub::log::MessageLog;
+use crate::replication::base::Base;
+use crate::wire::blob::Blob;
+use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
+use crate::wire::rpc::{Reply, Request, ServeError};
+
+/// The pub/sub service of a node.
+pub struct Relay {
+    base: Base,
+    log: Mutex<MessageLog>,
+    /// Notified when the log gains a message or is closed.
+    log_changed: Notify,
+    /// Notified after each poll.
+    polled: Notify,
+    /// Whether a task is trimming the log. It changes only while the log is locked.
+    is_trimming: AtomicBool,
+    following: Arc<Following>,
+}
+
+impl std::fmt::Debug for Relay {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Relay").field("node", &self.base.id).finish_non_exhaustive()
+    }
+}
+
+impl Relay {
+    pub(super) fn new(base: &Base) -> Arc<Self> {
+        Arc::new(Self {
+            base: base.clone(),
+            log: Mutex::new(MessageLog::new(base.env.rng("pubsub").next_u64())),
+            log_changed: Notify::new(),
+            polled: Notify::new(),
+            is_trimming: AtomicBool::new(false),
+            following: Following::new(base),
+        })
+    }
+
+    /// Registers the subscribers of this node's listener.
+    pub fn set_subscribers(&self, subscribers: Arc<dyn Subscribers>) {
+        self.following.set_subscribers(subscribers);
+    }
+
+    /// Makes this node receive the messages of all other nodes for as long as the returned guard exists.
+    pub fn register_interest(&self) -> Interest {
+        self.following.register_interest()
+    }
+
+    /// Publishes a message. The order of the calls is the order of delivery. The returned future waits until the nodes
+    /// with subscribers have queued the message, and returns the number of receivers.
+    ///
+    /// # Errors
+    /// Fails without publishing if the node is overloaded, is shutting down, or is cut off from most members.
+    pub fn publish(self: &Arc<Self>, message: Message) -> Result<impl Future<Output = u64> + use<>, ServeError> {
+        self.check_not_isolated()?;
+        let now = Instant::now();
+        let mut log = self.log.lock();
+        let (sequence, mut remote) = log.append(message.clone(), now)?;
+        let starts_trimming = !self.is_trimming.swap(true, Ordering::Relaxed);
+        drop(log);
+
+        self.log_changed.notify_waiters();
+        if starts_trimming {
+            let relay = self.clone();
+            self.base.env.spawn("pubsub/trim", async move { relay.base.env.until_stopped(relay.trim()).await });
+        }
+        let local = self.following.subscribers().map_or(0, |subscribers| subscribers.deliver(&message));
+
+        let relay = self.clone();
+        Ok(async move {
+            let remote = match timeout_at(now + limits::PUBSUB_ACK_TIMEOUT, &mut remote).await {
+                Ok(receivers) => receivers,
+                Err(_) => {
+                    // This answers the publisher with the receivers that are known so far.
+                    relay.log.lock().give_up_on(sequence);
+                    remote.await
+                }
+            };
+            local.saturating_add(remote.unwrap_or(0))
+        })
+    }
+
+    /// Rejects a message that most subscribers would miss, so that the publisher can move to another node.
+    fn check_not_isolated(&self) -> Result<(), ServeError> {
+        let view = self.base.view();
+        let members = view.members().len();
+        let down = view.members().keys().filter(|node| self.base.peer(**node).is_down()).count();
+        if 2 * down > members {
+            return Err(ServeError::Unavailable(format!("failed to publish: {down} of {members} members are down")));
+        }
+        Ok(())
+    }
+
+    /// Frees old messages until the log is empty.
+    async fn trim(&self) {
+        loop {
+            sleep(limits::PUBSUB_RETENTION).await;
+            let mut log = self.log.lock();
+            log.trim(Instant::now());
+            if log.bytes() == 0 {
+                return self.is_trimming.store(false, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Answers a query for the whole cluster, with the sum of the subscribers of each name. Nodes that do not respond in
+    /// time are left out.
+    ///
+    /// # Errors
+    /// Fails if the query is too expensive for a node.
+    pub async fn query_cluster(&self, query: SubscriptionQuery) -> Result<BTreeMap<Bytes, u64>, ServeError> {
+        let mut counts = self.query_node(&query)?;
+        let peers = &self.base.peers;
+        let options = CallOptions::internal(limits::PUBSUB_ACK_TIMEOUT);
+        let nodes = peers.linked().into_iter().filter(|node| self.base.peer(*node).is_connected());
+        let request = Request::Pubsub(PubsubRequest::Query(query));
+
+        for response in join_all(nodes.map(|node| peers.request(node, request.clone(), options))).await {
+            match response {
+                Ok(Reply::Pubsub(PubsubReply::Subscriptions(found))) => {
+                    found.into_iter().for_each(|(name, count)| *counts.entry(name.0).or_default() += count);
+                }
+                Ok(Reply::Error(error @ ServeError::Limit(_))) => return Err(error),
+                response => tracing::debug!(?response, "failed to count the subscriptions of a peer; leaving it out"),
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Answers a query for this node.
+    ///
+    /// # Errors
+    /// Fails if the query is too expensive.
+    pub fn query_node(&self, query: &SubscriptionQuery) -> Result<BTreeMap<Bytes, u64>, ServeError> {
+        let found = self.following.subscribers().map(|subscribers| subscribers.query(query)).transpose()?;
+        Ok(found.into_iter().flatten().map(|(name, count)| (name.0, count)).collect())
+    }
+
+    /// Serves the request of another node.
+    pub(super) async fn serve(
+        &self,
+        from: &Identity,
+        request: PubsubRequest,
+        deadline: Instant,
+    ) -> Result<PubsubReply, ServeError> {
+        let Identity::Node(name) = from else { return Err(ServeError::Forbidden(format!("{from} is not a node"))) };
+        let node = ClusterHash::node_id(name);
+        match request {
+            PubsubRequest::Poll { cursor, receivers } => {
+                self.poll(node, cursor, &receivers, deadline).await.map(PubsubReply::Batch)
+            }
+            PubsubRequest::Unfollow => {
+                self.log.lock().unfollow(node);
+                Ok(PubsubReply::Unfollowed)
+            }
+            PubsubRequest::Query(query) => {
+                let found = self.query_node(&query)?.into_iter().map(|(name, count)| (Blob(name), count));
+                Ok(PubsubReply::Subscriptions(found.collect()))
+            }
+        }
+    }
+
+    async fn poll(
+        &self,
+        node: NodeId,
+        cursor: Cursor,
+        receivers: &[u64],
+        deadline: Instant,
+    ) -> Result<Batch, ServeError> {
+        if matches!(cursor, Cursor::Start(_)) && self.base.replica.gate().is_checking() {
+            return Err(ServeError::Unavailable("the node has not recorded its start number yet".to_owned()));
+        }
+        let start = self.start_number();
+        let now = Instant::now();
+        self.log.lock().acknowledge(node, cursor, receivers, start, now);
+        self.polled.notify_waiters();
+
+        // The reply must reach the follower before the deadline, whatever the round-trip time is.
+        let heartbeat = now + limits::PUBSUB_HEARTBEAT.min(deadline.saturating_duration_since(now) / 2);
+        loop {
+            let changed = self.log_changed.notified();
+            let batch = self.log.lock().read(cursor, start);
+            if batch.cursor != cursor {
+                return Ok(batch);
+            }
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = self.base.env.stopped() => return Err(ServeError::Unavailable("the node is shutting down".to_owned())),
+                () = tokio::time::sleep_until(heartbeat) => return Ok(batch),
+            }
+        }
+    }
+
+    /// Returns the number of times that this node has started.
+    fn start_number(&self) -> u64 {
+        self.base.replica.gate().checkpoint().starts
+    }
+
+    /// Returns the gauges of the service.
+    pub(super) fn families(&self) -> [Family; 2] {
+        let subscribers = self.following.subscribers().map_or(0, |subscribers| subscribers.subscriber_count());
+        let log_bytes = self.log.lock().bytes();
+        [
+            Family::gauge(
+                "dynamomini_pubsub_subscribers",
+                "Redis connections with a subscription.",
+                subscribers as u64,
+            ),
+            Family::gauge(
+                "dynamomini_pubsub_log_bytes",
+                "Memory of the messages kept for other nodes.",
+                log_bytes as u64,
+            ),
+        ]
+    }
+
+    /// Stops publishing and following. Waits up to `grace` for the followers to read the end of the log, which spares
+    /// their subscribers a disconnection.
+    pub(super) async fn close(&self, grace: Duration) {
+        self.log.lock().close(self.start_number());
+        self.log_changed.notify_waiters();
+        let read_to_end = async {
+            loop {
+                let polled = self.polled.notified();
+                if !self.log.lock().has_followers() {
+                    return;
+                }
+                polled.await;
+            }
+        };
+        if timeout(grace, async { tokio::join!(biased; read_to_end, self.following.close()) }).await.is_err() {
+            tracing::debug!("timed out waiting for other nodes to read the last pub/sub messages");
+        }
+    }
+}

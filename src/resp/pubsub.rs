@@ -1,0 +1,221 @@
+//! The pub/sub commands. [`crate::resp::subscriptions`] holds the local subscribers, and [`crate::node::Relay`] carries
+//! messages between the nodes.
+//!
+//! As in Redis, all databases share the channels. For grants, a channel counts as a key of database 0.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use crate::common::limits;
+use crate::net::{Identity, Permission};
+use crate::resp::args::{is, literal_prefix};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::scope::CommandScope;
+use crate::resp::server::Server;
+use crate::resp::session::Session;
+use crate::resp::state::ConnectionState;
+use crate::resp::subscriptions::{Subscriber, Topic};
+use crate::wire::blob::Blob;
+use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
+use crate::wire::rpc::check_value;
+
+/// The reply of a command whose confirmations are in the mailbox.
+const NO_REPLY: Reply = Reply::Encoded(Bytes::new());
+
+/// Checks the length of a channel name or pattern, and that the client has a permission for it. [`Permission::Scan`]
+/// applies to all channels that a pattern can match.
+fn authorize(
+    server: &Server,
+    state: &ConnectionState,
+    permission: Permission,
+    name: &[u8],
+) -> Result<(), CommandError> {
+    if name.len() > limits::KEY_MAX {
+        let (length, limit) = (name.len(), limits::KEY_MAX);
+        return Err(CommandError::err(format!("the channel or pattern has {length} bytes, the limit is {limit}")));
+    }
+    let principal = state.principal.as_ref().ok_or(CommandError::from_static("NOAUTH Authentication required."))?;
+    let Identity::Client { name: client, grants } = &principal.identity else { return Ok(()) };
+
+    let is_pattern = permission == Permission::Scan;
+    let prefix = if is_pattern { literal_prefix(name) } else { name };
+    // A pattern also reaches into the namespaces to which longer prefixes are routed.
+    let routed = server.settings.prefixes.iter().map(|(routed, _)| routed.as_bytes());
+    let routed = routed.filter(|routed| is_pattern && routed.starts_with(prefix));
+    for prefix in std::iter::once(prefix).chain(routed) {
+        let namespace = server.namespace(0, prefix);
+        if !grants.allows(permission, namespace, prefix) {
+            let name = name.escape_ascii();
+            let text =
+                format!("NOPERM client {client} needs the {permission} grant for '{name}' in namespace {namespace}");
+            return Err(CommandError(text.into()));
+        }
+    }
+    Ok(())
+}
+
+fn authorize_subscription(session: &Session, topic: Topic, names: &[Bytes]) -> Result<(), CommandError> {
+    let permission = if topic == Topic::Pattern { Permission::Scan } else { Permission::Get };
+    names.iter().try_for_each(|name| authorize(&session.server, &session.state, permission, name))
+}
+
+/// Checks that the connection's current principal may still have all of its subscriptions.
+pub(super) fn check_subscriptions(session: &Session) -> Result<(), CommandError> {
+    let Some(subscriber) = &session.subscriber else { return Ok(()) };
+    Topic::ALL.into_iter().try_for_each(|topic| authorize_subscription(session, topic, &subscriber.names(topic)))
+}
+
+/// Returns the reply to a command that behaves differently while a RESP2 connection is subscribed. RESP2 cannot tell
+/// replies from messages, so it allows only a few commands.
+pub(super) fn intercept(session: &Session, name: &str, args: &Args) -> Option<Reply> {
+    if session.subscriber.is_none() || session.state.resp3 {
+        return None;
+    }
+    match name {
+        "ping" if args.len() <= 2 => {
+            Some(Reply::bulk_array([Bytes::from_static(b"pong"), args.get(1).cloned().unwrap_or_default()]))
+        }
+        "ping" | "quit" | "reset" => None,
+        _ if name.ends_with("subscribe") => None,
+        _ => Some(Reply::Error(CommandError::err(format!(
+            "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
+             context"
+        )))),
+    }
+}
+
+/// Prepares the connection for a subscription, and returns whether the subscription may be confirmed now. Otherwise,
+/// the command must wait for [`Subscriber::changed`].
+pub(super) fn prepare_subscription(session: &mut Session) -> bool {
+    let Session { server, state, subscriber, .. } = session;
+    subscriber
+        .get_or_insert_with(|| Subscriber::new(&server.subscriptions, state.id))
+        .ensure_coverage(server.local.pubsub())
+}
+
+fn add(session: &Session, topic: Topic, args: &Args) -> CommandResult {
+    authorize_subscription(session, topic, &args[1..])?;
+    let subscriber = session.subscriber.as_ref();
+    subscriber.ok_or(CommandError::from_static("ERR subscribing is not allowed here"))?.subscribe(topic, &args[1..])?;
+    Ok(NO_REPLY)
+}
+
+fn remove(session: &mut Session, topic: Topic, args: &Args) -> CommandResult {
+    let Session { server, state, subscriber, .. } = session;
+    subscriber.get_or_insert_with(|| Subscriber::new(&server.subscriptions, state.id)).unsubscribe(topic, &args[1..]);
+    Ok(NO_REPLY)
+}
+
+pub(super) fn subscribe(session: &mut Session, args: &Args) -> CommandResult {
+    add(session, Topic::Channel, args)
+}
+
+pub(super) fn psubscribe(session: &mut Session, args: &Args) -> CommandResult {
+    add(session, Topic::Pattern, args)
+}
+
+pub(super) fn ssubscribe(session: &mut Session, args: &Args) -> CommandResult {
+    add(session, Topic::ShardChannel, args)
+}
+
+pub(super) fn unsubscribe(session: &mut Session, args: &Args) -> CommandResult {
+    remove(session, Topic::Channel, args)
+}
+
+pub(super) fn punsubscribe(session: &mut Session, args: &Args) -> CommandResult {
+    remove(session, Topic::Pattern, args)
+}
+
+pub(super) fn sunsubscribe(session: &mut Session, args: &Args) -> CommandResult {
+    remove(session, Topic::ShardChannel, args)
+}
+
+/// Checks that the client may publish to a channel.
+pub(super) fn check_publish(scope: &CommandScope, channel: &[u8]) -> Result<(), CommandError> {
+    authorize(&scope.server, &scope.state, Permission::Put, channel)
+}
+
+/// Publishes a message before it returns, so that the order of the calls is the order of delivery. The future returns
+/// the number of receivers in the cluster.
+pub(super) fn publish(
+    scope: &CommandScope,
+    kind: ChannelKind,
+    channel: &[u8],
+    payload: &[u8],
+) -> impl Future<Output = CommandResult> + Send + use<> {
+    let local = &scope.server.local;
+    let published = check_publish(scope, channel).and_then(|()| {
+        check_value(payload.len()).map_err(CommandError::err)?;
+        // The log outlives the connection's input buffer, of which the arguments are slices.
+        let message = Message { kind, channel: Blob::copy(channel), payload: Blob::copy(payload) };
+        let receivers = local.pubsub().publish(message).map_err(|error| CommandError::from_read(&error))?;
+        local.redis_meters().messages_published.increment();
+        Ok(receivers)
+    });
+    async move { Ok(count(published?.await)) }
+}
+
+/// Runs `PUBLISH` and `SPUBLISH`.
+#[expect(clippy::needless_pass_by_value, reason = "the command table prescribes the signature")]
+pub(super) fn publish_command(scope: CommandScope, args: Args) -> impl Future<Output = CommandResult> + Send {
+    let kind = if is(&args[0], "spublish") { ChannelKind::Shard } else { ChannelKind::Plain };
+    publish(&scope, kind, &args[1], &args[2])
+}
+
+fn count(number: u64) -> Reply {
+    Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+}
+
+/// Runs `PUBSUB`.
+pub(super) async fn pubsub(scope: CommandScope, args: Args) -> CommandResult {
+    let subcommand = String::from_utf8_lossy(&args[1]).to_ascii_lowercase();
+    let kind = if subcommand.starts_with("shard") { ChannelKind::Shard } else { ChannelKind::Plain };
+    let allows = |permission, name: &[u8]| authorize(&scope.server, &scope.state, permission, name);
+
+    match (&*subcommand, &args[2..]) {
+        ("channels" | "shardchannels", pattern @ ([] | [_])) => {
+            let pattern = pattern.first().cloned().unwrap_or(Bytes::from_static(b"*"));
+            allows(Permission::Scan, &pattern)?;
+            let channels = query(&scope, SubscriptionQuery::Matching(kind, Blob(pattern))).await?;
+            Ok(Reply::bulk_array(channels.into_keys()))
+        }
+        ("numsub" | "shardnumsub", channels) => {
+            channels.iter().try_for_each(|channel| allows(Permission::Get, channel))?;
+            let distinct: BTreeSet<Blob> = channels.iter().cloned().map(Blob).collect();
+            let counts = query(&scope, SubscriptionQuery::Named(kind, distinct.into_iter().collect())).await?;
+            let pair = |channel: &Bytes| [Reply::Bulk(channel.clone()), count(*counts.get(channel).unwrap_or(&0))];
+            Ok(Reply::Array(channels.iter().flat_map(pair).collect()))
+        }
+        ("numpat", []) => Ok(Reply::count(query(&scope, SubscriptionQuery::Patterns).await?.len())),
+        ("help", []) => Ok(Reply::Array(HELP.map(Reply::Simple).into())),
+        ("numpat" | "help", _) => {
+            Err(CommandError::err(format!("wrong number of arguments for 'pubsub|{subcommand}' command")))
+        }
+        (known, _) => {
+            let name: String = String::from_utf8_lossy(&args[1]).chars().take(128).collect();
+            let or_arity =
+                if matches!(known, "channels" | "shardchannels") { " or wrong number of arguments for" } else { "" };
+            Err(CommandError::err(format!("unknown subcommand{or_arity} '{name}'. Try PUBSUB HELP.")))
+        }
+    }
+}
+
+const HELP: [&str; 6] = [
+    "PUBSUB <subcommand> [<arg> ...]. Subcommands are:",
+    "CHANNELS [<pattern>]: lists the channels that have subscribers.",
+    "NUMSUB [<channel> ...]: counts the subscribers of each channel, without pattern subscribers.",
+    "NUMPAT: counts the distinct patterns that have subscribers.",
+    "SHARDCHANNELS [<pattern>]: lists the shard channels that have subscribers.",
+    "SHARDNUMSUB [<channel> ...]: counts the subscribers of each shard channel.",
+];
+
+/// Answers a query for the whole cluster. In cluster mode, it covers only this node, because cluster clients add up the
+/// answers of all nodes.
+async fn query(scope: &CommandScope, query: SubscriptionQuery) -> Result<BTreeMap<Bytes, u64>, CommandError> {
+    let relay = scope.server.local.pubsub();
+    let is_cluster_mode = false;
+    let found = if is_cluster_mode { relay.query_node(&query) } else { relay.query_cluster(query).await };
+    found.map_err(|error| CommandError::from_read(&error))
+}

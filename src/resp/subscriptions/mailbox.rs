@@ -1,0 +1,167 @@
+//! The queue of messages that wait to be sent to one subscriber.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::common::limits;
+use crate::node::DisconnectReason;
+use crate::resp::reply::Reply;
+
+/// The approximate memory of a frame without its strings.
+const FRAME_OVERHEAD: usize = 256;
+/// The memory of a frame's entry in one mailbox, including the spare capacity of the queue.
+const ENTRY_SIZE: usize = 16;
+
+/// The memory of all mailboxes of a node. A message that several mailboxes share counts once.
+#[derive(Debug, Clone, Default)]
+pub(super) struct QueuedBytes(Arc<AtomicUsize>);
+
+impl QueuedBytes {
+    pub(super) fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn charge(&self, bytes: usize) -> Charge {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        Charge { total: self.clone(), bytes }
+    }
+
+    /// Copies bytes into a buffer that is charged until its last reference is dropped. A slice of the original would
+    /// keep a larger, uncounted buffer alive.
+    pub(super) fn copy(&self, bytes: &[u8]) -> Bytes {
+        Bytes::from_owner(ChargedBuffer { bytes: bytes.into(), _charge: self.charge(bytes.len()) })
+    }
+}
+
+#[derive(Debug)]
+struct Charge {
+    total: QueuedBytes,
+    bytes: usize,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.total.0.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+struct ChargedBuffer {
+    bytes: Box<[u8]>,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// A message, or the confirmation of a subscription change: a push in RESP3, and an array in RESP2.
+#[derive(Debug)]
+pub(in crate::resp) struct Frame {
+    pub(in crate::resp) items: Vec<Reply>,
+    /// The approximate encoded size.
+    size: usize,
+    _charge: Charge,
+}
+
+impl Frame {
+    pub(super) fn new(items: Vec<Reply>, total: &QueuedBytes) -> Arc<Self> {
+        let size = items.iter().map(Reply::size).sum();
+        Arc::new(Self { items, size, _charge: total.charge(FRAME_OVERHEAD) })
+    }
+}
+
+/// A bounded queue of frames. Once it is closed it accepts no more, so a subscriber never sees a message after a gap.
+#[derive(Debug)]
+pub(in crate::resp) struct Mailbox {
+    queue: Mutex<Queue>,
+    changed: Notify,
+    total: QueuedBytes,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    frames: VecDeque<Arc<Frame>>,
+    bytes: usize,
+    closed: Option<DisconnectReason>,
+}
+
+impl Mailbox {
+    pub(super) fn new(total: &QueuedBytes) -> Arc<Self> {
+        Arc::new(Self { queue: Mutex::default(), changed: Notify::new(), total: total.clone() })
+    }
+
+    /// Queues a frame, and returns whether it was accepted. A frame that does not fit closes the mailbox.
+    pub(super) fn push(&self, frame: &Arc<Frame>) -> bool {
+        let mut queue = self.queue.lock();
+        if queue.closed.is_some() {
+            return false;
+        }
+        if queue.bytes + frame.size > limits::PUBSUB_SUBSCRIBER_BYTES {
+            drop(queue);
+            self.evict();
+            return false;
+        }
+
+        queue.bytes += frame.size;
+        queue.frames.push_back(frame.clone());
+        self.total.0.fetch_add(ENTRY_SIZE, Ordering::Relaxed);
+        // A connection that has left frames in the queue is waiting for its socket, not for another frame.
+        if queue.frames.len() == 1 {
+            self.changed.notify_one();
+        }
+        true
+    }
+
+    pub(in crate::resp) fn pop(&self) -> Option<Arc<Frame>> {
+        let mut queue = self.queue.lock();
+        let frame = queue.frames.pop_front()?;
+        queue.bytes -= frame.size;
+        self.total.0.fetch_sub(ENTRY_SIZE, Ordering::Relaxed);
+        if queue.frames.is_empty() {
+            queue.frames.shrink_to(64);
+        }
+        Some(frame)
+    }
+
+    /// Returns the size of the queued frames.
+    pub(super) fn backlog(&self) -> usize {
+        self.queue.lock().bytes
+    }
+
+    /// Closes the mailbox of a subscriber that has fallen behind, and frees its frames.
+    pub(super) fn evict(&self) {
+        let closed = Queue { closed: Some(DisconnectReason::SlowSubscriber), ..Queue::default() };
+        let old = std::mem::replace(&mut *self.queue.lock(), closed);
+        self.total.0.fetch_sub(old.frames.len() * ENTRY_SIZE, Ordering::Relaxed);
+        self.changed.notify_one();
+    }
+
+    /// Closes the mailbox because messages may be missing. The queued frames precede the gap, and are still sent.
+    pub(super) fn close_at_gap(&self) {
+        self.queue.lock().closed.get_or_insert(DisconnectReason::MissedMessages);
+        self.changed.notify_one();
+    }
+
+    /// Returns the reason why the subscriber must be disconnected, if there is one.
+    pub(in crate::resp) fn closed(&self) -> Option<DisconnectReason> {
+        self.queue.lock().closed
+    }
+
+    /// Waits until the empty mailbox receives a frame, or the mailbox is closed.
+    pub(in crate::resp) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+}
+
+impl Drop for Mailbox {
+    fn drop(&mut self) {
+        self.total.0.fetch_sub(self.queue.get_mut().frames.len() * ENTRY_SIZE, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,388 @@
+//! The subscriptions of all connections of one node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::common::limits;
+use crate::node::{RedisMeters, Subscribers};
+use crate::resp::args::{glob_matches, literal_prefix};
+use crate::resp::reply::{CommandError, Reply};
+use crate::resp::subscriptions::mailbox::{Frame, Mailbox, QueuedBytes};
+use crate::wire::blob::Blob;
+use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
+use crate::wire::rpc::ServeError;
+
+/// The approximate memory of a subscription without its name.
+const SUBSCRIPTION_OVERHEAD: usize = 256;
+
+/// The kind of name to which a connection subscribes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::resp) enum Topic {
+    Channel,
+    Pattern,
+    ShardChannel,
+}
+
+impl Topic {
+    pub(in crate::resp) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
+
+    fn of(kind: ChannelKind) -> Self {
+        match kind {
+            ChannelKind::Plain => Self::Channel,
+            ChannelKind::Shard => Self::ShardChannel,
+        }
+    }
+
+    /// Returns the first element of the confirmations of subscribing and of unsubscribing.
+    fn confirmations(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Channel => ("subscribe", "unsubscribe"),
+            Self::Pattern => ("psubscribe", "punsubscribe"),
+            Self::ShardChannel => ("ssubscribe", "sunsubscribe"),
+        }
+    }
+}
+
+/// Returns the number of pattern bytes that matching may compare with each byte of a channel name.
+fn pattern_cost(pattern: &[u8]) -> usize {
+    (pattern.len() - literal_prefix(pattern).len()).max(1)
+}
+
+/// The subscriptions of one connection.
+#[derive(Debug)]
+struct Member {
+    mailbox: Arc<Mailbox>,
+    names: [BTreeSet<Bytes>; 3],
+}
+
+impl Member {
+    /// Returns the count in a confirmation. As in Redis, shard channels are counted separately.
+    fn count(&self, topic: Topic) -> usize {
+        let [channels, patterns, shard_channels] = self.names.each_ref().map(BTreeSet::len);
+        if topic == Topic::ShardChannel { shard_channels } else { channels + patterns }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Tables {
+    /// The connections that have a subscription, by connection ID.
+    members: BTreeMap<u64, Member>,
+    /// For each topic, the mailboxes that are subscribed to each name, by connection ID.
+    mailboxes: [BTreeMap<Bytes, BTreeMap<u64, Arc<Mailbox>>>; 3],
+    /// The memory of all subscriptions.
+    bytes: usize,
+    /// The total cost of the distinct patterns.
+    pattern_cost: usize,
+}
+
+impl Tables {
+    /// Checks that a connection's new subscriptions stay within the node's limits.
+    fn check_limits(&self, id: u64, topic: Topic, names: &[Bytes]) -> Result<(), CommandError> {
+        let mailboxes = &self.mailboxes[topic as usize];
+        let distinct: BTreeSet<&Bytes> = names.iter().collect();
+        let (mut bytes, mut cost) = (self.bytes, self.pattern_cost);
+        for name in distinct {
+            let existing = mailboxes.get(name);
+            if !existing.is_some_and(|existing| existing.contains_key(&id)) {
+                bytes += name.len() + SUBSCRIPTION_OVERHEAD;
+            }
+            if topic == Topic::Pattern && existing.is_none() {
+                cost += pattern_cost(name);
+            }
+        }
+
+        if bytes > limits::PUBSUB_SUBSCRIPTION_BYTES {
+            let limit = limits::PUBSUB_SUBSCRIPTION_BYTES;
+            return Err(CommandError::err(format!("the subscriptions on this node would exceed {limit} bytes")));
+        }
+        if cost > limits::PUBSUB_PATTERN_BYTES {
+            let limit = limits::PUBSUB_PATTERN_BYTES;
+            return Err(CommandError::err(format!(
+                "the patterns on this node would exceed {limit} bytes, counted from the first wildcard of each pattern"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Adds a subscription if it is new, and returns the connection's count.
+    fn add(&mut self, id: u64, mailbox: &Arc<Mailbox>, topic: Topic, name: &Bytes) -> usize {
+        let member = self.members.entry(id);
+        let member = member.or_insert_with(|| Member { mailbox: mailbox.clone(), names: Default::default() });
+        if member.names[topic as usize].insert(name.clone()) {
+            let mailboxes = self.mailboxes[topic as usize].entry(name.clone()).or_default();
+            if topic == Topic::Pattern && mailboxes.is_empty() {
+                self.pattern_cost += pattern_cost(name);
+            }
+            mailboxes.insert(id, mailbox.clone());
+            self.bytes += name.len() + SUBSCRIPTION_OVERHEAD;
+        }
+        member.count(topic)
+    }
+
+    /// Removes a subscription if it exists, and returns the connection's count.
+    fn remove(&mut self, id: u64, topic: Topic, name: &[u8]) -> usize {
+        let Some(member) = self.members.get_mut(&id) else { return 0 };
+        let table = &mut self.mailboxes[topic as usize];
+        if member.names[topic as usize].remove(name)
+            && let Some(mailboxes) = table.get_mut(name)
+        {
+            mailboxes.remove(&id);
+            self.bytes -= name.len() + SUBSCRIPTION_OVERHEAD;
+            if mailboxes.is_empty() {
+                table.remove(name);
+                self.pattern_cost -= if topic == Topic::Pattern { pattern_cost(name) } else { 0 };
+            }
+        }
+
+        let count = member.count(topic);
+        if member.names.iter().all(BTreeSet::is_empty) {
+            self.members.remove(&id);
+        }
+        count
+    }
+
+    fn names(&self, id: u64, topic: Topic) -> Vec<Bytes> {
+        self.members.get(&id).into_iter().flat_map(|member| &member.names[topic as usize]).cloned().collect()
+    }
+}
+
+/// The numbers of distinct names with a subscriber, and of subscribed connections.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::resp) struct SubscriptionCounts {
+    pub(in crate::resp) channels: usize,
+    pub(in crate::resp) patterns: usize,
+    pub(in crate::resp) shard_channels: usize,
+    pub(in crate::resp) subscribers: usize,
+}
+
+/// The subscriptions of a node. Confirmations and messages enter a mailbox under one lock, so a subscriber receives a
+/// channel's messages only between the confirmations of subscribing and unsubscribing.
+#[derive(Debug)]
+pub(in crate::resp) struct Registry {
+    tables: Mutex<Tables>,
+    queued: QueuedBytes,
+    meters: Arc<RedisMeters>,
+}
+
+impl Registry {
+    pub(in crate::resp) fn new(meters: Arc<RedisMeters>) -> Arc<Self> {
+        Arc::new(Self { tables: Mutex::default(), queued: QueuedBytes::default(), meters })
+    }
+
+    pub(super) fn new_mailbox(&self) -> Arc<Mailbox> {
+        Mailbox::new(&self.queued)
+    }
+
+    pub(in crate::resp) fn counts(&self) -> SubscriptionCounts {
+        let tables = self.tables.lock();
+        let [channels, patterns, shard_channels] = tables.mailboxes.each_ref().map(BTreeMap::len);
+        SubscriptionCounts { channels, patterns, shard_channels, subscribers: tables.members.len() }
+    }
+
+    /// Returns whether a connection has a subscription.
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.tables.lock().members.contains_key(&id)
+    }
+
+    /// Returns the names to which a connection is subscribed.
+    pub(super) fn names(&self, id: u64, topic: Topic) -> Vec<Bytes> {
+        self.tables.lock().names(id, topic)
+    }
+
+    /// Subscribes a connection to all names or to none, and queues the confirmations.
+    pub(super) fn subscribe(
+        &self,
+        id: u64,
+        mailbox: &Arc<Mailbox>,
+        topic: Topic,
+        names: &[Bytes],
+    ) -> Result<(), CommandError> {
+        let mut tables = self.tables.lock();
+        tables.check_limits(id, topic, names)?;
+        for name in names {
+            // An argument is a slice of the connection's input buffer.
+            let name = Bytes::copy_from_slice(name);
+            let count = tables.add(id, mailbox, topic, &name);
+            self.confirm(mailbox, topic.confirmations().0, Some(name), count);
+        }
+        Ok(())
+    }
+
+    /// Unsubscribes a connection from the names, or from all names of the topic if none are given, and queues the
+    /// confirmations.
+    pub(super) fn unsubscribe(&self, id: u64, mailbox: &Mailbox, topic: Topic, names: &[Bytes]) {
+        let mut tables = self.tables.lock();
+        let names = if names.is_empty() { tables.names(id, topic) } else { names.to_vec() };
+        let kind = topic.confirmations().1;
+        if names.is_empty() {
+            self.confirm(mailbox, kind, None, tables.members.get(&id).map_or(0, |member| member.count(topic)));
+        }
+        for name in names {
+            let count = tables.remove(id, topic, &name);
+            self.confirm(mailbox, kind, Some(name), count);
+        }
+    }
+
+    /// Removes all subscriptions of a connection without confirmations.
+    pub(super) fn remove(&self, id: u64) {
+        let mut tables = self.tables.lock();
+        for topic in Topic::ALL {
+            for name in tables.names(id, topic) {
+                tables.remove(id, topic, &name);
+            }
+        }
+    }
+
+    fn confirm(&self, mailbox: &Mailbox, kind: &'static str, name: Option<Bytes>, count: usize) {
+        mailbox.push(&Frame::new(vec![label(kind), Reply::bulk_or_null(name), Reply::count(count)], &self.queued));
+    }
+
+    /// Disconnects the subscribers with the largest backlogs until the node's limit holds.
+    fn enforce_total(&self, tables: &Tables) {
+        if self.queued.get() <= limits::PUBSUB_QUEUED_BYTES {
+            return;
+        }
+        let mailboxes = tables.members.values().map(|member| (member.mailbox.backlog(), &member.mailbox));
+        let mut mailboxes: Vec<_> = mailboxes.filter(|(backlog, _)| *backlog > 0).collect();
+        mailboxes.sort_by_key(|(backlog, _)| *backlog);
+        while self.queued.get() > limits::PUBSUB_QUEUED_BYTES
+            && let Some((_, mailbox)) = mailboxes.pop()
+        {
+            mailbox.evict();
+        }
+    }
+}
+
+fn label(text: &'static str) -> Reply {
+    Reply::Bulk(Bytes::from_static(text.as_bytes()))
+}
+
+impl Subscribers for Registry {
+    fn deliver(&self, Message { kind, channel, payload }: &Message) -> u64 {
+        let tables = self.tables.lock();
+        let mut content = None;
+        let mut receivers = 0;
+        let mut send = |mut items: Vec<Reply>, mailboxes: &BTreeMap<u64, Arc<Mailbox>>| {
+            let content = content.get_or_insert_with(|| [channel, payload].map(|part| self.queued.copy(part)));
+            items.extend(content.clone().map(Reply::Bulk));
+            let frame = Frame::new(items, &self.queued);
+            receivers += mailboxes.values().filter(|mailbox| mailbox.push(&frame)).count() as u64;
+        };
+
+        if let Some(mailboxes) = tables.mailboxes[Topic::of(*kind) as usize].get(&channel[..]) {
+            send(vec![label(if *kind == ChannelKind::Plain { "message" } else { "smessage" })], mailboxes);
+        }
+        if *kind == ChannelKind::Plain {
+            for (pattern, mailboxes) in &tables.mailboxes[Topic::Pattern as usize] {
+                if glob_matches(pattern, channel) {
+                    send(vec![label("pmessage"), Reply::Bulk(pattern.clone())], mailboxes);
+                }
+            }
+        }
+
+        self.enforce_total(&tables);
+        self.meters.messages_delivered.add(receivers);
+        receivers
+    }
+
+    fn disconnect_all(&self) -> usize {
+        let tables = self.tables.lock();
+        tables.members.values().for_each(|member| member.mailbox.close_at_gap());
+        tables.members.len()
+    }
+
+    fn query(&self, query: &SubscriptionQuery) -> Result<Vec<(Blob, u64)>, ServeError> {
+        let row = |(name, mailboxes): (&Bytes, &BTreeMap<u64, _>)| (Blob(name.clone()), mailboxes.len() as u64);
+        let tables = self.tables.lock();
+        match query {
+            SubscriptionQuery::Patterns => Ok(tables.mailboxes[Topic::Pattern as usize].iter().map(row).collect()),
+            SubscriptionQuery::Named(kind, names) => {
+                let table = &tables.mailboxes[Topic::of(*kind) as usize];
+                Ok(names.iter().filter_map(|name| table.get_key_value(&name[..])).map(row).collect())
+            }
+            SubscriptionQuery::Matching(kind, pattern) => {
+                let prefix = literal_prefix(pattern);
+                let table = &tables.mailboxes[Topic::of(*kind) as usize];
+                let candidates = table.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+                let mut rows: Vec<_> = candidates.take_while(|(name, _)| name.starts_with(prefix)).map(row).collect();
+                drop(tables);
+
+                let bytes: usize = rows.iter().map(|(name, _)| name.len()).sum();
+                if bytes.saturating_mul(pattern_cost(pattern)) > limits::PUBSUB_QUERY_STEPS {
+                    return Err(ServeError::Limit(format!(
+                        "matching the pattern could take more than {} steps; use a shorter pattern or a longer prefix",
+                        limits::PUBSUB_QUERY_STEPS
+                    )));
+                }
+                rows.retain(|(name, _)| glob_matches(pattern, name));
+                Ok(rows)
+            }
+        }
+    }
+
+    fn subscriber_count(&self) -> usize {
+        self.counts().subscribers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::DisconnectReason;
+
+    fn subscribed(registry: &Registry, id: u64, topic: Topic, name: &str) -> Arc<Mailbox> {
+        let mailbox = registry.new_mailbox();
+        registry.subscribe(id, &mailbox, topic, &[Bytes::from(name.to_owned())]).unwrap();
+        mailbox.pop().unwrap();
+        mailbox
+    }
+
+    fn deliver(registry: &Registry, channel: &str, size: usize) -> u64 {
+        let (channel, payload) = (Blob::copy(channel.as_bytes()), Blob(vec![0; size].into()));
+        registry.deliver(&Message { kind: ChannelKind::Plain, channel, payload })
+    }
+
+    #[test]
+    fn shared_message_is_charged_once_and_released() {
+        let registry = Registry::new(Arc::default());
+        let mailboxes: Vec<_> = (0..100).map(|id| subscribed(&registry, id, Topic::Pattern, "c*")).collect();
+        assert_eq!(deliver(&registry, "c", limits::VALUE_MAX), 100);
+        assert!(registry.queued.get() < 2 * limits::VALUE_MAX);
+
+        (0..100).for_each(|id| registry.remove(id));
+        drop(mailboxes);
+        let tables = registry.tables.lock();
+        assert_eq!((registry.queued.get(), tables.bytes, tables.pattern_cost, tables.members.len()), (0, 0, 0, 0));
+    }
+
+    #[test]
+    fn node_limit_evicts_largest_backlog() {
+        let registry = Registry::new(Arc::default());
+        let size = limits::PUBSUB_SUBSCRIBER_BYTES / 2;
+        let count = (limits::PUBSUB_QUEUED_BYTES / size) as u64;
+        let mailboxes: Vec<_> =
+            (0..count).map(|id| subscribed(&registry, id, Topic::Channel, &id.to_string())).collect();
+        deliver(&registry, "3", 1);
+        for id in 0..count {
+            deliver(&registry, &id.to_string(), size);
+        }
+        let is_evicted =
+            |(_, mailbox): &(usize, &Arc<Mailbox>)| mailbox.closed() == Some(DisconnectReason::SlowSubscriber);
+        assert_eq!(mailboxes.iter().enumerate().filter(is_evicted).map(|(id, _)| id).collect::<Vec<_>>(), [3]);
+    }
+
+    #[test]
+    fn pattern_limit_counts_distinct_wildcard_bytes() {
+        let registry = Registry::new(Arc::default());
+        let costly = |prefix: &str| format!("{prefix}{}", "?".repeat(limits::PUBSUB_PATTERN_BYTES / 2));
+        let mailbox = subscribed(&registry, 1, Topic::Pattern, &costly("a"));
+        subscribed(&registry, 2, Topic::Pattern, &costly("a"));
+        let rejected = registry.subscribe(1, &mailbox, Topic::Pattern, &[costly("b").into(), "c*".into()]);
+        assert!(rejected.is_err() && mailbox.pop().is_none() && registry.counts().patterns == 1);
+        subscribed(&registry, 3, Topic::Pattern, &costly("b"));
+    }
+}

@@ -1,0 +1,68 @@
+//! The pub/sub state of one connection.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::node::{Coverage, Interest, Relay};
+use crate::resp::reply::CommandError;
+use crate::resp::subscriptions::mailbox::Mailbox;
+use crate::resp::subscriptions::registry::{Registry, Topic};
+
+/// The mailbox and subscriptions of a connection. Dropping it ends the subscriptions.
+#[derive(Debug)]
+pub(in crate::resp) struct Subscriber {
+    registry: Arc<Registry>,
+    /// The connection ID.
+    id: u64,
+    pub(in crate::resp) mailbox: Arc<Mailbox>,
+    /// Keeps the messages of other nodes coming, from the first attempt to subscribe.
+    interest: Option<Interest>,
+}
+
+impl Subscriber {
+    pub(in crate::resp) fn new(registry: &Arc<Registry>, id: u64) -> Self {
+        Self { mailbox: registry.new_mailbox(), registry: registry.clone(), id, interest: None }
+    }
+
+    /// Returns whether the connection has a subscription.
+    pub(in crate::resp) fn is_subscribed(&self) -> bool {
+        self.registry.contains(self.id)
+    }
+
+    /// Makes the node receive the messages of other nodes, and returns whether it already does.
+    pub(in crate::resp) fn ensure_coverage(&mut self, relay: &Relay) -> bool {
+        let interest = self.interest.get_or_insert_with(|| relay.register_interest());
+        interest.coverage() == Coverage::Sufficient
+    }
+
+    /// Waits until the mailbox changes or, if the connection `awaits_coverage`, until a subscription may be confirmed.
+    pub(in crate::resp) async fn changed(&self, awaits_coverage: bool) {
+        let Some(interest) = self.interest.as_ref().filter(|_| awaits_coverage) else {
+            return self.mailbox.changed().await;
+        };
+        tokio::select! {
+            biased;
+            () = self.mailbox.changed() => {}
+            () = interest.covered() => {}
+        }
+    }
+
+    pub(in crate::resp) fn subscribe(&self, topic: Topic, names: &[Bytes]) -> Result<(), CommandError> {
+        self.registry.subscribe(self.id, &self.mailbox, topic, names)
+    }
+
+    pub(in crate::resp) fn unsubscribe(&self, topic: Topic, names: &[Bytes]) {
+        self.registry.unsubscribe(self.id, &self.mailbox, topic, names);
+    }
+
+    pub(in crate::resp) fn names(&self, topic: Topic) -> Vec<Bytes> {
+        self.registry.names(self.id, topic)
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.registry.remove(self.id);
+    }
+}
