@@ -193,7 +193,7 @@ impl Client {
     }
 
     /// Replaces the client certificate and the trusted CA certificates, so that a long-running program can rotate them
-    /// before they expire. Only new connections are affected.
+    /// before they expire. The client moves to new connections without interrupting requests.
     ///
     /// # Errors
     /// Fails if the new material is unusable. The old certificates then stay in use.

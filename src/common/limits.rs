@@ -129,6 +129,14 @@ pub const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 pub const CONNECTION_COUNTERS_MAX: usize = 2 * MEMBERS_MAX;
 /// Number of (address, reason) pairs that a node remembers in order to log each rejected peer only once.
 pub const LOGGED_REJECTIONS_MAX: usize = 1024;
+/// Maximum size of the file of certificate revocation lists, `tls.crl`.
+pub const CRL_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Maximum number of keys that are revoked with `certs revoke`.
+pub const REVOCATIONS_MAX: usize = 2_000;
+/// Maximum length of an action's description in the audit log, in characters. Longer descriptions are truncated.
+pub const AUDIT_ACTION_MAX: usize = 512;
+/// Number of (identity, action) pairs that the audit log remembers in order to log a repeated action only once.
+pub const AUDIT_REPEATS_MAX: usize = 1024;
 /// Timeout of a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keepalive interval of a connection without requests in flight. Firewalls typically track UDP flows for two minutes.

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::merge::MergedSettings;
 use crate::config::node;
+use crate::net::TlsMaterial;
 use crate::net::certs::verify;
 use crate::net::certs::verify::ExpectedIdentity;
 
@@ -17,6 +18,7 @@ use crate::net::certs::verify::ExpectedIdentity;
 pub(crate) fn node(merged: &mut MergedSettings, check_ports: bool, now_ms: u64) {
     let expected = merged.parsed("node.name").map_or(ExpectedIdentity::AnyNode, ExpectedIdentity::Node);
     certificate(merged, &expected, now_ms);
+    revocation_lists(merged);
 
     if let Some(dir) = merged.path("node.data_dir")
         && let Err(error) = check_writable(&dir)
@@ -59,6 +61,17 @@ fn certificate(merged: &mut MergedSettings, expected: &ExpectedIdentity, now_ms:
         } else {
             merged.report(finding.key, finding.message, finding.fix);
         }
+    }
+}
+
+fn revocation_lists(merged: &mut MergedSettings) {
+    let Some(path) = merged.path("tls.crl") else { return };
+    // Problems with the certificates have already been reported.
+    let Some(Ok(material)) = node::tls(merged).as_ref().map(TlsMaterial::load) else { return };
+    match material.with_crl_file(&path) {
+        Ok(_) => {}
+        Err(error) if path.exists() => merged.report("tls.crl", error.to_string(), "fetch a current CRL from the CA"),
+        Err(error) => merged.report_transient("tls.crl", error.to_string(), "correct the path, or create the file"),
     }
 }
 

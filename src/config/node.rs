@@ -45,6 +45,8 @@ pub struct NodeConfig {
     pub redis: Option<RedisListener>,
     /// The node's TLS files.
     pub tls: TlsFiles,
+    /// The file of certificate revocation lists, if any.
+    pub crl: Option<PathBuf>,
     /// Timeouts and other durations.
     pub timeouts: Timeouts,
     /// The number of QUIC streams per connection that requests share.
@@ -257,6 +259,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         namespaces,
         redis,
         tls: tls?,
+        crl: merged.path("tls.crl"),
         timeouts,
         lanes: to_u32(merged.number("net.lanes")),
         hints_max: merged.number("storage.hints_max"),

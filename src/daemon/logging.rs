@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
 use tracing::Subscriber;
+use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -15,7 +16,7 @@ use crate::config::settings;
 use crate::daemon::journal;
 use crate::daemon::journal::WithPriority;
 use crate::daemon::stderr::{LossyWriter, ReaderState};
-use crate::node::{Host, admin};
+use crate::node::{AUDIT_TARGET, Host, admin};
 use crate::wire::examine::DiskSpace;
 use crate::wire::status::ProcessUsage;
 
@@ -82,11 +83,21 @@ fn with_moved_targets(filters: &str) -> String {
     expanded.join(",")
 }
 
+/// Returns the directive that keeps the audit log on, whatever the log level is.
+fn audit_directive() -> String {
+    format!("{AUDIT_TARGET}=info")
+}
+
+fn parse_filters(filters: &str) -> Result<EnvFilter, ParseError> {
+    // Of two directives for one target, the later one applies.
+    EnvFilter::builder().parse(format!("{},{}", with_moved_targets(filters), audit_directive()))
+}
+
 fn subscriber<W>(log: &LogConfig, writer: W) -> anyhow::Result<(impl Subscriber, ThisProcess)>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
-    let filter = EnvFilter::builder().parse(with_moved_targets(&log.level)).context("log.level")?;
+    let filter = parse_filters(&log.level).context("log.level")?;
     let (filter, handle) = reload::Layer::new(filter);
     // Use colors only on a terminal, so that log files stay easy to grep.
     let layer = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(writer);
@@ -109,12 +120,13 @@ impl Host for ThisProcess {
     }
 
     fn log_filters(&self) -> Result<String, String> {
-        self.filter.with_current(ToString::to_string).map_err(|error| error.to_string())
+        let filters = self.filter.with_current(ToString::to_string).map_err(|error| error.to_string())?;
+        Ok(filters.split(',').filter(|filter| *filter != audit_directive()).collect::<Vec<_>>().join(","))
     }
 
     fn set_log_filters(&self, filters: &str) -> Result<(), String> {
         settings::log_level(filters)?;
-        let parsed = EnvFilter::builder().parse(with_moved_targets(filters)).map_err(|error| error.to_string())?;
+        let parsed = parse_filters(filters).map_err(|error| error.to_string())?;
         self.filter.reload(parsed).map_err(|error| error.to_string())
     }
 }
@@ -136,6 +148,14 @@ mod tests {
             ("dynamomini::cli::renewal=trace", ",dynamomini::daemon::renewal=trace"),
         ] {
             assert_eq!(with_moved_targets(filters), format!("{filters}{added}"));
+        }
+    }
+
+    #[test]
+    fn audit_log_cannot_be_filtered_out() {
+        for filters in ["error", "off", "dynamomini=off", "dynamomini::audit=off"] {
+            let parsed = parse_filters(filters).unwrap().to_string();
+            assert!(parsed.starts_with(&audit_directive()) && !parsed.contains("audit=off"), "{parsed}");
         }
     }
 

@@ -28,7 +28,7 @@ use crate::common::limits;
 use crate::config::merge::Inputs;
 use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use crate::daemon::logging::ThisProcess;
-use crate::daemon::renewal::CertificateReloader;
+use crate::daemon::renewal::Reloader;
 use crate::daemon::signals::Signals;
 use crate::daemon::startup::{
     STATUS_READY, ShutdownRequested, Startup, TransientError, notify_systemd, update_systemd_status,
@@ -36,7 +36,7 @@ use crate::daemon::startup::{
 use crate::membership::members::gossip::{Bootstrap, GossipParts};
 use crate::membership::members::keys;
 use crate::net::link::LinkSettings;
-use crate::net::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
+use crate::net::{BindConfig, Endpoint, Socket, TransportSettings, tls};
 use crate::node::admin::Admin;
 use crate::node::{AdmissionLimits, Node, Parts, ProcessHost};
 use crate::storage::lock::Lock;
@@ -90,7 +90,7 @@ pub(crate) async fn serve(
     // The admin listener has its own task group because it must outlive the node.
     let admin_tasks = env.child();
     let started = start(env, config, pending_inputs, host, &mut startup, &admin_tasks).await;
-    let Started { config, node, cert_reloader, redis_tasks, lock: _lock } = match started {
+    let Started { config, node, reloader, redis_tasks, lock: _lock } = match started {
         Err(error) if error.is::<ShutdownRequested>() => {
             tracing::info!("{error}");
             return Ok(());
@@ -105,7 +105,7 @@ pub(crate) async fn serve(
         biased;
         reason = startup.signals.shutdown_requested() => tracing::info!("{reason}"),
         () = node.yielded() => name_conflict = true,
-        () = cert_reloader.run(&node, &mut hangup, env) => {}
+        () = reloader.run(&node, &mut hangup, env) => {}
         () = update_systemd_status(&observer, env) => {}
     }
     let stop_timeout_us =
@@ -131,7 +131,7 @@ struct Started {
     /// The configuration that was in effect when startup completed.
     config: NodeConfig,
     node: Node,
-    cert_reloader: CertificateReloader,
+    reloader: Reloader,
     /// The task group of the Redis listener and its connections.
     redis_tasks: Env,
     /// The lock on the data directory. Two processes that shared a node's name and keys would be mistaken for one node.
@@ -162,9 +162,10 @@ async fn start(
     };
 
     let lock = startup.step(async || lock_data_dir(&config.data_dir)).await?;
-    let cert_reloader = CertificateReloader::new(&config.tls);
+    let mut reloader = Reloader::new(config);
     let endpoint = startup.step(async || bind(env, config)).await?;
     let redis = startup.step(async || redis::bind(config).await).await?;
+    reloader.users = redis.as_ref().and_then(|(_, settings)| settings.users.clone());
     let cluster = discover_cluster(env, config, &endpoint, startup).await?;
     let gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
     let engine = open_storage(env, config, &cluster, startup).await?;
@@ -181,7 +182,7 @@ async fn start(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
         version = env!("CARGO_PKG_VERSION"), "node started"
     );
-    Ok(Started { config: config.clone(), node, cert_reloader, redis_tasks, lock })
+    Ok(Started { config: config.clone(), node, reloader, redis_tasks, lock })
 }
 
 /// Reloads the configuration and checks it against the host. Ports are skipped, since this node already holds one.
@@ -230,7 +231,7 @@ fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
     };
     let bind = BindConfig {
         socket: Socket::Address(config.listen.quic),
-        material: TlsMaterial::load(&config.tls)?,
+        material: renewal::load_material(&config.tls, config.crl.as_deref())?,
         provider: tls::ring_provider(),
         keys: keys::load_or_create(&config.data_dir, env)?,
         settings,

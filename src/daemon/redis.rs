@@ -15,6 +15,6 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, S
         ordered_pipelines: listener_config.ordered_pipelines,
     };
 
-    let listener = Redis::bind(listener_config.address, listener_config.tls.then(|| config.tls.clone())).await?;
+    let listener = Redis::bind(listener_config.address, listener_config.tls).await?;
     Ok(Some((listener, settings)))
 }

@@ -1,18 +1,20 @@
-//! Reloads the node's certificates on SIGHUP, and when periodic polling finds that the files have changed.
+//! Reloads the node's certificates, CRLs and Redis users on SIGHUP, and when polling finds that the files have changed.
 //!
-//! If the new files are unusable, the error is logged once and the node keeps its current certificates.
+//! If the new files are unusable, the error is logged once and the node keeps what it has loaded before.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use tokio::signal::unix::Signal;
 
 use crate::common::env::Env;
 use crate::common::meter::quantity::span;
-use crate::net::{TlsFiles, TlsMaterial};
+use crate::config::NodeConfig;
+use crate::net::{TlsError, TlsFiles, TlsMaterial};
 use crate::node::{Node, RenewError};
+use crate::resp::Users;
 
 /// The interval between checks of the files.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -21,19 +23,36 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// installers give all files the same time, and certificates from one CA often have the same length.
 type FileStamp = Option<(u64, SystemTime, u64)>;
 
-/// Watches a node's TLS files for changes.
-pub(crate) struct CertificateReloader {
-    files: TlsFiles,
-    stamps: [FileStamp; 3],
+/// Loads a node's certificates and CRLs.
+pub(super) fn load_material(files: &TlsFiles, crl: Option<&Path>) -> Result<TlsMaterial, TlsError> {
+    crl.into_iter().try_fold(TlsMaterial::load(files)?, TlsMaterial::with_crl_file)
 }
 
-impl CertificateReloader {
+/// Watches the files that decide who may access a node.
+pub(crate) struct Reloader {
+    tls: TlsFiles,
+    crl: Option<PathBuf>,
+    tls_files: WatchedFiles,
+    /// The users file, if the Redis listener has one.
+    users_file: WatchedFiles,
+    /// The users of the Redis listener, once they are loaded.
+    pub(super) users: Option<Users>,
+}
+
+impl Reloader {
     /// Records the current state of the files. Call this before loading them, so that no change is missed.
-    pub(crate) fn new(files: &TlsFiles) -> Self {
-        Self { files: files.clone(), stamps: file_stamps(files) }
+    pub(crate) fn new(config: &NodeConfig) -> Self {
+        let TlsFiles { ca, cert, key } = config.tls.clone();
+        Self {
+            tls: config.tls.clone(),
+            crl: config.crl.clone(),
+            tls_files: WatchedFiles::new([ca, cert, key].into_iter().chain(config.crl.clone()).collect()),
+            users_file: WatchedFiles::new(config.redis.iter().filter_map(|redis| redis.users.clone()).collect()),
+            users: None,
+        }
     }
 
-    /// Reloads the certificates whenever they change or SIGHUP arrives. Never returns.
+    /// Reloads the files whenever they change or SIGHUP arrives. Never returns.
     pub(crate) async fn run(mut self, node: &Node, hangup: &mut Signal, env: &Env) {
         loop {
             let requested = tokio::select! {
@@ -41,23 +60,19 @@ impl CertificateReloader {
                 _ = hangup.recv() => true,
                 () = env.tick(POLL_INTERVAL) => false,
             };
-            if self.is_due(requested, env).await {
-                self.reload(node, env).await;
+            if self.users.is_some() && self.users_file.is_due(requested, env).await {
+                self.reload_users(env).await;
+            }
+            if self.tls_files.is_due(requested, env).await {
+                self.reload_certificates(node, env).await;
             }
         }
     }
 
-    /// Returns whether a reload was requested or a file has changed since the last check.
-    async fn is_due(&mut self, requested: bool, env: &Env) -> bool {
-        let files = self.files.clone();
-        let Some(stamps) = env.blocking(move || file_stamps(&files)).await else { return false };
-        std::mem::replace(&mut self.stamps, stamps) != stamps || requested
-    }
-
-    async fn reload(&mut self, node: &Node, env: &Env) {
-        let file = self.files.cert.display().to_string();
-        let files = self.files.clone();
-        let Some(loaded) = env.blocking(move || TlsMaterial::load(&files)).await else { return };
+    async fn reload_certificates(&mut self, node: &Node, env: &Env) {
+        let file = self.tls.cert.display().to_string();
+        let (tls, crl) = (self.tls.clone(), self.crl.clone());
+        let Some(loaded) = env.blocking(move || load_material(&tls, crl.as_deref())).await else { return };
         let outcome = match loaded {
             Ok(material) => node.renew(&material).await.map(|()| material),
             Err(error) => Err(error.into()),
@@ -71,19 +86,51 @@ impl CertificateReloader {
             Err(error) => {
                 if matches!(error, RenewError::Busy) {
                     // Forget the recorded state, so that the next check retries the reload.
-                    self.stamps = [None; 3];
+                    self.tls_files.stamps.clear();
                 }
                 tracing::error!(file, %error, "failed to reload certificates; keeping the current ones");
             }
         }
     }
+
+    async fn reload_users(&self, env: &Env) {
+        let (Some(users), Some(path)) = (&self.users, self.users_file.paths.first().cloned()) else { return };
+        let file = path.display().to_string();
+        match env.blocking(move || Users::load(&path)).await {
+            Some(Ok(loaded)) => {
+                users.replace(&loaded);
+                tracing::info!(file, "reloaded Redis users");
+            }
+            Some(Err(error)) => tracing::error!(file, %error, "failed to reload Redis users; keeping the current ones"),
+            None => {}
+        }
+    }
 }
 
-fn file_stamps(files: &TlsFiles) -> [FileStamp; 3] {
-    let stamp = |path: &Path| {
+/// Files that are reloaded together, and their state at the last check.
+struct WatchedFiles {
+    paths: Vec<PathBuf>,
+    stamps: Vec<FileStamp>,
+}
+
+impl WatchedFiles {
+    fn new(paths: Vec<PathBuf>) -> Self {
+        Self { stamps: file_stamps(&paths), paths }
+    }
+
+    /// Returns whether a reload was requested or a file has changed since the last check.
+    async fn is_due(&mut self, requested: bool, env: &Env) -> bool {
+        let paths = self.paths.clone();
+        let Some(stamps) = env.blocking(move || file_stamps(&paths)).await else { return false };
+        std::mem::replace(&mut self.stamps, stamps) != self.stamps || requested
+    }
+}
+
+fn file_stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
+    let stamp = |path: &PathBuf| {
         fs::metadata(path).and_then(|metadata| Ok((metadata.ino(), metadata.modified()?, metadata.len()))).ok()
     };
-    [stamp(&files.ca), stamp(&files.cert), stamp(&files.key)]
+    paths.iter().map(stamp).collect()
 }
 
 #[cfg(test)]
@@ -115,11 +162,11 @@ mod tests {
         });
 
         let env = Env::real();
-        let mut reloader = CertificateReloader::new(&TlsFiles { ca, cert, key });
-        assert!(!reloader.is_due(false, &env).await);
-        assert!(reloader.is_due(true, &env).await, "an explicit request always reloads");
+        let mut files = WatchedFiles::new(vec![ca, cert, key]);
+        assert!(!files.is_due(false, &env).await);
+        assert!(files.is_due(true, &env).await, "an explicit request always reloads");
         install("..2");
-        assert!(reloader.is_due(false, &env).await);
-        assert!(!reloader.is_due(false, &env).await);
+        assert!(files.is_due(false, &env).await);
+        assert!(!files.is_due(false, &env).await);
     }
 }

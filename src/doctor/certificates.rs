@@ -60,7 +60,7 @@ fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], remaining_s: i6
         nodes: nodes.iter().map(|node| (*node).clone()).collect(),
         summary,
         evidence: match remaining_s < 0 {
-            true => format!("{subject} expired {remaining} ago, so new connections fail"),
+            true => format!("{subject} expired {remaining} ago, so connections fail"),
             false => format!("{subject} expires in {remaining}; after that, new connections will fail"),
         },
         remedy: remedy.to_owned(),

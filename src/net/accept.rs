@@ -13,7 +13,7 @@ use crate::common::meter::Gauge;
 use crate::net::counters::{HandshakeFailure, NetCounters};
 use crate::net::duplex::{Duplex, HandshakeGuard, Offers};
 use crate::net::error::{describe, handshake_failure};
-use crate::net::established::Established;
+use crate::net::established::{Authenticator, Rejection};
 use crate::net::serve::{Handler, ServeContext, Serving};
 
 /// Admission state shared by all incoming connections of an endpoint.
@@ -21,6 +21,7 @@ struct Admission {
     connections: Gauge,
     handshakes: Gauge,
     rejections: RejectionLog,
+    authenticator: Authenticator,
     offers: Arc<Offers>,
     counters: Arc<NetCounters>,
 }
@@ -31,11 +32,12 @@ pub(crate) struct ConnectionSources {
     /// Outgoing duplex connections, on which the peer also sends requests.
     pub(crate) outgoing: mpsc::Receiver<Duplex>,
     pub(crate) offers: Arc<Offers>,
+    pub(crate) authenticator: Authenticator,
 }
 
 /// Accepts and serves connections until the context's scope stops.
 pub(crate) async fn accept(
-    ConnectionSources { endpoint, mut outgoing, offers }: ConnectionSources,
+    ConnectionSources { endpoint, mut outgoing, offers, authenticator }: ConnectionSources,
     handler: impl Handler,
     context: ServeContext,
 ) {
@@ -43,6 +45,7 @@ pub(crate) async fn accept(
         connections: Gauge::default(),
         handshakes: Gauge::default(),
         rejections: RejectionLog::new(context.counters.clone()),
+        authenticator,
         offers,
         counters: context.counters.clone(),
     });
@@ -97,9 +100,9 @@ impl Admission {
         let Some(quic) = self.handshake(incoming, address).await else { return };
         drop(handshaking);
 
-        let established = match Established::accepted(quic, first_packet_at) {
+        let established = match self.authenticator.accepted(quic, first_packet_at) {
             Ok(established) => established,
-            Err(error) => return self.rejections.record(address, HandshakeFailure::Role, &error.to_string()),
+            Err(Rejection { kind, message }) => return self.rejections.record(address, kind, &message),
         };
         self.counters.handshakes_ok.increment();
         tracing::debug!(peer = %established.peer.label(), "connected");

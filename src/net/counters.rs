@@ -2,6 +2,7 @@
 
 use crate::common::meter::{Counter, Gauge};
 use crate::net::connection_registry::ConnectionRegistry;
+use crate::net::trust::Distrust;
 
 /// The cause of a failed handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -10,6 +11,8 @@ pub enum HandshakeFailure {
     WrongAuthority,
     /// The certificate is expired or not yet valid.
     Expired,
+    /// The certificate is revoked.
+    Revoked,
     /// No certificate was presented.
     NoCertificate,
     /// The certificate's role is missing or wrong.
@@ -24,9 +27,10 @@ pub enum HandshakeFailure {
 
 impl HandshakeFailure {
     /// All variants.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::WrongAuthority,
         Self::Expired,
+        Self::Revoked,
         Self::NoCertificate,
         Self::Role,
         Self::Protocol,
@@ -39,11 +43,22 @@ impl HandshakeFailure {
         match self {
             Self::WrongAuthority => "wrong_authority",
             Self::Expired => "expired",
+            Self::Revoked => "revoked",
             Self::NoCertificate => "no_certificate",
             Self::Role => "role",
             Self::Protocol => "protocol",
             Self::Timeout => "timeout",
             Self::Other => "other",
+        }
+    }
+}
+
+impl From<Distrust> for HandshakeFailure {
+    fn from(reason: Distrust) -> Self {
+        match reason {
+            Distrust::Revoked => Self::Revoked,
+            Distrust::Expired => Self::Expired,
+            Distrust::WrongAuthority => Self::WrongAuthority,
         }
     }
 }
@@ -54,6 +69,7 @@ pub struct NetCounters {
     /// Successful handshakes, both incoming and outgoing.
     pub handshakes_ok: Counter,
     handshakes_failed: [Counter; HandshakeFailure::ALL.len()],
+    connections_distrusted: [Counter; Distrust::ALL.len()],
     /// Rejected handshakes that were logged (once per address and reason).
     pub rejections_logged: Counter,
     /// Connections rejected because the connection or handshake limit was reached.
@@ -96,5 +112,16 @@ impl NetCounters {
 
     pub(crate) fn record_handshake_failure(&self, kind: HandshakeFailure) {
         self.handshakes_failed[kind as usize].increment();
+    }
+
+    /// Returns the number of open connections that were closed because of the peer's certificate.
+    pub fn connections_distrusted(&self, reason: Distrust) -> u64 {
+        self.connections_distrusted[reason as usize].get()
+    }
+
+    /// Counts and logs that an open connection was closed because of the peer's certificate.
+    pub(crate) fn record_distrusted(&self, peer: &str, reason: Distrust) {
+        self.connections_distrusted[reason as usize].increment();
+        tracing::warn!(peer, reason = reason.label(), "closed a connection whose certificate is no longer trusted");
     }
 }

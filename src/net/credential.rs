@@ -76,6 +76,11 @@ impl Credential {
         self.chain.first().map(|leaf| crate::net::identity::fingerprint(leaf))
     }
 
+    /// Returns the node's certificate followed by any intermediate certificates.
+    pub(crate) fn chain(&self) -> Vec<CertificateDer<'_>> {
+        self.chain.iter().map(|der| der.as_slice().into()).collect()
+    }
+
     /// Verifies the certificate chain, its validity at `wall_ms`, the role, and the proof.
     ///
     /// # Errors
@@ -100,8 +105,7 @@ impl Credential {
             ));
         }
 
-        let chain: Vec<CertificateDer<'_>> = self.chain.iter().map(|der| der.as_slice().into()).collect();
-        let trusted = material.verify_chain(&chain, provider, wall_ms);
+        let trusted = material.verify_chain(&self.chain(), provider, wall_ms);
         trusted.map_err(|error| CredentialError::Untrusted(node.clone(), error.to_string()))?;
 
         let message = proof_message(cluster, &certificate.fingerprint, &self.key);

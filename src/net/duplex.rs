@@ -29,7 +29,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::types::NodeName;
 use crate::net::established::Established;
-use crate::net::identity::Identity;
+use crate::net::identity::{Certificate, Identity};
 use crate::net::peer::canonical;
 
 /// Maximum wait for an incoming handshake that may become an offer, measured from its first packet. The wait is bounded
@@ -134,6 +134,11 @@ impl Offer {
     /// Returns whether `take` would return a connection.
     pub(super) fn is_open_from(&self, from: SocketAddr) -> bool {
         lock(&self.latest).as_ref().is_some_and(|latest| latest.is_open_from(from))
+    }
+
+    /// Returns whether the node has offered a connection with another certificate than the given one.
+    pub(super) fn has_other_certificate(&self, certificate: &Certificate) -> bool {
+        lock(&self.latest).as_ref().is_some_and(|latest| latest.established.peer.certificate() != certificate)
     }
 
     /// Waits for an offer made since the last call to `take` or `wait_for_offer`.

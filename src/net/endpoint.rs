@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::{AsyncUdpSocket, Runtime};
 use rustls::crypto::CryptoProvider;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use crate::common::env::Env;
 use crate::common::limits;
@@ -19,13 +19,14 @@ use crate::net::connection::{Connection, ConnectionParts, ConnectionShared};
 use crate::net::counters::NetCounters;
 use crate::net::duplex::{Duplex, Offers};
 use crate::net::error::{CloseCode, NetError, connection_lost, handshake_failure};
-use crate::net::established::Established;
+use crate::net::established::{Authenticator, Established, Rejection};
 use crate::net::identity::Certificate;
 use crate::net::keepalive::Keepalive;
 use crate::net::runtime::EnvRuntime;
 use crate::net::serve::{Handler, ServeContext};
 use crate::net::settings::{EndpointKeys, QuicConfig, QuicSource, TransportSettings};
 use crate::net::tls::{TlsError, TlsMaterial, server_name};
+use crate::net::trust::Trust;
 use crate::net::{accept, keepalive};
 
 /// Maximum time that a closing endpoint waits for its close frames to be delivered. Without this limit, a dead peer or
@@ -103,10 +104,9 @@ pub struct Endpoint(Arc<EndpointShared>);
 struct EndpointShared {
     quic: quinn::Endpoint,
     config: Mutex<QuicConfig>,
-    /// The certificate in use.
-    certificate: Mutex<Certificate>,
-    /// The chain from the certificate in use up to the CA.
-    chain: Mutex<Arc<[ChainLink]>>,
+    authenticator: Authenticator,
+    /// Notified when a peer reports that this endpoint's certificate is revoked.
+    revocation_reported: Notify,
     /// Sources of connections to serve. Taken when `serve` is called.
     sources: Mutex<Option<ConnectionSources>>,
     /// Hands outgoing duplex connections to the accept loop, which serves them.
@@ -161,20 +161,30 @@ impl Endpoint {
         );
         scope.spawn("net/keepalive", task);
 
+        let trust = Trust::new(material, inputs.provider.clone(), &scope);
+        scope.job("certificate_expiry", trust.clone().enforce_expiry());
+        let counters = Arc::new(NetCounters::default());
+        let authenticator = Authenticator { trust, counters: counters.clone() };
+
         let offers = Arc::new(Offers::default());
         let (outgoing, to_serve) = mpsc::channel(limits::HANDSHAKES_MAX);
-        let sources = ConnectionSources { endpoint: endpoint.clone(), outgoing: to_serve, offers: offers.clone() };
+        let sources = ConnectionSources {
+            endpoint: endpoint.clone(),
+            outgoing: to_serve,
+            offers: offers.clone(),
+            authenticator: authenticator.clone(),
+        };
 
         Ok(Self(Arc::new(EndpointShared {
             quic: endpoint,
             config: Mutex::new(quic),
-            certificate: Mutex::new(material.certificate().clone()),
-            chain: Mutex::new(material.chain_links().clone()),
+            authenticator,
+            revocation_reported: Notify::new(),
             sources: Mutex::new(Some(sources)),
             outgoing,
             offers,
             inputs,
-            counters: Arc::default(),
+            counters,
             keepalive: keepalive_monitor,
             serving: scope.child(),
             env: scope,
@@ -245,8 +255,10 @@ impl Endpoint {
             self.0.counters.record_handshake_failure(handshake_failure(&error));
             connection_lost(&label, &error).before_sending()
         })?;
-        let established =
-            Established::outgoing(quic, started).map_err(|error| NetError::refused(&label, error.to_string()))?;
+        let established = self.0.authenticator.outgoing(quic, started).map_err(|Rejection { kind, message }| {
+            self.0.counters.record_handshake_failure(kind);
+            NetError::refused(&label, message)
+        })?;
         self.0.counters.handshakes_ok.increment();
         Ok(established)
     }
@@ -277,7 +289,8 @@ impl Endpoint {
         &self.0.offers
     }
 
-    /// Uses the given certificates for new connections. Existing connections are unaffected.
+    /// Uses the given certificates for new connections, and closes the connections whose peers are no longer trusted.
+    /// If this process's certificate has changed, links move to new connections without interruption.
     ///
     /// # Errors
     /// Fails if the certificates cannot be used, in which case the old ones remain in use.
@@ -287,19 +300,33 @@ impl Endpoint {
             self.0.quic.set_server_config(Some(fresh.server.clone()));
         }
         *self.0.config.lock() = fresh;
-        *self.0.certificate.lock() = material.certificate().clone();
-        *self.0.chain.lock() = material.chain_links().clone();
+        self.trust().set_material(material.clone());
         Ok(())
+    }
+
+    /// Returns the trusted CAs and the revocations, against which all connections are checked.
+    pub(crate) fn trust(&self) -> &Arc<Trust> {
+        &self.0.authenticator.trust
+    }
+
+    /// Returns the signal that a peer has reported this endpoint's certificate as revoked.
+    pub(crate) fn revocation_reported(&self) -> &Notify {
+        &self.0.revocation_reported
+    }
+
+    /// Waits until the endpoint presents another certificate than the one with this fingerprint.
+    pub(super) async fn certificate_replaced(&self, fingerprint: [u8; 32]) {
+        self.trust().wait_until(|trust| trust.material().certificate().fingerprint != fingerprint).await;
     }
 
     /// Returns the certificate that the endpoint currently presents.
     pub fn certificate(&self) -> Certificate {
-        self.0.certificate.lock().clone()
+        self.trust().material().certificate().clone()
     }
 
     /// Returns the current certificate chain up to the CA, with validity periods.
     pub fn chain(&self) -> Arc<[ChainLink]> {
-        self.0.chain.lock().clone()
+        self.trust().material().chain_links().clone()
     }
 
     /// Returns the crypto provider.

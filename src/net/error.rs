@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quinn::{ConnectionError, VarInt};
 
 use crate::net::counters::HandshakeFailure;
+use crate::net::trust::Distrust;
 
 /// The reason why a request got no reply. Cheap to clone, since all pending requests of a connection share one error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,14 +81,16 @@ impl NetError {
 pub(crate) enum CloseCode {
     /// Normal close: this side is shutting down or no longer needs the connection.
     Done = 0,
-    /// The peer's certificate has no valid role. None of its requests were executed.
-    Role = 1,
+    /// The peer's certificate has no valid role or is not trusted. None of its requests were executed.
+    Rejected = 1,
     /// The peer violated the protocol.
     Protocol = 2,
     /// The peer stopped reading.
     SlowReader = 3,
     /// An internal error occurred on this side.
     Internal = 4,
+    /// The peer's certificate stopped being trusted while the connection was open.
+    Distrusted = 5,
 }
 
 impl CloseCode {
@@ -96,7 +99,7 @@ impl CloseCode {
     }
 
     fn from_code(code: VarInt) -> Option<Self> {
-        [Self::Done, Self::Role, Self::Protocol, Self::SlowReader, Self::Internal]
+        [Self::Done, Self::Rejected, Self::Protocol, Self::SlowReader, Self::Internal, Self::Distrusted]
             .into_iter()
             .find(|candidate| candidate.code() == code)
     }
@@ -129,11 +132,19 @@ pub(crate) fn handshake_failure(error: &ConnectionError) -> HandshakeFailure {
         (Some((116, ..)), _) => HandshakeFailure::NoCertificate,
         (Some((120, ..)), _) => HandshakeFailure::Protocol,
         (Some((42 | 43 | 46, ..)), _) => HandshakeFailure::Role,
-        (None, ConnectionError::ApplicationClosed(close)) if close.error_code == CloseCode::Role.code() => {
-            HandshakeFailure::Role
+        (None, ConnectionError::ApplicationClosed(close)) if close.error_code == CloseCode::Rejected.code() => {
+            reported_distrust(error).map_or(HandshakeFailure::Role, HandshakeFailure::from)
         }
         (None, ConnectionError::TimedOut) => HandshakeFailure::Timeout,
         _ => HandshakeFailure::Other,
+    }
+}
+
+/// Returns the reason why the peer does not trust this process's certificate, if the peer closed the connection for it.
+pub(super) fn reported_distrust(error: &ConnectionError) -> Option<Distrust> {
+    match error {
+        ConnectionError::ApplicationClosed(close) => Distrust::from_message(&close.reason),
+        _ => None,
     }
 }
 
@@ -181,7 +192,7 @@ pub(crate) fn connection_lost(peer: &str, error: &ConnectionError) -> NetError {
         _ if has_alert => NetError::refused(peer, reason),
         ConnectionError::VersionMismatch => NetError::refused(peer, reason),
         ConnectionError::ApplicationClosed(close)
-            if CloseCode::from_code(close.error_code) == Some(CloseCode::Role) =>
+            if CloseCode::from_code(close.error_code) == Some(CloseCode::Rejected) =>
         {
             NetError::refused(peer, reason)
         }

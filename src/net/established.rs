@@ -2,14 +2,18 @@
 
 use std::sync::Arc;
 
+use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
 
+use crate::net::counters::{HandshakeFailure, NetCounters};
 use crate::net::error::CloseCode;
-use crate::net::identity::IdentityError;
 use crate::net::peer::Peer;
+use crate::net::tls::KeyUsage;
 use crate::net::transit;
+use crate::net::trust::{Distrust, Monitor, Trust};
 
-/// An authenticated connection, shared by its requesting and serving sides. It is closed when both have dropped it.
+/// An authenticated connection, shared by its requesting and serving sides. It is closed when both have dropped it, or
+/// when the peer's certificate is no longer trusted.
 pub(crate) struct Established {
     pub(super) quic: quinn::Connection,
     pub(super) peer: Arc<Peer>,
@@ -19,25 +23,72 @@ pub(crate) struct Established {
     pub(super) first_packet_at: Instant,
     /// Whether the handshake was fast enough to rule out a retransmission.
     pub(super) is_prompt: bool,
+    _monitor: Monitor,
 }
 
-impl Established {
+/// The reason why a peer was rejected after its handshake had completed.
+pub(super) struct Rejection {
+    pub(super) kind: HandshakeFailure,
+    pub(super) message: String,
+}
+
+/// Authenticates the peers of an endpoint's new connections.
+#[derive(Clone)]
+pub(crate) struct Authenticator {
+    pub(super) trust: Arc<Trust>,
+    pub(super) counters: Arc<NetCounters>,
+}
+
+impl Authenticator {
     /// Wraps an outgoing connection whose handshake began at `started` and has just completed.
-    pub(super) fn outgoing(quic: quinn::Connection, started: Instant) -> Result<Arc<Self>, IdentityError> {
-        Self::new(quic, started, Instant::now())
+    pub(super) fn outgoing(&self, quic: quinn::Connection, started: Instant) -> Result<Arc<Established>, Rejection> {
+        self.establish(quic, started, Instant::now())
     }
 
     /// Wraps an incoming connection whose first packet arrived at `first_packet_at` and whose handshake has just
     /// completed.
-    pub(super) fn accepted(quic: quinn::Connection, first_packet_at: Instant) -> Result<Arc<Self>, IdentityError> {
-        Self::new(quic, first_packet_at, first_packet_at)
+    pub(super) fn accepted(
+        &self,
+        quic: quinn::Connection,
+        first_packet_at: Instant,
+    ) -> Result<Arc<Established>, Rejection> {
+        self.establish(quic, first_packet_at, first_packet_at)
     }
 
-    fn new(quic: quinn::Connection, started: Instant, first_packet_at: Instant) -> Result<Arc<Self>, IdentityError> {
-        let reject = |error: &IdentityError| quic.close(CloseCode::Role.code(), error.to_string().as_bytes());
-        let peer = Arc::new(Peer::from_connection(&quic).inspect_err(reject)?);
+    fn establish(
+        &self,
+        quic: quinn::Connection,
+        started: Instant,
+        first_packet_at: Instant,
+    ) -> Result<Arc<Established>, Rejection> {
         let is_prompt = transit::is_prompt(started.elapsed(), quic.rtt());
-        Ok(Arc::new(Self { quic, peer, started, first_packet_at, is_prompt }))
+        let reject = |rejection: &Rejection| quic.close(CloseCode::Rejected.code(), rejection.message.as_bytes());
+        let (peer, monitor) = self.authenticate(&quic).inspect_err(reject)?;
+        Ok(Arc::new(Established { quic, peer, started, first_packet_at, is_prompt, _monitor: monitor }))
+    }
+
+    fn authenticate(&self, quic: &quinn::Connection) -> Result<(Arc<Peer>, Monitor), Rejection> {
+        let chain = quic.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+        let chain = chain.unwrap_or_default();
+        let peer = Peer::new(quic, &chain);
+        let peer = peer.map_err(|error| Rejection { kind: HandshakeFailure::Role, message: error.to_string() })?;
+        let peer = Arc::new(peer);
+
+        let disconnect = {
+            let (quic, peer, counters) = (quic.clone(), peer.clone(), self.counters.clone());
+            move |reason: Distrust| {
+                peer.verdict().set(reason);
+                if quic.close_reason().is_none() {
+                    quic.close(CloseCode::Distrusted.code(), reason.message(peer.identity()).as_bytes());
+                    counters.record_distrusted(peer.label(), reason);
+                }
+            }
+        };
+        let usage = if quic.side().is_server() { KeyUsage::Client } else { KeyUsage::Server };
+        match self.trust.monitor(&chain, usage, disconnect) {
+            Ok(monitor) => Ok((peer, monitor)),
+            Err(reason) => Err(Rejection { kind: reason.into(), message: reason.message(peer.identity()) }),
+        }
     }
 }
 

@@ -192,7 +192,16 @@ pub(crate) fn not_after_ms(der: &[u8]) -> Option<i64> {
     Some(parsed.validity().not_after.timestamp().saturating_mul(1000))
 }
 
-/// Returns the SHA-256 digest of a certificate.
+/// The SHA-256 digest of a public key (`SubjectPublicKeyInfo`), which all renewals of a certificate share.
+pub type KeyHash = [u8; 32];
+
+/// Returns the hash of a certificate's public key, or `None` if the certificate cannot be parsed.
+pub(crate) fn key_hash(der: &[u8]) -> Option<KeyHash> {
+    let (_, parsed) = X509Certificate::from_der(der).ok()?;
+    Some(fingerprint(parsed.public_key().raw))
+}
+
+/// Returns the SHA-256 digest of a certificate or a public key.
 pub(crate) fn fingerprint(der: &[u8]) -> [u8; 32] {
     let mut fingerprint = [0; 32];
     fingerprint.copy_from_slice(digest::digest(&digest::SHA256, der).as_ref());

@@ -27,6 +27,9 @@ use crate::net::tls::FIRST_PROTOCOL;
 
 /// Factor by which the reconnect backoff is multiplied while the peer is known to be down.
 const DOWN_BACKOFF_FACTOR: u32 = 60;
+/// Time for which a connection stays open after a certificate renewal has replaced it. Within this time, the peer moves
+/// its requests to the new connection, or rejects the new certificate.
+const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
 
 /// Connection settings of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,6 +114,8 @@ struct LinkCore {
     addresses_changed: Notify,
     /// Whether the peer is known to be down. See `Link::set_peer_down`.
     peer_down: AtomicBool,
+    /// Whether the peer has reported this process's certificate as revoked, and has answered no request since.
+    revocation_reported: AtomicBool,
 }
 
 impl std::fmt::Debug for Link {
@@ -156,6 +161,7 @@ impl Link {
             retry: Notify::new(),
             addresses_changed: Notify::new(),
             peer_down: AtomicBool::new(false),
+            revocation_reported: AtomicBool::new(false),
         };
         Self(Arc::new(LinkHandle { core: Arc::new(core), started: AtomicBool::new(false), scope: env.child() }))
     }
@@ -260,6 +266,16 @@ impl Link {
             Phase::Up(_) => LinkState::Up,
             Phase::Down { since, error } => LinkState::Down { since: *since, error: error.clone() },
         }
+    }
+
+    /// Returns whether the link is up and the peer has answered on it, which proves that it accepts this process.
+    pub fn is_accepted(&self) -> bool {
+        matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.has_answered() && connection.end_error().is_none())
+    }
+
+    /// Returns whether the peer rejects this process's certificate as revoked.
+    pub fn is_rejected_as_revoked(&self) -> bool {
+        self.0.core.revocation_reported.load(Ordering::Relaxed) && !self.is_accepted()
     }
 
     /// Returns the round-trip time to the peer if the link is up.
@@ -425,6 +441,7 @@ impl LinkCore {
 
         loop {
             let addresses_in_use = self.addresses();
+            let certificate = self.endpoint.certificate().fingerprint;
             let error = match self.try_connect().await {
                 Ok(connection) => {
                     down_since = None;
@@ -434,7 +451,8 @@ impl LinkCore {
                     }
 
                     scope.record_activity();
-                    let (connection, error) = self.run_connected(connection, addresses_in_use).await;
+                    let (connection, error) = self.run_connected(connection, addresses_in_use, certificate).await;
+                    self.record_revocation_report(&connection);
                     scope.record_activity();
                     tracing::debug!(peer = %self.label(), %error, "link lost");
                     let is_replaced =
@@ -459,26 +477,68 @@ impl LinkCore {
             tokio::select! {
                 biased;
                 () = self.retry.notified() => backoff.reset(),
+                () = self.endpoint.certificate_replaced(certificate) => {
+                    self.revocation_reported.store(false, Ordering::Relaxed);
+                    backoff.reset();
+                }
                 () = self.offered() => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
     }
 
+    /// Records whether the peer has closed a connection because this process's certificate is revoked.
+    fn record_revocation_report(&self, closed: &Connection) {
+        if closed.peer().has_reported_revocation() {
+            self.revocation_reported.store(true, Ordering::Relaxed);
+            self.endpoint.revocation_reported().notify_one();
+        } else if closed.has_answered() {
+            self.revocation_reported.store(false, Ordering::Relaxed);
+        }
+    }
+
     /// Keeps the link up until its connection is lost, and returns that connection with the error. Switches to new
-    /// addresses, or to a connection offered by the peer, without interruption.
+    /// addresses, to a renewed certificate, or to a connection offered by the peer, without interruption. `certificate`
+    /// is the fingerprint of the local certificate with which the connection was opened.
     async fn run_connected(
         &self,
         mut connection: Connection,
         mut addresses_in_use: Vec<String>,
+        mut certificate: [u8; 32],
     ) -> (Connection, NetError) {
+        // The connection that a renewal has replaced, during the handover period.
+        let mut replaced: Option<Connection> = None;
         loop {
             self.phase.set(Phase::Up(connection.clone()));
             tokio::select! {
                 biased;
-                error = connection.closed() => return (connection, error),
+                error = connection.closed() => {
+                    // If the peer does not trust the renewed certificate yet, the old connection still works.
+                    match replaced.take().filter(|old| old.end_error().is_none()) {
+                        Some(old) => connection = old,
+                        None => return (connection, error),
+                    }
+                    continue;
+                }
                 () = self.offered() => {
-                    connection = self.choose_connection(connection);
+                    let chosen = self.choose_connection(connection.clone());
+                    if chosen.peer().certificate() != connection.peer().certificate() {
+                        replaced = Some(connection);
+                    }
+                    connection = chosen;
+                    continue;
+                }
+                // The peer would close the connection when the old certificate expires, and fail the requests in flight.
+                () = self.endpoint.certificate_replaced(certificate) => {
+                    certificate = self.endpoint.certificate().fingerprint;
+                    match self.try_connect().await {
+                        Ok(fresh) => replaced = Some(std::mem::replace(&mut connection, fresh)),
+                        Err(error) => tracing::debug!(peer = %self.label(), %error, "failed to connect with the renewed certificate; keeping the old connection"),
+                    }
+                    continue;
+                }
+                () = tokio::time::sleep(HANDOVER_PERIOD), if replaced.is_some() => {
+                    replaced = None;
                     continue;
                 }
                 () = self.addresses_changed.notified() => {}
@@ -517,11 +577,17 @@ impl LinkCore {
     }
 
     /// Chooses between the current connection and one that the peer has just opened. The current connection is kept if
-    /// it is duplex and this node's name sorts first, or if the offer cannot be taken.
+    /// it is duplex and this node's name sorts first, unless the peer has renewed its certificate. It is also kept if the
+    /// offer cannot be taken.
     fn choose_connection(&self, current: Connection) -> Connection {
         let is_first = self.endpoint.certificate().identity.name() < current.peer().identity().name();
-        let offered_connection =
-            if is_first && current.peer().is_duplex() { None } else { self.take_offer(current.peer().address()) };
+        let is_renewed =
+            self.offer.as_ref().is_some_and(|offer| offer.has_other_certificate(current.peer().certificate()));
+        let offered_connection = if is_first && current.peer().is_duplex() && !is_renewed {
+            None
+        } else {
+            self.take_offer(current.peer().address())
+        };
 
         offered_connection.unwrap_or_else(|| {
             // Unless both sides connected simultaneously, the peer reconnected because it lost this connection.

@@ -8,6 +8,7 @@
 //! - `Link`: maintains a connection to one node and reconnects when it is lost. Two nodes that have links to each other
 //!   share a single connection (see `duplex`).
 //! - `Pool`: holds the links of a process.
+//! - `Trust`: closes the connections whose certificate is revoked, has expired or comes from a CA that was removed.
 //!
 //! A peer's `Identity` comes from its certificate. Authorization is left to the handler.
 
@@ -34,11 +35,14 @@ pub mod peer;
 pub mod settings;
 #[doc(hidden)]
 pub mod tls;
+#[doc(hidden)]
+pub mod trust;
 
 mod bulk;
 mod chain;
 mod compression;
 mod congestion;
+mod crl;
 mod duplex;
 mod established;
 mod frame;

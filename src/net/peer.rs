@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 
-use crate::net::identity::{Certificate, Identity, IdentityError};
-use crate::net::tls;
+use crate::net::identity::{self, Certificate, Identity, IdentityError, KeyHash};
 use crate::net::tls::FIRST_PROTOCOL;
+use crate::net::trust::{Distrust, Verdict};
+use crate::net::{error, tls};
 
 /// Identifies a connection among the open connections of one process. The ordering is arbitrary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,22 +21,30 @@ pub struct Peer {
     certificate: Certificate,
     /// Identity and address, for error messages.
     label: Arc<str>,
+    key_hash: Option<KeyHash>,
+    verdict: Verdict,
     protocol: u8,
     is_duplex: bool,
     quic: quinn::Connection,
 }
 
 impl Peer {
-    /// Reads the peer's identity and the negotiated protocol from an established connection.
-    pub(crate) fn from_connection(quic: &quinn::Connection) -> Result<Self, IdentityError> {
-        let identity = quic.peer_identity();
-        let chain = identity.as_ref().and_then(|any| any.downcast_ref::<Vec<CertificateDer<'static>>>());
-        let certificate = chain.and_then(|chain| chain.first()).ok_or(IdentityError::NoRole)?;
-        let certificate = Certificate::parse(certificate)?;
+    /// Reads the peer's identity from its certificate chain, and the negotiated protocol from the connection.
+    pub(crate) fn new(quic: &quinn::Connection, chain: &[CertificateDer<'_>]) -> Result<Self, IdentityError> {
+        let leaf = chain.first().ok_or(IdentityError::NoRole)?;
+        let certificate = Certificate::parse(leaf)?;
         let label = format!("{} at {}", certificate.identity, quic.remote_address()).into();
         let (protocol, is_duplex) = tls::protocol_of(quic);
         let is_duplex = is_duplex && matches!(certificate.identity, Identity::Node(_));
-        Ok(Self { certificate, label, protocol, is_duplex, quic: quic.clone() })
+        Ok(Self {
+            certificate,
+            label,
+            key_hash: identity::key_hash(leaf),
+            verdict: Verdict::default(),
+            protocol,
+            is_duplex,
+            quic: quic.clone(),
+        })
     }
 
     /// Returns the peer's identity.
@@ -51,6 +60,16 @@ impl Peer {
     /// Returns the certificate with which the peer authenticated.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
+    }
+
+    /// Returns the hash of the peer's public key.
+    pub fn key_hash(&self) -> Option<KeyHash> {
+        self.key_hash
+    }
+
+    /// Returns the record of whether the peer's certificate is still trusted.
+    pub fn verdict(&self) -> &Verdict {
+        &self.verdict
     }
 
     /// Returns the peer's current address, which changes if the connection migrates.
@@ -92,6 +111,11 @@ impl Peer {
     pub async fn closed(&self) {
         // The close reason matters only to callers with pending requests.
         drop(self.quic.closed().await);
+    }
+
+    /// Returns whether the peer has closed the connection because this process's certificate is revoked.
+    pub(super) fn has_reported_revocation(&self) -> bool {
+        self.quic.close_reason().and_then(|error| error::reported_distrust(&error)) == Some(Distrust::Revoked)
     }
 
     /// Returns the peer's identity and initial address, for logs and error messages.

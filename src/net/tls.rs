@@ -2,7 +2,7 @@
 //!
 //! Both sides of every connection present a certificate that chains to the cluster's CA. Host names are not checked;
 //! only the role and name in the certificate matter (see [`crate::net::identity`]). Session resumption and 0-RTT are
-//! disabled, so an expired or replaced certificate stops working with the next connection.
+//! disabled. [`crate::net::trust`] checks revocations, and verifies the certificates of open connections.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,19 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
 use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::model::types::NodeName;
 use crate::net::chain::ChainLink;
-use crate::net::identity::{Certificate, Identity, IdentityError};
+use crate::net::crl::Crl;
+use crate::net::identity::{Certificate, Identity, IdentityError, KeyHash};
 use crate::net::pem::separate_blocks;
-use crate::net::{chain, identity, record_key};
+use crate::net::{chain, crl, identity, record_key};
 
 /// The protocol versions that this build supports, newest first. The newest common version is negotiated.
 pub const ALPN: &[&[u8]] = &[b"dynamomini/3", b"dynamomini/2", b"dynamomini/1"];
@@ -96,11 +99,21 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
+/// The side of a TLS connection on which a certificate is presented.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyUsage {
+    Client,
+    Server,
+}
+
 /// The certificate, private key and CA roots with which a process authenticates itself and verifies its peers.
 #[derive(Clone)]
 pub struct TlsMaterial {
     key: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
+    /// The certificates of the roots.
+    authorities: Arc<[CertificateDer<'static>]>,
+    crls: Arc<[Crl]>,
     certificate: Certificate,
     /// Validity periods of the chain up to the CA.
     chain_links: Arc<[ChainLink]>,
@@ -166,11 +179,52 @@ impl TlsMaterial {
             .map_err(|_| TlsError::KeyMismatch { key: key.name.to_owned(), chain: chain.name.to_owned() })?;
 
         let mut store = RootCertStore::empty();
-        for root in authorities {
+        for root in &authorities {
             let to_error = |error| file_error(roots, format!("a root certificate cannot be used: {error}"));
-            store.add(root).map_err(to_error)?;
+            store.add(root.clone()).map_err(to_error)?;
         }
-        Ok(Self { key: Arc::new(certified), roots: Arc::new(store), certificate, chain_links, record_seed })
+        Ok(Self {
+            key: Arc::new(certified),
+            roots: Arc::new(store),
+            authorities: authorities.into(),
+            crls: Arc::default(),
+            certificate,
+            chain_links,
+            record_seed,
+        })
+    }
+
+    /// Loads the certificate revocation lists in a PEM or DER file, replacing any that were loaded before.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable, or if a list is malformed or is not signed by a trusted CA or by an intermediate
+    /// CA in this process's own chain.
+    #[doc(hidden)]
+    pub fn with_crl_file(self, path: &Path) -> Result<Self, TlsError> {
+        let authorities: Vec<_> = self.authorities.iter().chain(self.chain().iter().skip(1)).collect();
+        let crls = crl::read_file(path).and_then(|bytes| crl::parse(&bytes, &authorities, &ring_provider()));
+        let crls =
+            crls.map_err(|error| TlsError::File { file: path.display().to_string(), problem: error.to_string() })?;
+        Ok(Self { crls: crls.into(), ..self })
+    }
+
+    /// Returns the certificate revocation lists.
+    pub(crate) fn crls(&self) -> &[Crl] {
+        &self.crls
+    }
+
+    /// Checks whether a CRL lists any certificate of `chain`.
+    pub(crate) fn crl_revokes(&self, chain: &[CertificateDer<'_>], provider: &CryptoProvider) -> bool {
+        let is_revoked = |der: &CertificateDer<'_>| {
+            X509Certificate::from_der(der)
+                .is_ok_and(|(_, parsed)| self.crls.iter().any(|crl| crl.revokes(&parsed, provider)))
+        };
+        !self.crls.is_empty() && chain.iter().any(is_revoked)
+    }
+
+    /// Returns the hash of this process's public key.
+    pub(crate) fn key_hash(&self) -> Option<KeyHash> {
+        identity::key_hash(self.chain().first()?)
     }
 
     /// Returns this process's identity.
@@ -215,6 +269,41 @@ impl TlsMaterial {
         let now = UnixTime::since_unix_epoch(Duration::from_millis(wall_ms));
         let algorithms = provider.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, algorithms)
+    }
+
+    /// Like [`Self::verify_chain`], for a certificate with the given usage.
+    pub(crate) fn verify_chain_for(
+        &self,
+        usage: KeyUsage,
+        chain: &[CertificateDer<'_>],
+        provider: &Arc<CryptoProvider>,
+        wall_ms: u64,
+    ) -> Result<(), rustls::Error> {
+        if usage == KeyUsage::Server {
+            return self.verify_chain(chain, provider, wall_ms);
+        }
+
+        let (leaf, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider.clone()).build();
+        let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(wall_ms));
+        ClientCertVerifier::verify_client_cert(&*verifier, leaf, intermediates, now).map(drop)
+    }
+
+    /// Builds a server configuration for TCP in which client certificates are optional.
+    pub(crate) fn tcp_server(&self) -> Result<rustls::ServerConfig, TlsError> {
+        let setup_error = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
+        let provider = ring_provider();
+        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider.clone())
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| setup_error(&error))?;
+
+        Ok(rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| setup_error(&error))?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(self.key.clone()))))
     }
 
     /// Builds the server configuration: TLS 1.3, mandatory client certificates, and no session resumption.

@@ -8,6 +8,8 @@ use tokio::time::Instant;
 use crate::common::log_limiter::LogLimiter;
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
+use crate::node::audit::AuditLog;
+use crate::node::exclusion::ExclusionState;
 use crate::node::process_host::ProcessHost;
 use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
@@ -34,6 +36,9 @@ pub(crate) struct Core {
     pub(crate) timeouts: Timeouts,
     /// Holds client requests during startup.
     pub(crate) startup_gate: StartupGate,
+    /// Rejects client requests once this node is removed or revoked.
+    pub(crate) exclusion: Arc<ExclusionState>,
+    pub(crate) audit: AuditLog,
     /// Admission control for client requests.
     pub(crate) client_admission: Arc<Admission>,
     /// Admission control for requests from other nodes.

@@ -12,8 +12,11 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, TraceId};
 use crate::model::version::RequestId;
-use crate::net::Identity;
+use crate::net::trust::Verdict;
+use crate::net::{Endpoint, Identity};
+use crate::node::audit::{Action, AuditOutcome};
 use crate::node::core::Core;
+use crate::node::exclusion::Exclusion;
 use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
@@ -35,13 +38,15 @@ pub struct Principal {
     pub identity: Identity,
     /// The client's name and address, for the log.
     pub label: String,
+    /// Whether the certificate of the client's connection, if it has one, is still trusted.
+    pub verdict: Verdict,
 }
 
 impl Principal {
     /// Creates a principal for a client at this address.
     pub fn new(identity: Identity, address: SocketAddr) -> Self {
         let label = format!("{identity} at {address}");
-        Self { identity, label }
+        Self { identity, label, verdict: Verdict::default() }
     }
 }
 
@@ -216,6 +221,7 @@ impl Local {
             identity: &principal.identity,
             label: &principal.label,
             peer: None,
+            verdict: &principal.verdict,
             arrived: Instant::now(),
             sent: None,
             deadline,
@@ -232,6 +238,31 @@ impl Local {
     /// Returns the service that carries pub/sub messages between the nodes.
     pub fn pubsub(&self) -> &Arc<Relay> {
         &self.core().pubsub
+    }
+
+    /// Records an administrative action of a client in the audit log.
+    pub fn audit(&self, principal: &Principal, action: &str, outcome: AuditOutcome, error: Option<&str>) {
+        self.core().audit.record(&principal.identity, &principal.label, Action::change(action), outcome, error);
+    }
+
+    /// Returns the node's QUIC endpoint, whose certificates and trust store other listeners share.
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        self.core().peers.endpoint()
+    }
+
+    /// Returns the reason why the node serves no clients, or `None` if it serves them.
+    pub fn exclusion(&self) -> Option<Exclusion> {
+        self.core().exclusion.get()
+    }
+
+    /// Waits until [`Local::exclusion`] differs from `known`.
+    pub async fn exclusion_changed(&self, known: Option<Exclusion>) {
+        self.core().exclusion.changed_from(known).await;
+    }
+
+    /// Waits until the node has learned the revocations and the layout that it may have missed while it was down.
+    pub async fn wait_until_current(&self) {
+        self.core().startup_gate.pass().await;
     }
 
     /// Returns the node's current cluster view.

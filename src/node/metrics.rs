@@ -14,7 +14,9 @@ use crate::membership::members::peers::Peers;
 use crate::membership::swim::StorageHealth;
 use crate::net::NetCounters;
 use crate::net::counters::HandshakeFailure;
+use crate::net::trust::Distrust;
 use crate::node::admission::Overload;
+use crate::node::audit::AuditOutcome;
 use crate::node::core::Core;
 use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
@@ -46,6 +48,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.extend(peers(core));
     families.extend(gossip(&core.gossip).await);
     families.extend(network(&core.peers));
+    families.extend(access(core));
     families.extend(core.process.host.usage().iter().flat_map(process));
     families
 }
@@ -378,6 +381,38 @@ fn network(peers: &Peers) -> Vec<Family> {
     };
     families.extend(net_counters(net).map(named));
     families
+}
+
+/// Returns the metrics for revocations and the audit log.
+fn access(core: &Core) -> Vec<Family> {
+    let endpoint = core.peers.endpoint();
+    let help = "Open QUIC and Redis connections that were closed because of their certificate, by reason.";
+    let closed = Distrust::ALL.into_iter().fold(
+        Family::new("dynamomini_connections_distrusted_total", help),
+        |family, reason| {
+            family.with(
+                [("reason", reason.label())],
+                Value::Counter(endpoint.counters().connections_distrusted(reason) as f64),
+            )
+        },
+    );
+    let help = "Administrative actions, by outcome.";
+    let actions =
+        AuditOutcome::ALL.into_iter().fold(Family::new("dynamomini_admin_actions_total", help), |family, outcome| {
+            family.with([("outcome", outcome.label())], Value::Counter(core.audit.count(outcome) as f64))
+        });
+
+    let material = endpoint.trust().material();
+    let in_crls: usize = material.crls().iter().map(|crl| crl.entries()).sum();
+    let help = "Revoked keys and certificates that this node rejects, by source.";
+    let revocations = Family::new("dynamomini_revocations", help)
+        .with([("source", "cluster")], Value::Gauge(to_u64(endpoint.trust().revoked_keys()) as f64))
+        .with([("source", "crl")], Value::Gauge(to_u64(in_crls) as f64));
+
+    let next_update_s = material.crls().iter().filter_map(|crl| u64::try_from(crl.next_update_s?).ok()).min();
+    let help = "Time by which a CRL in tls.crl should be replaced, or 0 if there is none.";
+    let next_update = Family::gauge("dynamomini_crl_next_update_timestamp_seconds", help, next_update_s.unwrap_or(0));
+    vec![closed, actions, revocations, next_update]
 }
 
 /// Returns connections and lanes by peer and direction, where `in` means that this node serves the requests. All

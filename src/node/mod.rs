@@ -9,9 +9,11 @@ mod activity;
 #[cfg(feature = "cli")]
 pub mod admin;
 mod admission;
+mod audit;
 mod backup;
 mod core;
 mod examine;
+mod exclusion;
 mod local;
 mod merge;
 mod metrics;
@@ -37,6 +39,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use admission::AdmissionLimits;
+pub use audit::{AUDIT_TARGET, AuditOutcome};
+pub use exclusion::Exclusion;
 pub use local::{Local, Principal};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
@@ -58,6 +62,7 @@ use crate::net::tls::TlsError;
 use crate::net::{Endpoint, Identity, TlsMaterial};
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
+use crate::node::audit::AuditLog;
 use crate::node::core::Core;
 use crate::node::report_cache::ReportCache;
 use crate::node::serve::Serve;
@@ -167,6 +172,9 @@ pub enum RenewError {
     /// The certificate is not trusted, so no member would accept it.
     #[error("the certificate is not trusted by the CA in tls.ca ({0}): renew it with that CA")]
     Untrusted(String),
+    /// The certificate is revoked, so no member would accept it.
+    #[error("the certificate has been revoked: issue a new certificate with a new key")]
+    Revoked,
     /// The certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -270,6 +278,8 @@ impl Node {
             pubsub: Relay::new(&base),
             base,
             startup_gate: StartupGate::default(),
+            exclusion: Arc::default(),
+            audit: AuditLog::default(),
             client_admission: Admission::new(bounds),
             node_admission: Admission::new(AdmissionLimits::NODES),
             process: oversight,
@@ -284,6 +294,8 @@ impl Node {
 
         let gate_core = core.clone();
         core.env.spawn("gate", async move { gate_core.startup_gate.open_when_connected(&gate_core.base).await });
+        core.exclusion.refresh(&core.rebalancer);
+        core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
         repair::start(&core.repairer);
         core.env.job("activity", examine::record_activity(core.clone()));
         transfer::start(&core.rebalancer, joining);
@@ -319,8 +331,8 @@ impl Node {
         Ok(())
     }
 
-    /// Switches to new certificates and CAs, for new connections, this node's gossip record and credentials. Existing
-    /// connections are kept, so no request is interrupted.
+    /// Switches to new certificates, CAs and CRLs. Peers that are no longer trusted are disconnected, and no other
+    /// request is interrupted.
     ///
     /// # Errors
     /// Returns a [`RenewError`] if the certificate is not this node's or is not trusted. The old one then stays in use.
@@ -334,6 +346,11 @@ impl Node {
         let wall_ms = self.core.env.wall_ms();
         let untrusted = |error: rustls::Error| RenewError::Untrusted(error.to_string());
         material.verify_chain(material.chain(), provider, wall_ms).map_err(untrusted)?;
+
+        // A CRL that lists the certificate in use must still take effect.
+        if *material.certificate() != self.endpoint.certificate() && self.endpoint.trust().is_revoked(material) {
+            return Err(RenewError::Revoked);
+        }
 
         self.endpoint.reload(material)?;
         let announced = self.core.gossip.call(|reply| DriverCommand::Renew(Box::new(material.clone()), reply)).await;

@@ -2,6 +2,7 @@
 
 use crate::model::types::{Consistency, NamespacePolicy, NodeId};
 use crate::net::ChainLink;
+use crate::node::core::Core;
 use crate::placement::ring::Ring;
 use crate::replication::base::Base;
 use crate::storage::Health;
@@ -10,8 +11,9 @@ use crate::storage::Health;
 const REASONS_MAX: usize = 8;
 
 /// Returns the reasons why this node is not ready, or nothing if it is ready.
-pub(crate) fn not_ready_reasons(base: &Base) -> Vec<String> {
-    let mut reasons = Vec::new();
+pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
+    let base = &core.base;
+    let mut reasons = Vec::from_iter(core.exclusion.get().map(|exclusion| exclusion.to_string()));
     if base.env.is_stopping() {
         reasons.push("the node is shutting down".to_owned());
     }
@@ -36,7 +38,7 @@ pub(crate) fn not_ready_reasons(base: &Base) -> Vec<String> {
     reasons
 }
 
-/// Returns the reason why this certificate would make new connections fail, if it would.
+/// Returns the reason why this certificate would make connections fail, if it would.
 fn certificate_problem(link: &ChainLink, wall_ms: u64) -> Option<String> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
     let problem = if now_s > link.not_after_s {
@@ -48,7 +50,7 @@ fn certificate_problem(link: &ChainLink, wall_ms: u64) -> Option<String> {
     };
 
     Some(if link.is_leaf {
-        format!("the node's certificate {problem}: new connections fail until tls.cert is replaced")
+        format!("the node's certificate {problem}: peers and clients reject the node until tls.cert is replaced")
     } else {
         format!("the certificate of CA {} {problem}: replace it in tls.ca or tls.cert", link.subject)
     })

@@ -8,6 +8,7 @@ use tracing::Span;
 
 use crate::common::env::millis;
 use crate::model::types::TraceId;
+use crate::net::trust::Verdict;
 use crate::net::{FIRST_PROTOCOL, Identity, Incoming, Peer};
 use crate::node::core::Core;
 use crate::replication::coordinate::ClientKind;
@@ -28,6 +29,8 @@ pub(crate) struct Caller<'a> {
     pub(crate) label: &'a str,
     /// The caller's QUIC connection. `None` for a client of another listener.
     pub(crate) peer: Option<&'a Peer>,
+    /// Whether the caller's certificate is still trusted.
+    pub(crate) verdict: &'a Verdict,
     pub(crate) arrived: Instant,
     /// The time at which the request was sent. `None` for a request that originated on this node, which cannot have
     /// been retried on another node.
@@ -44,6 +47,7 @@ impl<'a> Caller<'a> {
             identity: peer.identity(),
             label: peer.label(),
             peer: Some(peer),
+            verdict: peer.verdict(),
             arrived: *arrived,
             sent: arrived.checked_sub(*late),
             deadline: *deadline,

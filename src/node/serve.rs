@@ -12,6 +12,7 @@ use crate::membership::members::gossip;
 use crate::membership::members::peers::encode;
 use crate::net::{Handler, Identity, Incoming, Responder};
 use crate::node::admission::Admitted;
+use crate::node::audit::Action;
 use crate::node::core::Core;
 use crate::node::examine::{self, ExplainGuard};
 use crate::node::request::{Caller, RequestTracker};
@@ -22,7 +23,7 @@ use crate::replication::repair::{gc, recovery, sync};
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
-use crate::wire::properties::RequestKind;
+use crate::wire::properties::Callers;
 use crate::wire::rpc::{
     Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
 };
@@ -58,6 +59,10 @@ impl Serve {
         let is_plain = matches!(traced.request, Request::Put(_) | Request::Set(_) | Request::Get(_));
         let is_from_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
         if !is_plain || !is_from_client || !core.startup_gate.is_open() {
+            return None;
+        }
+
+        if core.exclusion.get().is_some() || incoming.peer.verdict().distrust().is_some() {
             return None;
         }
 
@@ -143,9 +148,10 @@ impl Serve {
         let admission = match caller.identity {
             Identity::Node(_) => &core.node_admission,
             Identity::Client { .. } | Identity::Admin(_) => {
-                if matches!(properties.kind, RequestKind::Put | RequestKind::Get | RequestKind::Scan) {
+                if properties.callers != Callers::All {
                     core.startup_gate.pass().await;
                 }
+                core.exclusion.check(properties.kind)?;
                 &core.client_admission
             }
         };
@@ -155,11 +161,26 @@ impl Serve {
             work => Some(admission.enter(work, caller.bytes, scope.deadline).await?),
         };
 
-        match &request {
-            Request::Submit(submission) if caller.peer.is_none() => rights::check_command(caller.identity, submission)?,
-            request => rights::check(core, caller.identity, request)?,
+        let action = Action::of(caller.identity, properties.callers, &request);
+        let reply = match self.authorize(&caller, &request) {
+            Ok(()) => self.reply(caller, request, scope).await,
+            Err(error) => Err(error),
+        };
+        if let Some(action) = action {
+            core.audit.record_reply(caller.identity, caller.label, action, &reply);
         }
-        self.reply(caller, request, scope).await
+        reply
+    }
+
+    fn authorize(&self, caller: &Caller<'_>, request: &Request) -> Result<(), ServeError> {
+        // The certificate may have been revoked while the request was waiting.
+        if let Some(reason) = caller.verdict.distrust() {
+            return Err(ServeError::Forbidden(reason.message(caller.identity)));
+        }
+        match request {
+            Request::Submit(submission) if caller.peer.is_none() => rights::check_command(caller.identity, submission),
+            request => rights::check(&self.0, caller.identity, request),
+        }
     }
 
     /// Dispatches a request. Rare branches are boxed, because a future is as large as its largest branch.
@@ -219,7 +240,7 @@ impl Serve {
             },
             Request::Members => Box::pin(status::members(core)).await.map(|report| Reply::Members(Box::new(report))),
             Request::Keys(order) => Box::pin(gossip::serve_keys(&core.gossip, order)).await.map(Reply::Keys),
-            Request::Log(filters) => self.log(from, filters.as_deref()).map(Reply::Log),
+            Request::Log(filters) => self.log(filters.as_deref()).map(Reply::Log),
             Request::SyncRoots(roots) => sync::responder::roots(&core.repairer, from, &roots).map(Reply::SyncRoots),
             Request::SyncSums(sums) => sync::responder::sums(&core.repairer, from, &sums).map(Reply::SyncSums),
             Request::SyncRecords(records) => {
@@ -322,7 +343,7 @@ impl Serve {
     }
 
     /// Sets the log filters if any are given, and returns the current ones.
-    fn log(&self, from: &Identity, filters: Option<&str>) -> Result<String, ServeError> {
+    fn log(&self, filters: Option<&str>) -> Result<String, ServeError> {
         let host = &self.0.process.host;
         if let Some(filters) = filters {
             if filters.len() > limits::LOG_FILTER_MAX {
@@ -331,7 +352,6 @@ impl Serve {
             }
 
             host.set_log_filters(filters).map_err(ServeError::Invalid)?;
-            tracing::warn!(filters, by = from.name(), "log filters changed");
         }
 
         host.log_filters().map_err(ServeError::Invalid)

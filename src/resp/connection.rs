@@ -106,6 +106,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         pipeline_len: 0,
     };
 
+    connection.session.server.local.wait_until_current().await;
     let result = connection.run().await;
     connection.session.subscriber = None;
     // Commands that have started run to completion even if the client has disconnected.
@@ -160,6 +161,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let Self { stream, input, output, in_flight, timer, session, .. } = self;
             tokio::select! {
                 biased;
+                () = session.access.changed() => {}
                 timeout = expired(*timer) => self.on_timeout(timeout)?,
                 progress = transfer(stream, input, mode, output) => {
                     if progress? == Progress::Sent {
@@ -182,6 +184,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Parses buffered input and starts commands, until one has to wait or the input runs out.
     fn start_commands(&mut self) -> Stall {
         for _ in 0..COMMANDS_PER_TURN {
+            if self.session.access.take_change() && !self.session.closing {
+                self.check_access();
+            }
             if self.in_flight.len() >= limits::REDIS_IN_FLIGHT_MAX || self.session.closing {
                 return Stall::Busy;
             }
@@ -211,6 +216,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
         }
         Stall::TurnUsedUp
+    }
+
+    /// Closes the connection if the client has lost its access, or the grants for its subscriptions.
+    fn check_access(&mut self) {
+        if let Err(error) = self.session.check_access().and_then(|()| pubsub::check_subscriptions(&self.session)) {
+            // The mailbox may hold messages that were published after the client lost its access.
+            self.session.subscriber = None;
+            self.close_with(error);
+        }
     }
 
     /// Returns the reason why a command cannot start yet.

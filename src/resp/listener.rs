@@ -14,20 +14,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::net::grants::{Grant, Permissions};
-use crate::net::{Grants, Identity, TlsFiles};
-use crate::node::{DisconnectReason, Local, Principal};
+use crate::node::{DisconnectReason, Local};
+use crate::resp::access::Access;
+use crate::resp::connection;
 use crate::resp::interpreter::interpret;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
 use crate::resp::state::{ConnectionState, ReplyMode};
-use crate::resp::tls::ReloadingTls;
-use crate::resp::{connection, tls};
+use crate::resp::tls::TlsConfig;
 
 /// The delay after `accept` fails, for example because the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The identity name of clients on a listener without authentication.
-const ANONYMOUS_NAME: &str = "redis";
 
 /// An error from starting the Redis listener.
 #[derive(Debug, thiserror::Error)]
@@ -53,15 +50,15 @@ pub struct Redis {
     listener: TcpListener,
     address: SocketAddr,
     /// `None` if connections are unencrypted.
-    tls: Option<Arc<ReloadingTls>>,
+    tls: Option<Arc<TlsConfig>>,
 }
 
 impl Redis {
-    /// Binds to `address`. Connections use TLS if `tls` is given, which is required unless the address is loopback.
+    /// Binds to `address`. Connections use TLS with the node's certificates if `tls` is set.
     ///
     /// # Errors
-    /// Fails if the address cannot be bound, or if the TLS files are missing or unusable.
-    pub async fn bind(address: SocketAddr, tls: Option<TlsFiles>) -> Result<Self, RedisError> {
+    /// Fails if the address cannot be bound, or if `tls` is not set and the address is not a loopback address.
+    pub async fn bind(address: SocketAddr, tls: bool) -> Result<Self, RedisError> {
         let bind_error = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => RedisError::InUse(address),
             _ => RedisError::Socket { address, source },
@@ -69,14 +66,13 @@ impl Redis {
 
         let listener = TcpListener::bind(address).await.map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
-        if tls.is_none() && !address.ip().is_loopback() {
+        if !tls && !address.ip().is_loopback() {
             return Err(RedisError::Tls(
                 "certificates are required unless the address is a loopback address".to_owned(),
             ));
         }
 
-        let tls = tls.map(ReloadingTls::load).transpose().map_err(RedisError::Tls)?.map(Arc::new);
-        Ok(Self { listener, address, tls })
+        Ok(Self { listener, address, tls: tls.then(Arc::default) })
     }
 
     /// Returns the bound address.
@@ -105,7 +101,7 @@ impl StreamListener {
     pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, address: SocketAddr) {
         let server = &self.0;
         let id = server.accepted.fetch_add(1, Ordering::Relaxed) + 1;
-        let session = new_session(server, address, id, loopback_identity(server));
+        let session = new_session(server, address, id, server.access.open(id, address));
         server.env.spawn("redis/connection", async move {
             if let Err(error) = connection::serve(stream, session).await {
                 tracing::debug!(%address, %error, "Redis connection closed with an error");
@@ -148,7 +144,7 @@ async fn handle_connection(
     mut stream: TcpStream,
     address: SocketAddr,
     id: u64,
-    tls: Option<Arc<ReloadingTls>>,
+    tls: Option<Arc<TlsConfig>>,
     server: &Arc<Server>,
 ) -> io::Result<()> {
     let Some(_open) = server.connections.hold_within(limits::REDIS_CONNECTIONS_MAX, 1) else {
@@ -160,40 +156,26 @@ async fn handle_connection(
     SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3))?;
 
     let Some(tls) = tls else {
-        let session = new_session(server, address, id, loopback_identity(server));
+        let session = new_session(server, address, id, server.access.open(id, address));
         return connection::serve(stream, session).await;
     };
 
-    let Ok(accepted) = timeout(limits::REDIS_LOGIN_TIMEOUT, tls.acceptor().accept(stream)).await else {
+    let acceptor = tls.acceptor(server.local.endpoint()).map_err(io::Error::other)?;
+    let Ok(accepted) = timeout(limits::REDIS_LOGIN_TIMEOUT, acceptor.accept(stream)).await else {
         server.local.redis_meters().disconnects(DisconnectReason::LoginTimeout).increment();
         return Err(io::Error::other("TLS handshake timed out"));
     };
     let stream = accepted?;
-    let presented = tls::identity(stream.get_ref().1).map_err(io::Error::other)?;
-
-    // A TLS client without a certificate is unauthenticated, unless the `default` user has no password.
-    let identity = presented.or_else(|| server.settings.users.as_ref()?.anonymous().cloned());
-    let mut session = new_session(server, address, id, identity);
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let access = server.access.open_tls(id, address, chain).map_err(io::Error::other)?;
+    let mut session = new_session(server, address, id, access);
     Arc::make_mut(&mut session.state).connected_at = connected_at;
     Box::pin(connection::serve(stream, session)).await
 }
 
-/// Returns the initial identity of an unencrypted connection. With a users file, this is the `default` user if it has
-/// no password. Without a users file, the client has full access.
-fn loopback_identity(server: &Server) -> Option<Identity> {
-    match &server.settings.users {
-        Some(users) => users.anonymous().cloned(),
-        None => {
-            let everything = Grant { namespace: None, permissions: Permissions::ALL, prefix: Vec::new() };
-            Identity::client(ANONYMOUS_NAME, Grants::new(vec![everything]).ok()?).ok()
-        }
-    }
-}
-
-fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Option<Identity>) -> Session {
-    let principal = identity.map(|identity| Principal::new(identity, address));
+fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, access: Access) -> Session {
     let state = ConnectionState {
-        principal: principal.clone(),
+        principal: access.principal(),
         resp3: false,
         database: 0,
         r: None,
@@ -205,11 +187,5 @@ fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Opt
         connected_at: Instant::now(),
         reply_mode: ReplyMode::On,
     };
-    Session {
-        server: server.clone(),
-        state: Arc::new(state),
-        initial_principal: principal,
-        closing: false,
-        subscriber: None,
-    }
+    Session { server: server.clone(), state: Arc::new(state), access, closing: false, subscriber: None }
 }

@@ -6,6 +6,7 @@
 //! its key (`envelope`) and runs there (`interpreter`). This module knows nothing about replicas: it is a client of
 //! [`crate::node::Local`].
 
+mod access;
 mod args;
 mod budget;
 mod cluster;

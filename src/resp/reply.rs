@@ -60,6 +60,10 @@ impl CommandError {
         Self(Cow::Owned(format!("ERR {text}")))
     }
 
+    pub(super) fn prefixed(prefix: &str, text: impl std::fmt::Display) -> Self {
+        Self(Cow::Owned(format!("{prefix} {text}")))
+    }
+
     pub(super) fn wrong_arity(command: &str) -> Self {
         Self::err(format!("wrong number of arguments for '{command}' command"))
     }

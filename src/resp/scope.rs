@@ -18,7 +18,7 @@ use crate::common::limits;
 use crate::model::collection::Value;
 use crate::model::types::{Condition, Namespace};
 use crate::net::{Identity, Permission};
-use crate::node::Principal;
+use crate::node::{AuditOutcome, Principal};
 use crate::resp::budget::MemoryBudget;
 use crate::resp::envelope;
 use crate::resp::envelope::Caller;
@@ -96,6 +96,18 @@ impl CommandScope {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Records an administrative command and its result in the audit log.
+    pub(super) fn audit(&self, action: &str, result: &CommandResult) {
+        let Ok(principal) = self.principal() else { return };
+        let error = result.as_ref().err().map(|error| &*error.0);
+        let outcome = match error {
+            None => AuditOutcome::Ok,
+            Some(error) if error.starts_with("NOPERM ") => AuditOutcome::Denied,
+            Some(_) => AuditOutcome::Failed,
+        };
+        self.server.local.audit(principal, action, outcome, error);
     }
 
     /// Checks that a key is valid and that the client has the given permissions for it. A multi-key command calls this

@@ -12,6 +12,7 @@ use crate::common::log_limiter::LogLimiter;
 use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, Local};
+use crate::resp::access::AccessControl;
 use crate::resp::subscriptions::Registry;
 use crate::resp::users::Users;
 use crate::wire::command::Interpreter;
@@ -55,6 +56,7 @@ pub(super) struct Server {
     /// The task scope of the connections.
     pub(super) env: Env,
     pub(super) settings: Settings,
+    pub(super) access: Arc<AccessControl>,
     /// The TCP port of the listener.
     pub(super) port: u16,
     pub(super) started: Instant,
@@ -78,8 +80,11 @@ impl Server {
         local.set_interpreter(interpreter);
         let subscriptions = Registry::new(local.redis_meters().clone());
         local.pubsub().set_subscribers(subscriptions.clone());
+        let access = AccessControl::new(local.clone(), settings.users.clone());
+        env.job("redis_access", access.clone().run());
         Arc::new(Self {
             local,
+            access,
             env: env.clone(),
             settings,
             port,

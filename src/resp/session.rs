@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::common::limits;
 use crate::model::types::Consistency;
-use crate::node::Principal;
+use crate::resp::access::Access;
 use crate::resp::args::{glob_matches, integer, is};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -25,8 +25,8 @@ pub(super) struct Session {
     pub(super) server: Arc<Server>,
     /// Copied on write, so that in-flight commands keep the state with which they started.
     pub(super) state: Arc<ConnectionState>,
-    /// The principal that the connection had before any `AUTH`, from its address or certificate. `RESET` restores it.
-    pub(super) initial_principal: Option<Principal>,
+    /// The credentials from which the principal in `state` is derived.
+    pub(super) access: Access,
     /// Whether to close the connection after the pending replies.
     pub(super) closing: bool,
     /// The pub/sub state, while the connection has a subscription.
@@ -46,13 +46,21 @@ impl Session {
             ));
         };
 
-        let identity = std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)).cloned();
-        let Some(identity) = identity else {
+        let Some(login) = std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)) else {
             self.server.record_failed_login(self.state.address, name);
             return Err(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."));
         };
-        let principal = Principal::new(identity, self.state.address);
-        self.state_mut().principal = Some(principal);
+        self.access.set_login(Some(login));
+        self.state_mut().principal = self.access.principal();
+        Ok(())
+    }
+
+    /// Applies changed grants. Fails if the client has lost its access, and the connection must be closed.
+    pub(super) fn check_access(&mut self) -> Result<(), CommandError> {
+        let principal = self.access.check(self.state.principal.as_ref())?;
+        if principal != self.state.principal {
+            self.state_mut().principal = principal;
+        }
         Ok(())
     }
 }
@@ -140,7 +148,8 @@ pub(super) fn quit(session: &mut Session, _: &Args) -> CommandResult {
 
 pub(super) fn reset(session: &mut Session, _: &Args) -> CommandResult {
     session.subscriber = None;
-    let principal = session.initial_principal.clone();
+    session.access.set_login(None);
+    let principal = session.access.principal();
     let state = session.state_mut();
     state.principal = principal;
     state.resp3 = false;

@@ -7,8 +7,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::RwLock;
 use ring::digest;
+use tokio::sync::Notify;
 
 use crate::net::certs::subject::parse_grant;
 use crate::net::{Grants, Identity};
@@ -16,9 +20,24 @@ use crate::net::{Grants, Identity};
 /// The user name of a client that gives none.
 pub(super) const DEFAULT: &str = "default";
 
-/// Users with passwords.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Users(BTreeMap<String, User>);
+/// Users with passwords. Clones share the users, so [`Users::replace`] also applies to a running listener.
+#[derive(Debug, Clone, Default)]
+pub struct Users(Arc<UserTable>);
+
+#[derive(Debug, Default)]
+struct UserTable {
+    users: RwLock<BTreeMap<String, User>>,
+    /// The number of replacements.
+    version: AtomicU64,
+    changed: Notify,
+}
+
+/// The proof that a client has authenticated as a user. It stays valid until the user's password changes.
+#[derive(Debug, Clone)]
+pub(super) struct Login {
+    name: String,
+    password: Option<Vec<u8>>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct User {
@@ -53,23 +72,52 @@ impl Users {
         text.map_err(|error| UsersError::Unreadable(path.display().to_string(), error))?.parse()
     }
 
-    /// Returns the user's identity if the password is correct. Only hashes are compared, so the timing of the
+    /// Replaces all users with those of `other`. Open connections get the new grants, and are closed if their user is
+    /// gone or has a new password.
+    pub fn replace(&self, other: &Self) {
+        let users = other.0.users.read().clone();
+        *self.0.users.write() = users;
+        self.0.version.fetch_add(1, Ordering::Release);
+        self.0.changed.notify_waiters();
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.0.version.load(Ordering::Acquire)
+    }
+
+    /// Waits until [`Users::version`] differs from `known`.
+    pub(super) async fn changed_from(&self, known: u64) {
+        let mut changed = std::pin::pin!(self.0.changed.notified());
+        // Register before reading the version, so that no change is missed.
+        changed.as_mut().enable();
+        if self.version() == known {
+            changed.await;
+        }
+    }
+
+    /// Returns a login if the password is correct. Only hashes are compared, so the timing of the
     /// comparison reveals nothing about the password.
-    pub(super) fn authenticate(&self, name: &str, password: &[u8]) -> Option<&Identity> {
+    pub(super) fn authenticate(&self, name: &str, password: &[u8]) -> Option<Login> {
         let given = digest::digest(&digest::SHA256, password);
-        let user = self.0.get(name)?;
-        let is_correct = user.password.as_ref().is_none_or(|hash| hash == given.as_ref());
-        is_correct.then_some(&user.identity)
+        let password = self.0.users.read().get(name)?.password.clone();
+        let is_correct = password.as_ref().is_none_or(|hash| hash == given.as_ref());
+        is_correct.then(|| Login { name: name.to_owned(), password })
+    }
+
+    /// Returns the current identity of a login, or `None` if its user is gone or has a new password.
+    pub(super) fn identity_of(&self, login: &Login) -> Option<Identity> {
+        let users = self.0.users.read();
+        users.get(&login.name).filter(|user| user.password == login.password).map(|user| user.identity.clone())
     }
 
     /// Returns whether a user has this name.
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.0.contains_key(name)
+        self.0.users.read().contains_key(name)
     }
 
     /// Returns the identity of unauthenticated clients: the `default` user, if it exists and has no password.
-    pub(super) fn anonymous(&self) -> Option<&Identity> {
-        self.0.get(DEFAULT).filter(|user| user.password.is_none()).map(|user| &user.identity)
+    pub(super) fn anonymous(&self) -> Option<Identity> {
+        self.identity_of(&Login { name: DEFAULT.to_owned(), password: None })
     }
 }
 
@@ -100,7 +148,7 @@ impl FromStr for Users {
                 return Err(line_error(format!("{name} is listed twice")));
             }
         }
-        Ok(Self(users))
+        Ok(Self(Arc::new(UserTable { users: RwLock::new(users), ..UserTable::default() })))
     }
 }
 
@@ -119,11 +167,15 @@ mod tests {
     /// The hash of "secret".
     const SECRET: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
 
+    fn log_in(users: &Users, name: &str, password: &[u8]) -> Option<Identity> {
+        users.identity_of(&users.authenticate(name, password)?)
+    }
+
     #[test]
     fn password_is_checked_and_grants_apply() {
         let users: Users = format!("# name password grants\napp {SECRET} default:get+put:app:\n").parse().unwrap();
         assert!(users.authenticate("app", b"wrong").is_none() && users.authenticate("other", b"secret").is_none());
-        let Some(Identity::Client { grants, .. }) = users.authenticate("app", b"secret") else { panic!("no client") };
+        let Some(Identity::Client { grants, .. }) = log_in(&users, "app", b"secret") else { panic!("no client") };
         assert!(grants.allows(Permission::Get, &Namespace::default(), b"app:1"));
         assert!(!grants.allows(Permission::Delete, &Namespace::default(), b"app:1"));
         assert!(users.anonymous().is_none());
@@ -133,7 +185,7 @@ mod tests {
     #[test]
     fn hash_sign_in_prefix_is_not_a_comment() {
         let users: Users = "  #first\nseven nopass default:get:user#7/ #default:get *:*".parse().unwrap();
-        let Some(Identity::Client { grants, .. }) = users.authenticate("seven", b"") else { panic!("no client") };
+        let Some(Identity::Client { grants, .. }) = log_in(&users, "seven", b"") else { panic!("no client") };
         assert!(grants.allows(Permission::Get, &Namespace::default(), b"user#7/mail"));
         assert!(!grants.allows(Permission::Get, &Namespace::default(), b"user#8/mail"));
     }

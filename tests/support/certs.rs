@@ -20,7 +20,12 @@ pub(crate) struct IssuedCert {
 
 impl Authority {
     pub(crate) fn new(name: &str) -> Self {
-        let key = key_pair(name);
+        Self::with_key(name, name)
+    }
+
+    /// Like [`Self::new`], with a key that is derived from `seed`.
+    pub(crate) fn with_key(name: &str, seed: &str) -> Self {
+        let key = key_pair(seed);
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -31,6 +36,26 @@ impl Authority {
     /// Issues a certificate with these URI subject alternative names.
     pub(crate) fn issue(&self, uris: &[&str]) -> IssuedCert {
         self.issue_with(uris, |_| {})
+    }
+
+    /// Signs a CRL that revokes the certificates with these serial numbers.
+    #[allow(dead_code, reason = "only some of the crates that share this file use CRLs")]
+    pub(crate) fn revocation_list(&self, serials: &[u64]) -> rcgen::CertificateRevocationList {
+        let revoked = |serial: &u64| rcgen::RevokedCertParams {
+            serial_number: (*serial).into(),
+            revocation_time: rcgen::date_time_ymd(2020, 1, 1),
+            reason_code: Some(rcgen::RevocationReason::KeyCompromise),
+            invalidity_date: None,
+        };
+        let params = rcgen::CertificateRevocationListParams {
+            this_update: rcgen::date_time_ymd(2020, 1, 1),
+            next_update: rcgen::date_time_ymd(2020, 2, 1),
+            crl_number: 1_u64.into(),
+            issuing_distribution_point: None,
+            revoked_certs: serials.iter().map(revoked).collect(),
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        params.signed_by(&self.issuer).unwrap()
     }
 
     /// Like [`Self::issue`], but lets `customize` modify the parameters first.

@@ -62,6 +62,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("tls.ca", Kind::Path, Required, "CA certificate (PEM) used to verify the certificates of other nodes and of clients."),
     Setting::new("tls.cert", Kind::Path, Required, "This node's certificate (PEM)."),
     Setting::new("tls.key", Kind::Path, Required, "Private key for tls.cert (PEM, unencrypted). Must be readable only by its owner."),
+    Setting::new("tls.crl", Kind::Path, Absent, "Certificate revocation lists (PEM or DER) of the CAs in tls.ca. Reloaded like the certificates."),
     Setting::new("timeouts.request_ms", Kind::Millis(10, 300_000), Value("5000"), "Timeout of a request that does not specify one."),
     Setting::new("timeouts.replica_ms", Kind::Millis(10, 300_000), Value("1500"), "Timeout of a request to one replica; at most request_ms."),
     Setting::new("timeouts.hedge_ms", Kind::Millis(1, 300_000), Value("50"), "Maximum delay before a read is also sent to another replica; the minimum delay is a fifth of this. At most replica_ms."),

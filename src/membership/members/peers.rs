@@ -234,6 +234,16 @@ impl Peers {
         nodes.into_iter().collect()
     }
 
+    /// Returns whether some peer rejects this node's certificate as revoked.
+    pub(crate) fn any_reports_revocation(&self) -> bool {
+        self.table().peers.values().any(|peer| peer.link.is_rejected_as_revoked())
+    }
+
+    /// Returns whether some peer accepts this node's certificate.
+    pub(crate) fn any_accepts(&self) -> bool {
+        self.table().peers.values().any(|peer| peer.link.is_accepted())
+    }
+
     /// Returns the QUIC endpoint that all connections use.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint

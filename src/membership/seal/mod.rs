@@ -8,6 +8,7 @@
 //! shared key can impersonate any sender, so the member records inside datagrams are signed separately.
 
 mod datagram;
+mod epoch;
 mod keyring;
 mod window;
 
@@ -15,6 +16,7 @@ mod window;
 mod tests;
 
 pub use datagram::{DropReason, OVERHEAD, Opened, Opener, ProcessId, Sealer};
+pub use epoch::EpochKeyring;
 pub use keyring::{Key, KeyEntry, KeyId, Keyring, KeyringError};
 
 /// Deprecated alias for [`ProcessId`].

@@ -2,8 +2,7 @@
 //!
 //! An identity is a role encoded in a URI name (see [`crate::net::identity`]). Keys are Ed25519 by default, are created
 //! with owner-only permissions, and are only overwritten on request. This module issues and describes certificates;
-//! [`crate::net::tls`] authenticates peers at run time. There is no revocation list: use short-lived certificates or
-//! replace the CA.
+//! [`crate::net::tls`] authenticates peers at run time.
 
 pub mod authority;
 

@@ -6,6 +6,7 @@ mod lifecycle;
 mod material;
 mod raw;
 mod traffic;
+mod trust;
 
 #[path = "../../../tests/support/certs.rs"]
 pub(crate) mod certs;

@@ -103,6 +103,13 @@ impl Rebalancer {
         ownership_phase(view.layout(), &own_name, before)
     }
 
+    /// Returns whether this node has left the cluster, or was removed or replaced.
+    pub(crate) fn is_removed(&self) -> bool {
+        let (view, name) = (self.view(), self.own_name());
+        let has_role = view.layout().members().contains_key(&name) && !view.layout().is_dead(&name);
+        !has_role && self.ownership.state().was_member
+    }
+
     /// Starts rejecting coordinators that use a layout before `version`, and waits until this node's operations under
     /// earlier layouts have finished.
     pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {

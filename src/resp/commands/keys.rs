@@ -209,12 +209,21 @@ pub(in crate::resp) async fn flushall(scope: CommandScope, args: Args) -> Comman
     flush(&scope, &args, namespaces).await
 }
 
-/// Deletes all keys of the namespaces, page by page. Keys that are written concurrently may survive.
 async fn flush(scope: &CommandScope, args: &Args, namespaces: BTreeSet<&Namespace>) -> CommandResult {
     if !matches!(&args[1..], [] | [_]) || args.get(1).is_some_and(|arg| !is(arg, "sync") && !is(arg, "async")) {
         return Err(CommandError::SYNTAX);
     }
 
+    let names: Vec<&str> = namespaces.iter().map(|namespace| namespace.as_str()).collect();
+    let command = String::from_utf8_lossy(&args[0]).to_uppercase();
+    let action = format!("{command}: delete all keys of {}", names.join(", "));
+    let result = delete_all(scope, namespaces).await;
+    scope.audit(&action, &result);
+    result
+}
+
+/// Deletes all keys of the namespaces, page by page. Keys that are written concurrently may survive.
+async fn delete_all(scope: &CommandScope, namespaces: BTreeSet<&Namespace>) -> CommandResult {
     for namespace in &namespaces {
         scope.authorize(Permission::Scan, namespace, &[])?;
         scope.authorize(Permission::Delete, namespace, &[])?;

@@ -162,6 +162,8 @@ fn limit_tables() {
             ("Node name", size(limits::NODE_NAME_MAX)),
             ("Namespace name", size(limits::NAMESPACE_NAME_MAX)),
             ("Grants of a client", count(limits::GRANTS_MAX)),
+            ("Revoked keys", count(limits::REVOCATIONS_MAX)),
+            ("File of CRLs", size(limits::CRL_BYTES_MAX)),
         ],
     );
     check(

@@ -14,6 +14,7 @@ pub(crate) struct TrafficCounters {
     pub(crate) closed_ports: Counter,
     pub(crate) streams_dropped: Counter,
     pub(crate) commands_dropped: Counter,
+    pub(crate) distrusted: Counter,
     junk: Counter,
     truncated: Counter,
     wrong_cluster: Counter,
@@ -60,6 +61,7 @@ impl TrafficCounters {
             ("dropped_old_boot", &self.old_boot),
             ("dropped_forged", &self.forged),
             ("dropped_own_name", &self.own_name),
+            ("dropped_distrusted", &self.distrusted),
         ];
         named.into_iter().map(|(name, count)| (name, count.get())).collect()
     }

@@ -245,6 +245,12 @@ impl Driver {
             }
         };
 
+        // A member whose certificate has expired or is listed in a CRL still has the gossip key.
+        if self.swim.member(opened.sender).is_some_and(|member| self.gossip.signer.is_distrusted(&member.record)) {
+            self.gossip.traffic.distrusted.increment();
+            return;
+        }
+
         self.gossip.traffic.opened.increment();
         let (unknown, _) = self.gossip.signer.unknown_and_added_counts();
         self.swim.handle(now, Input::Datagram { from, bytes: &opened.message });

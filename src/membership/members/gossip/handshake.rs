@@ -23,7 +23,7 @@ use crate::common::limits;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::{Gossip, Handshake};
 use crate::membership::members::peers::{CallOptions, encode};
-use crate::membership::seal::{Keyring, ProcessId};
+use crate::membership::seal::{EpochKeyring, ProcessId};
 use crate::model::types::{NodeId, NodeName};
 use crate::net::{Connection, Expect, Identity, link};
 use crate::wire::blob::{self, Blob};
@@ -55,7 +55,7 @@ impl Gossip {
 
     fn hello(&self, want_all: bool) -> Hello {
         let address = *self.address.lock();
-        let keyring = postcard::to_stdvec(&*self.keys.ring()).expect("a keyring always encodes into memory");
+        let keyring = self.keys.current().encode();
 
         Hello {
             cluster: self.cluster.clone(),
@@ -101,11 +101,15 @@ impl Gossip {
 
         let decode_error =
             |_| ServeError::Invalid("failed to decode the keyring; the peer may be running a newer version".to_owned());
-        let ring: Keyring = postcard::from_bytes(&hello.keyring.0).map_err(decode_error)?;
+        let ring = EpochKeyring::decode(&hello.keyring.0).map_err(decode_error)?;
+        if ring.epoch > self.keys.current().epoch {
+            // The peer knows of a revocation that this node has yet to learn from the catalog.
+            self.peers.outdated.notify_one();
+        }
 
         let (before, _) = self.signer.unknown_and_added_counts();
-        let merged = self.keys.change(|keyring| keyring.merge(&ring));
-        let (_, keyring_changed) = merged.map_err(|error| {
+        let merged = self.keys.merge(&ring);
+        let keyring_changed = merged.map_err(|error| {
             tracing::warn!(peer = %name, %error, "failed to merge a peer's keyring");
             ServeError::Invalid(error.to_string())
         })?;

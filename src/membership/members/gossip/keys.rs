@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 
 use crate::common::env::Env;
-use crate::membership::seal::{Key, KeyId, Keyring, KeyringError};
+use crate::membership::seal::{EpochKeyring, Key, KeyId, Keyring, KeyringError};
 use crate::storage::StateFile;
 use crate::wire::gossip::KeyStatus;
 
@@ -25,9 +25,16 @@ pub(crate) struct KeyringStore {
 
 #[derive(Debug)]
 struct KeyringState {
-    ring: Arc<Keyring>,
+    keys: EpochKeyring,
     digest: u64,
     saved_digest: u64,
+}
+
+impl KeyringState {
+    fn replace(&mut self, keys: EpochKeyring) {
+        self.digest = keys.digest();
+        self.keys = keys;
+    }
 }
 
 impl KeyringStore {
@@ -35,18 +42,18 @@ impl KeyringStore {
     /// intact but cannot be decoded is an error, because starting without it would forget which keys were removed.
     pub(crate) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let file = StateFile::secret(data_dir, "gossip.keys", b"DMKEYS01");
-        let ring: Keyring = match file.load()? {
-            Some(bytes) => postcard::from_bytes(&bytes).map_err(|error| {
+        let keys = match file.load()? {
+            Some(bytes) => EpochKeyring::decode(&bytes).map_err(|error| {
                 let message =
                     format!("failed to decode gossip.keys ({error}); remove the file to start with an empty keyring");
                 io::Error::new(io::ErrorKind::InvalidData, message)
             })?,
-            None => Keyring::default(),
+            None => EpochKeyring::default(),
         };
 
-        let digest = ring.digest();
+        let digest = keys.digest();
         Ok(Self {
-            state: Mutex::new(KeyringState { ring: Arc::new(ring), digest, saved_digest: digest }),
+            state: Mutex::new(KeyringState { keys, digest, saved_digest: digest }),
             file,
             saving: tokio::sync::Mutex::default(),
         })
@@ -58,7 +65,33 @@ impl KeyringStore {
 
     /// Returns the current keyring.
     pub(crate) fn ring(&self) -> Arc<Keyring> {
-        self.lock().ring.clone()
+        self.lock().keys.ring.clone()
+    }
+
+    /// Returns the current keyring with its epoch.
+    pub(crate) fn current(&self) -> EpochKeyring {
+        self.lock().keys.clone()
+    }
+
+    /// Discards all keys unless they belong to `epoch`, and returns whether the epoch changed.
+    pub(crate) fn set_epoch(&self, epoch: u64) -> bool {
+        let mut state = self.lock();
+        let is_new = state.keys.epoch != epoch;
+        if is_new {
+            state.replace(EpochKeyring { epoch, ring: Arc::default() });
+        }
+        is_new
+    }
+
+    /// Merges a peer's keyring, and returns whether the local keyring changed.
+    pub(crate) fn merge(&self, other: &EpochKeyring) -> Result<bool, KeyringError> {
+        let mut state = self.lock();
+        let mut keys = state.keys.clone();
+        let is_new = keys.merge(other)?;
+        if is_new {
+            state.replace(keys);
+        }
+        Ok(is_new)
     }
 
     /// Returns the digest that nodes compare to check whether their keyrings are equal.
@@ -72,13 +105,13 @@ impl KeyringStore {
         change: impl FnOnce(&mut Keyring) -> Result<T, KeyringError>,
     ) -> Result<(T, bool), KeyringError> {
         let mut state = self.lock();
-        let mut ring = Keyring::clone(&state.ring);
+        let mut ring = Keyring::clone(&state.keys.ring);
         let result = change(&mut ring)?;
 
-        let is_new = ring != *state.ring;
+        let is_new = ring != *state.keys.ring;
         if is_new {
-            state.digest = ring.digest();
-            state.ring = Arc::new(ring);
+            let epoch = state.keys.epoch;
+            state.replace(EpochKeyring { epoch, ring: Arc::new(ring) });
         }
         Ok((result, is_new))
     }
@@ -93,15 +126,15 @@ impl KeyringStore {
     /// Saves the keyring if it has changed since the last successful save.
     pub(crate) async fn save(self: &Arc<Self>, env: &Env) {
         let _guard = self.saving.lock().await;
-        let (ring, digest) = {
+        let (keys, digest) = {
             let state = self.lock();
             if state.saved_digest == state.digest {
                 return;
             }
-            (state.ring.clone(), state.digest)
+            (state.keys.clone(), state.digest)
         };
 
-        match self.file.save_value(&*ring, (), env).await {
+        match self.file.save_value(&keys, (), env).await {
             Ok(()) => self.lock().saved_digest = digest,
             Err(error) => {
                 tracing::warn!(file = %self.file.path().display(), %error, "failed to save the gossip keyring; will retry");
@@ -148,6 +181,20 @@ mod tests {
         assert!(reopened.ring().key(first).is_none());
         let report = reopened.report(Some(second));
         assert_eq!(report.iter().filter(|key| key.removed).count(), 1);
+    }
+
+    #[tokio::test]
+    async fn new_epoch_discards_keys_and_survives_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::real();
+        let keys = Arc::new(KeyringStore::open(Some(dir.path())).unwrap());
+        keys.generate(&env).unwrap();
+        assert!(keys.set_epoch(1) && keys.ring().is_empty());
+        let new = keys.generate(&env).unwrap();
+        keys.save(&env).await;
+        let reopened = KeyringStore::open(Some(dir.path())).unwrap();
+        assert!(!reopened.set_epoch(1));
+        assert_eq!(reopened.ring().preferred(), Some(new));
     }
 
     #[tokio::test]

@@ -150,6 +150,8 @@ pub(crate) struct Gossip {
     pub(crate) handshakes: Mutex<BTreeMap<NodeId, Handshake>>,
     /// Notified when a handshake may be due.
     pub(crate) handshake_due: Notify,
+    /// Notified when the revocation of a node has emptied the keyring.
+    keys_discarded: Notify,
     /// Set once the local address is resolved and the driver is processing commands.
     pub(crate) running: CancellationToken,
     /// Set once the startup check has found no older process with this node's name.
@@ -209,7 +211,7 @@ impl Gossip {
         let random = env.rng("gossip/boot").random();
         let process_id = ProcessId::after(saved.process_id.map(ProcessId), env.wall_ms(), random);
 
-        let signer = CertificateSigner::new(cluster, &parts.material, &parts.provider, &env)?;
+        let signer = CertificateSigner::new(cluster, &parts.material, &parts.provider, peers.endpoint().trust(), &env)?;
         signer.add_credentials(&saved.credentials);
         let (commands, inbox) = mpsc::channel(limits::GOSSIP_QUEUE_MAX);
 
@@ -227,6 +229,7 @@ impl Gossip {
             address: Mutex::default(),
             handshakes: Mutex::default(),
             handshake_due: Notify::new(),
+            keys_discarded: Notify::new(),
             running: CancellationToken::new(),
             name_checked: CancellationToken::new(),
             lost_name_conflict: CancellationToken::new(),
@@ -243,6 +246,17 @@ impl Gossip {
     /// conflict since.
     pub(crate) fn owns_name(&self) -> bool {
         self.name_checked.is_cancelled() && !self.lost_name_conflict.is_cancelled()
+    }
+
+    /// Switches to the gossip keys of a revocation epoch. Call this only after the connections to all nodes that were
+    /// revoked up to that epoch have been closed, because any connected node can request the keys.
+    pub(crate) fn set_key_epoch(&self, epoch: u64) {
+        if self.keys.set_epoch(epoch) {
+            tracing::info!(epoch, "discarded the gossip keys because a node was revoked; will obtain a new key");
+            self.try_send_command(DriverCommand::KeysChanged);
+            self.handshake_due.notify_one();
+            self.keys_discarded.notify_one();
+        }
     }
 
     /// Returns the current time on the state machine's clock.

@@ -2,6 +2,7 @@
 //!
 //! Certificates are too large for datagrams, so they are exchanged in handshakes over QUIC. A record whose certificate
 //! has not arrived yet is rejected, and the certificate is marked as missing so that a handshake can request it.
+//! Records are also rejected once their certificate is no longer trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::common::limits;
 use crate::common::meter::Counter;
 use crate::membership::swim;
 use crate::model::types::ClusterName;
-use crate::net::tls::TlsError;
+use crate::net::tls::{KeyUsage, TlsError};
+use crate::net::trust::{Monitor, Trust, Verdict};
 use crate::net::{Credential, RecordSigner, TlsMaterial, VerifiedCredential};
 use crate::wire::blob::Blob;
 
@@ -25,6 +27,7 @@ pub(crate) struct CertificateSigner {
     cluster: ClusterName,
     provider: Arc<CryptoProvider>,
     identity: RwLock<Arc<SigningIdentity>>,
+    trust: Arc<Trust>,
     env: Env,
     cache: Mutex<CredentialCache>,
     /// Counts records with an invalid signature.
@@ -47,9 +50,24 @@ impl SigningIdentity {
     }
 }
 
+struct CachedCredential {
+    verified: VerifiedCredential,
+    encoded: Blob,
+    /// Set when the certificate stops being trusted. The credential stays in the cache, so that it is not requested
+    /// again for every record that references it.
+    verdict: Verdict,
+    _monitor: Monitor,
+}
+
+impl CachedCredential {
+    fn is_trusted(&self) -> bool {
+        self.verdict.distrust().is_none()
+    }
+}
+
 #[derive(Default)]
 struct CredentialCache {
-    verified: BTreeMap<Fingerprint, (VerifiedCredential, Blob)>,
+    verified: BTreeMap<Fingerprint, CachedCredential>,
     /// Fingerprints of the certificates that records referenced, but that have not arrived.
     missing: BTreeSet<Fingerprint>,
     /// Incremented whenever a credential is added.
@@ -61,12 +79,14 @@ impl CertificateSigner {
         cluster: &ClusterName,
         material: &TlsMaterial,
         provider: &Arc<CryptoProvider>,
+        trust: &Arc<Trust>,
         env: &Env,
     ) -> Result<Self, TlsError> {
         let signer = Self {
             cluster: cluster.clone(),
             provider: provider.clone(),
             identity: RwLock::new(SigningIdentity::new(material, cluster)?),
+            trust: trust.clone(),
             env: env.clone(),
             cache: Mutex::default(),
             forged: Counter::default(),
@@ -78,8 +98,7 @@ impl CertificateSigner {
         Ok(signer)
     }
 
-    /// Switches to a new certificate, private key and set of trusted CAs. Credentials that were already verified remain
-    /// valid.
+    /// Switches to a new certificate, private key and set of trusted CAs.
     pub(crate) fn renew(&self, material: &TlsMaterial) -> Result<(), TlsError> {
         let identity = SigningIdentity::new(material, &self.cluster)?;
         *self.identity.write() = identity;
@@ -115,7 +134,7 @@ impl CertificateSigner {
 
     /// Returns the start of a known certificate's validity period, in seconds since the Unix epoch.
     pub(crate) fn not_before_s(&self, fingerprint: &Fingerprint) -> Option<i64> {
-        self.lock().verified.get(fingerprint).map(|(verified, _)| verified.certificate.not_before_ms / 1_000)
+        self.lock().verified.get(fingerprint).map(|cached| cached.verified.certificate.not_before_ms / 1_000)
     }
 
     /// Verifies credentials and caches the valid ones.
@@ -127,14 +146,15 @@ impl CertificateSigner {
                 continue;
             };
 
-            let known =
-                credential.fingerprint().is_some_and(|fingerprint| self.lock().verified.contains_key(&fingerprint));
-            if known {
+            // A distrusted credential is verified again, because its CA may have been restored.
+            let is_trusted =
+                |fingerprint| self.lock().verified.get(&fingerprint).is_some_and(CachedCredential::is_trusted);
+            if credential.fingerprint().is_some_and(is_trusted) {
                 continue;
             }
 
-            match credential.verify(&self.cluster, &identity.material, &self.provider, self.env.wall_ms()) {
-                Ok(verified) => self.insert(verified, Blob::copy(encoded)),
+            match self.verify_credential(&credential, encoded, &identity.material) {
+                Ok(cached) => self.insert(cached),
                 Err(error) => {
                     self.rejected.increment();
                     tracing::debug!(%error, "rejected a member's credential");
@@ -143,8 +163,35 @@ impl CertificateSigner {
         }
     }
 
-    fn insert(&self, verified: VerifiedCredential, encoded: Blob) {
-        let fingerprint = verified.certificate.fingerprint;
+    fn verify_credential(
+        &self,
+        credential: &Credential,
+        encoded: &Blob,
+        material: &TlsMaterial,
+    ) -> Result<CachedCredential, String> {
+        let verified = credential.verify(&self.cluster, material, &self.provider, self.env.wall_ms());
+        let verified = verified.map_err(|error| error.to_string())?;
+
+        let verdict = Verdict::default();
+        let on_distrust = {
+            let verdict = verdict.clone();
+            move |reason| verdict.set(reason)
+        };
+        let monitor = self.trust.monitor(&credential.chain(), KeyUsage::Server, on_distrust);
+        let monitor = monitor.map_err(|reason| reason.message(&verified.certificate.identity))?;
+        Ok(CachedCredential { verified, encoded: Blob::copy(encoded), verdict, _monitor: monitor })
+    }
+
+    /// Checks whether the certificate in a member's record is no longer trusted, and the member has shown no other.
+    pub(crate) fn is_distrusted(&self, record: &swim::Record) -> bool {
+        let cache = self.lock();
+        let is_replacement = |cached: &CachedCredential| cached.verified.node == record.name && cached.is_trusted();
+        cache.verified.get(&record.certificate.fingerprint).is_some_and(|cached| !cached.is_trusted())
+            && !cache.verified.values().any(is_replacement)
+    }
+
+    fn insert(&self, cached: CachedCredential) {
+        let fingerprint = cached.verified.certificate.fingerprint;
         let mut cache = self.lock();
         if cache.verified.len() >= limits::CREDENTIALS_MAX {
             self.rejected.increment();
@@ -152,7 +199,7 @@ impl CertificateSigner {
         }
 
         cache.missing.remove(&fingerprint);
-        cache.verified.insert(fingerprint, (verified, encoded));
+        cache.verified.insert(fingerprint, cached);
         cache.generation += 1;
     }
 
@@ -170,11 +217,11 @@ impl CertificateSigner {
         let mut credentials = vec![self.own_credential()];
         let cache = self.lock();
         if all {
-            credentials.extend(cache.verified.values().map(|(_, encoded)| encoded.clone()));
+            credentials.extend(cache.verified.values().map(|cached| cached.encoded.clone()));
         } else {
             let wanted = wanted.iter().take(limits::CREDENTIALS_WANTED_MAX);
             credentials.extend(
-                wanted.filter_map(|fingerprint| cache.verified.get(fingerprint)).map(|(_, encoded)| encoded.clone()),
+                wanted.filter_map(|fingerprint| cache.verified.get(fingerprint)).map(|cached| cached.encoded.clone()),
             );
         }
         credentials
@@ -203,7 +250,7 @@ impl swim::Signer for CertificateSigner {
     fn verify(&self, record: &swim::Record, bytes: &[u8], signature: &[u8]) -> bool {
         let fingerprint = record.certificate.fingerprint;
         let mut cache = self.lock();
-        let Some((verified, _)) = cache.verified.get(&fingerprint) else {
+        let Some(cached) = cache.verified.get(&fingerprint) else {
             self.unknown.increment();
             if cache.missing.len() >= limits::CREDENTIALS_WANTED_MAX {
                 // Bogus fingerprints are never resolved. Clear the full set, so that they cannot crowd out real ones.
@@ -213,6 +260,11 @@ impl swim::Signer for CertificateSigner {
             return false;
         };
 
+        if !cached.is_trusted() {
+            return false;
+        }
+
+        let verified = &cached.verified;
         let is_valid = verified.node == record.name && verified.key == *record.key && verified.verify(bytes, signature);
         if !is_valid {
             self.forged.increment();
@@ -236,7 +288,9 @@ mod tests {
         let file = |bytes| PemFile { name: "memory", bytes };
         let (chain, key) = (file(issued.chain.as_bytes()), file(issued.key.as_bytes()));
         let material = TlsMaterial::from_pem(chain, key, file(ca.root.as_bytes()), &ring_provider()).unwrap();
-        CertificateSigner::new(&"c".parse().unwrap(), &material, &ring_provider(), &Env::real()).unwrap()
+        let (provider, env) = (ring_provider(), Env::real());
+        let trust = Trust::new(material.clone(), provider.clone(), &env);
+        CertificateSigner::new(&"c".parse().unwrap(), &material, &provider, &trust, &env).unwrap()
     }
 
     fn record(signer: &CertificateSigner, name: &str) -> Record {
@@ -255,6 +309,19 @@ mod tests {
         assert!(two.missing().is_empty());
         assert!(Signed::from_bytes(&bytes, 1, &two).is_ok());
         assert_eq!(two.forged.get(), 0);
+    }
+
+    #[test]
+    fn revoked_member_is_rejected() {
+        let (one, two) = (signer("n1"), signer("n2"));
+        two.add_credentials(&[one.own_credential()]);
+        let bytes = Signed::new(record(&one, "n1"), &one).unwrap().to_bytes();
+        assert!(Signed::from_bytes(&bytes, 1, &two).is_ok() && !two.is_distrusted(&record(&one, "n1")));
+
+        two.trust.set_revoked_keys([one.identity().material.key_hash().unwrap()].into());
+        two.add_credentials(&[one.own_credential()]);
+        assert!(Signed::from_bytes(&bytes, 1, &two).is_err() && two.is_distrusted(&record(&one, "n1")));
+        assert!(two.missing().is_empty());
     }
 
     #[test]

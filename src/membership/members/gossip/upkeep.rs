@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::common::env::pause;
+use crate::common::env::{pause, wait_idle};
 use crate::common::limits;
 use crate::doctor::describe_clock_skew;
 use crate::membership::members::gossip::command::DriverCommand;
@@ -30,12 +30,17 @@ const KEY_DELAY_PER_RANK: Duration = Duration::from_millis(600);
 /// Maximum rank for staggering that delay. Nodes that are not founding members use this rank.
 const KEY_RANKS: usize = 30;
 
-/// Generates a gossip key whenever the keyring is empty. Founding members wait for staggered delays first, so that
-/// usually only one of them generates a key.
+/// Generates a gossip key whenever the keyring is empty. That is the case in a new cluster and after a node was
+/// revoked. Members wait for staggered delays first, so that usually only one of them generates a key.
 pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
+    let mut is_replacement = false;
     loop {
         let view = gossip.views.latest();
-        let rank = view.info().members.iter().position(|member| member.name == gossip.name);
+        let rank = match is_replacement {
+            // Gossip datagrams have stopped, so members that are down or revoked must not delay the new key.
+            true => Some(gossip.peers.linked().into_iter().filter(|peer| *peer < gossip.id).count()),
+            false => view.info().members.iter().position(|member| member.name == gossip.name),
+        };
         let alone = no_seeds && view.members().keys().all(|node| *node == gossip.id);
         let rank = u32::try_from(rank.unwrap_or(KEY_RANKS).min(KEY_RANKS)).unwrap_or(u32::MAX);
 
@@ -45,6 +50,7 @@ pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
 
         if gossip.keys.ring().is_empty() {
             match gossip.keys.generate(&gossip.env) {
+                Ok(key) if is_replacement => tracing::info!(%key, "generated a new gossip key"),
                 Ok(key) => tracing::info!(%key, "generated the cluster's first gossip key"),
                 Err(error) => tracing::error!(%error, "failed to generate a gossip key"),
             }
@@ -54,7 +60,11 @@ pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
         }
 
         // Keep checking, because concurrent removals on two nodes can remove the last two keys.
-        pause(CHECK_INTERVAL).await;
+        is_replacement = tokio::select! {
+            biased;
+            () = wait_idle(gossip.keys_discarded.notified()) => true,
+            () = pause(CHECK_INTERVAL) => false,
+        };
     }
 }
 

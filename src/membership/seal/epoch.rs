@@ -1,0 +1,94 @@
+//! Ties the gossip keyring to the revocations that a node enforces, so that a revoked node never learns a new key.
+//!
+//! The *epoch* counts the node revocations in the cluster catalog. A node discards all keys when its epoch changes, and
+//! merges only keyrings of its own epoch. Keys of an epoch are therefore held only by nodes that have already
+//! disconnected every node that was revoked up to that epoch. A member that has missed a revocation can neither pass
+//! the new keys on to the revoked node, nor bring back keys that the revoked node knows.
+
+use std::sync::Arc;
+
+use serde::{Serialize, Serializer};
+
+use crate::membership::seal::keyring::{Keyring, KeyringError};
+
+/// A keyring and the epoch that it belongs to.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EpochKeyring {
+    /// The number of node revocations that every holder of these keys enforces.
+    pub epoch: u64,
+    /// The keys.
+    pub ring: Arc<Keyring>,
+}
+
+/// Releases without revocation read one keyring and ignore the bytes after it. They get the keys of epoch 0, and an
+/// empty keyring in any later epoch.
+impl Serialize for EpochKeyring {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.epoch {
+            0 => self.ring.serialize(serializer),
+            epoch => (Keyring::default(), epoch, &self.ring).serialize(serializer),
+        }
+    }
+}
+
+impl EpochKeyring {
+    /// Encodes the keyring for a handshake.
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("a keyring always encodes into memory")
+    }
+
+    /// Decodes a keyring from a handshake or a file.
+    ///
+    /// # Errors
+    /// Fails if the bytes are malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+        let (first, rest) = postcard::take_from_bytes::<Keyring>(bytes)?;
+        let (epoch, ring) = if rest.is_empty() { (0, first) } else { postcard::from_bytes(rest)? };
+        Ok(Self { epoch, ring: Arc::new(ring) })
+    }
+
+    /// Merges a keyring of the same epoch and ignores any other. Returns whether anything changed.
+    ///
+    /// # Errors
+    /// See [`Keyring::merge`].
+    pub fn merge(&mut self, other: &Self) -> Result<bool, KeyringError> {
+        if other.epoch == self.epoch { Arc::make_mut(&mut self.ring).merge(&other.ring) } else { Ok(false) }
+    }
+
+    /// Returns a digest that lets two nodes check whether their keyrings and epochs are equal.
+    pub fn digest(&self) -> u64 {
+        self.ring.digest().wrapping_add(self.epoch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::seal::Key;
+
+    fn keyring(epoch: u64, key: u8) -> EpochKeyring {
+        let mut ring = Keyring::default();
+        ring.add(Key::new([key; 32]), 0).unwrap();
+        EpochKeyring { epoch, ring: Arc::new(ring) }
+    }
+
+    #[test]
+    fn only_the_same_epoch_is_merged() {
+        let mut local = keyring(1, 1);
+        for other in [keyring(0, 2), keyring(2, 3)] {
+            assert_eq!(local.merge(&other), Ok(false));
+        }
+        assert_eq!(local, keyring(1, 1));
+        assert_eq!(local.merge(&keyring(1, 4)), Ok(true));
+    }
+
+    #[test]
+    fn earlier_releases_read_only_the_first_epoch() {
+        for epoch in [0, 1, 300] {
+            let keys = keyring(epoch, 1);
+            assert_eq!(EpochKeyring::decode(&keys.encode()).unwrap(), keys);
+            assert_eq!(postcard::from_bytes::<Keyring>(&keys.encode()).unwrap().is_empty(), epoch > 0);
+        }
+        assert_eq!(keyring(0, 1).encode(), postcard::to_stdvec(&keyring(0, 1).ring).unwrap());
+    }
+}

@@ -1,0 +1,149 @@
+//! Certificate revocation lists (CRLs, RFC 5280 section 5) from external CAs.
+//!
+//! A list is parsed and its signature verified once, when it is loaded. A certificate whose issuer has no list is not
+//! revoked, and a list stays in force after its `nextUpdate` time, so that an outage of the CA does not stop the
+//! cluster.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::Path;
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use x509_parser::oid_registry::{OID_X509_EXT_DELTA_CRL_INDICATOR, OID_X509_EXT_ISSUER_DISTRIBUTION_POINT};
+use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
+
+use crate::common::limits;
+use crate::net::pem::separate_blocks;
+
+/// The tag of an ASN.1 sequence, which is the first byte of a CRL in DER.
+const DER_SEQUENCE: u8 = 0x30;
+
+/// The reason why a CRL file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CrlError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("the file is larger than the limit of {} bytes", limits::CRL_BYTES_MAX)]
+    TooLarge,
+    #[error("no CRL found: DER or a PEM block BEGIN X509 CRL is expected")]
+    Empty,
+    #[error("failed to parse the CRL: {0}")]
+    Malformed(String),
+    #[error("the CRL of {0} is not signed by a CA in tls.ca or tls.cert")]
+    Untrusted(String),
+    #[error("the CRL of {0} is a delta CRL or an indirect CRL; only complete CRLs are supported")]
+    Unsupported(String),
+}
+
+/// A CRL whose signature has been verified.
+#[derive(Debug)]
+pub(crate) struct Crl {
+    /// The issuer's distinguished name, in DER.
+    issuer: Vec<u8>,
+    /// The public key that signed the list.
+    issuer_key: Vec<u8>,
+    /// The serial numbers of the revoked certificates, in big-endian order and without leading zeros.
+    serials: BTreeSet<Vec<u8>>,
+    /// The time by which the CA promises a newer list, in seconds since the Unix epoch.
+    pub(crate) next_update_s: Option<i64>,
+}
+
+/// Reads a CRL file, up to [`limits::CRL_BYTES_MAX`].
+pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, CrlError> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(limits::CRL_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > limits::CRL_BYTES_MAX { Err(CrlError::TooLarge) } else { Ok(bytes) }
+}
+
+/// Parses one or more CRLs in PEM or DER. Each must be signed by one of `authorities`.
+pub(crate) fn parse(
+    bytes: &[u8],
+    authorities: &[&CertificateDer<'_>],
+    provider: &CryptoProvider,
+) -> Result<Vec<Crl>, CrlError> {
+    let malformed = |error: &dyn std::fmt::Display| CrlError::Malformed(error.to_string());
+    let mut der = Vec::new();
+    if bytes.first() == Some(&DER_SEQUENCE) {
+        der.extend_from_slice(bytes);
+    } else {
+        let text = separate_blocks(&String::from_utf8_lossy(bytes));
+        for block in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
+            der.extend_from_slice(&block.map_err(|error| malformed(&error))?);
+        }
+    }
+
+    let mut lists = Vec::new();
+    let mut rest = der.as_slice();
+    while !rest.is_empty() {
+        let (after, list) = CertificateRevocationList::from_der(rest).map_err(|error| malformed(&error))?;
+        lists.push(Crl::verify(&list, authorities, provider)?);
+        rest = after;
+    }
+    if lists.is_empty() { Err(CrlError::Empty) } else { Ok(lists) }
+}
+
+impl Crl {
+    fn verify(
+        list: &CertificateRevocationList<'_>,
+        authorities: &[&CertificateDer<'_>],
+        provider: &CryptoProvider,
+    ) -> Result<Self, CrlError> {
+        let issuer = list.issuer().as_raw();
+        let signer_key = |der: &&CertificateDer<'_>| {
+            let (_, authority) = X509Certificate::from_der(der).ok()?;
+            let may_sign = authority.key_usage().ok()?.is_none_or(|usage| usage.value.crl_sign());
+            let key = authority.public_key().subject_public_key.data.to_vec();
+            let is_signer = may_sign
+                && authority.subject().as_raw() == issuer
+                && is_signed_by(&key, list.tbs_cert_list.as_ref(), &list.signature_value.data, provider);
+            is_signer.then_some(key)
+        };
+        let issuer_key = authorities.iter().find_map(signer_key);
+        let issuer_key = issuer_key.ok_or_else(|| CrlError::Untrusted(list.issuer().to_string()))?;
+
+        // A distribution point only narrows the scope of a list. Every other critical extension changes the meaning of
+        // the entries.
+        let changes_meaning = list.extensions().iter().any(|extension| {
+            extension.oid == OID_X509_EXT_DELTA_CRL_INDICATOR
+                || (extension.critical && extension.oid != OID_X509_EXT_ISSUER_DISTRIBUTION_POINT)
+        });
+        let mut entry_extensions = list.iter_revoked_certificates().flat_map(|entry| entry.extensions());
+        if changes_meaning || entry_extensions.any(|extension| extension.critical) {
+            return Err(CrlError::Unsupported(list.issuer().to_string()));
+        }
+
+        Ok(Self {
+            issuer: issuer.to_vec(),
+            issuer_key,
+            serials: list.iter_revoked_certificates().map(|entry| entry.serial().to_bytes_be()).collect(),
+            next_update_s: list.next_update().map(|time| time.timestamp()),
+        })
+    }
+
+    /// Returns the number of revoked certificates.
+    pub(crate) fn entries(&self) -> usize {
+        self.serials.len()
+    }
+
+    /// Checks whether this list revokes the certificate.
+    pub(crate) fn revokes(&self, certificate: &X509Certificate<'_>, provider: &CryptoProvider) -> bool {
+        // While a CA is replaced, two CAs may have the same name and use the same serial numbers. Only the signature
+        // tells their certificates apart.
+        certificate.issuer().as_raw() == self.issuer
+            && self.serials.contains(&certificate.serial.to_bytes_be())
+            && is_signed_by(
+                &self.issuer_key,
+                certificate.tbs_certificate.as_ref(),
+                &certificate.signature_value.data,
+                provider,
+            )
+    }
+}
+
+/// Checks a signature with each algorithm that TLS accepts. An algorithm for another key type rejects the key.
+fn is_signed_by(key: &[u8], message: &[u8], signature: &[u8], provider: &CryptoProvider) -> bool {
+    let algorithms = provider.signature_verification_algorithms.all;
+    algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+}

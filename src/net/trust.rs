@@ -1,0 +1,324 @@
+//! Decides whether a peer's certificate is trusted, and keeps deciding for as long as the peer stays connected.
+//!
+//! TLS verifies a certificate only during the handshake. Everything that outlives a handshake (a QUIC connection, a
+//! Redis connection, a gossip credential) therefore registers its certificate chain with [`Trust::monitor`]. The chain
+//! is verified again when the CAs, the CRLs or the revoked keys change, and when one of its certificates expires. If it
+//! fails, the registered callback ends the peer's access.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustls::CertificateError;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
+use tokio::sync::Notify;
+
+use crate::common::env::{Env, millis, pause};
+use crate::net::identity::{self, KeyHash};
+use crate::net::tls::{KeyUsage, TlsMaterial};
+
+/// Maximum interval between checks for expired certificates. The wall clock may jump, so no timer is longer.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The reason why a certificate is not trusted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Distrust {
+    /// The certificate's key is revoked in the cluster, or a CRL lists a certificate of the chain.
+    Revoked,
+    /// A certificate of the chain is outside its validity period.
+    Expired,
+    /// The chain does not lead to a trusted CA.
+    WrongAuthority,
+}
+
+impl Distrust {
+    /// All variants.
+    pub const ALL: [Self; 3] = [Self::Revoked, Self::Expired, Self::WrongAuthority];
+
+    /// Returns the metric label.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Revoked => "revoked",
+            Self::Expired => "expired",
+            Self::WrongAuthority => "wrong_authority",
+        }
+    }
+
+    /// Returns the message for the holder of the certificate.
+    pub fn message(self, holder: &impl fmt::Display) -> String {
+        format!("the certificate of {holder} {}", self.explanation())
+    }
+
+    /// Recovers the reason from a [`Distrust::message`] that a peer has sent.
+    pub(super) fn from_message(message: &[u8]) -> Option<Self> {
+        Self::ALL.into_iter().find(|reason| message.ends_with(reason.explanation().as_bytes()))
+    }
+
+    /// Peers recognize these texts, so they are part of the protocol.
+    fn explanation(self) -> &'static str {
+        match self {
+            Self::Revoked => "has been revoked; issue a new certificate with a new key",
+            Self::Expired => "has expired; renew it, or correct the clocks",
+            Self::WrongAuthority => "was issued by a CA that is no longer trusted; issue a new certificate",
+        }
+    }
+}
+
+/// Records that a monitored certificate has stopped being trusted. Clones share the record.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verdict(Arc<OnceLock<Distrust>>);
+
+impl Verdict {
+    /// Returns the reason why the certificate is no longer trusted, or `None` while it is trusted.
+    pub fn distrust(&self) -> Option<Distrust> {
+        self.0.get().copied()
+    }
+
+    pub(crate) fn set(&self, reason: Distrust) {
+        self.0.get_or_init(|| reason);
+    }
+}
+
+/// The trusted CAs and the revocations of one endpoint, and the certificate chains that are checked against them.
+pub struct Trust {
+    state: Mutex<TrustState>,
+    /// Held while chains are verified again, so that an update returns only after all distrusted peers have lost access.
+    revalidating: Mutex<()>,
+    /// Notified when a chain is registered that expires before the next periodic check.
+    expires_soon: Notify,
+    /// Notifies all waiters when the policy has changed.
+    changed: Notify,
+    provider: Arc<CryptoProvider>,
+    env: Env,
+}
+
+struct TrustState {
+    policy: Arc<Policy>,
+    monitored: BTreeMap<u64, Monitored>,
+    next_id: u64,
+}
+
+/// The inputs that decide whether a chain is trusted.
+#[derive(Clone)]
+struct Policy {
+    material: Arc<TlsMaterial>,
+    revoked_keys: Arc<BTreeSet<KeyHash>>,
+}
+
+struct Monitored {
+    chain: Arc<PeerChain>,
+    /// The time at which the next certificate of the chain expires, in milliseconds since the Unix epoch.
+    expires_ms: u64,
+    on_distrust: Box<dyn FnOnce(Distrust) + Send>,
+}
+
+/// The certificates that a peer presented, leaf first.
+struct PeerChain {
+    certificates: Vec<CertificateDer<'static>>,
+    usage: KeyUsage,
+    /// The hash of the leaf's public key.
+    key: KeyHash,
+}
+
+/// The registration of a certificate chain. Dropping it ends the monitoring.
+pub struct Monitor {
+    trust: Arc<Trust>,
+    id: u64,
+}
+
+impl fmt::Debug for Trust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Trust").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Monitor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Monitor").field("id", &self.id).finish()
+    }
+}
+
+impl Trust {
+    /// Creates a trust store with the CAs and CRLs of `material`, and no revoked keys.
+    pub(crate) fn new(material: TlsMaterial, provider: Arc<CryptoProvider>, env: &Env) -> Arc<Self> {
+        let policy = Arc::new(Policy { material: Arc::new(material), revoked_keys: Arc::default() });
+        Arc::new(Self {
+            state: Mutex::new(TrustState { policy, monitored: BTreeMap::new(), next_id: 0 }),
+            revalidating: Mutex::default(),
+            expires_soon: Notify::new(),
+            changed: Notify::new(),
+            provider,
+            env: env.clone(),
+        })
+    }
+
+    /// Returns the certificates, key, CAs and CRLs in use.
+    pub(crate) fn material(&self) -> Arc<TlsMaterial> {
+        self.policy().material.clone()
+    }
+
+    /// Returns the number of keys that are revoked in the cluster.
+    pub(crate) fn revoked_keys(&self) -> usize {
+        self.policy().revoked_keys.len()
+    }
+
+    fn policy(&self) -> Arc<Policy> {
+        self.state.lock().policy.clone()
+    }
+
+    /// Verifies a peer's chain, and monitors it until the result is dropped. `on_distrust` is called once if the chain
+    /// stops being trusted. It must not block or update this trust store.
+    pub(crate) fn monitor(
+        self: &Arc<Self>,
+        certificates: &[CertificateDer<'_>],
+        usage: KeyUsage,
+        on_distrust: impl FnOnce(Distrust) + Send + 'static,
+    ) -> Result<Monitor, Distrust> {
+        let key = certificates.first().and_then(|leaf| identity::key_hash(leaf)).ok_or(Distrust::WrongAuthority)?;
+        let certificates = certificates.iter().map(|der| der.clone().into_owned()).collect();
+        let chain = Arc::new(PeerChain { certificates, usage, key });
+
+        loop {
+            // The handshake has verified the chain too, but possibly under an earlier policy or in an earlier session.
+            let policy = self.policy();
+            let now_ms = self.env.wall_ms();
+            let expires_ms = policy.verify(&chain, &self.provider, now_ms)?;
+
+            let mut state = self.state.lock();
+            if !Arc::ptr_eq(&state.policy, &policy) {
+                // The update that replaced the policy has not seen this chain.
+                continue;
+            }
+            let id = state.next_id;
+            state.next_id += 1;
+            state.monitored.insert(id, Monitored { chain, expires_ms, on_distrust: Box::new(on_distrust) });
+            if expires_ms.saturating_sub(now_ms) < millis(EXPIRY_CHECK_INTERVAL) {
+                self.expires_soon.notify_one();
+            }
+            return Ok(Monitor { trust: self.clone(), id });
+        }
+    }
+
+    /// Checks whether the certificate of `material` is revoked, by the cluster or by the CRLs of `material`.
+    pub(crate) fn is_revoked(&self, material: &TlsMaterial) -> bool {
+        material.key_hash().is_some_and(|key| self.policy().revoked_keys.contains(&key))
+            || material.crl_revokes(material.chain(), &self.provider)
+    }
+
+    /// Switches to new CAs and CRLs. Peers that are no longer trusted have lost access when this returns.
+    pub(super) fn set_material(&self, material: TlsMaterial) {
+        self.update(|policy| policy.material = Arc::new(material), |_| true);
+    }
+
+    /// Replaces the set of revoked keys. Their holders have lost access when this returns.
+    pub(crate) fn set_revoked_keys(&self, keys: BTreeSet<KeyHash>) {
+        let keys = Arc::new(keys);
+        self.update(|policy| policy.revoked_keys = keys.clone(), |monitored| keys.contains(&monitored.chain.key));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Policy), is_affected: impl Fn(&Monitored) -> bool) {
+        let _revalidating = self.revalidating.lock();
+        let mut policy = Policy::clone(&self.policy());
+        change(&mut policy);
+        self.state.lock().policy = Arc::new(policy);
+        self.revalidate(is_affected);
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `condition` holds. The condition is checked now, and after each change of the policy.
+    pub(crate) async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            // Register before checking, so that no change is missed.
+            changed.as_mut().enable();
+            if condition(self) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Verifies the affected chains again, and calls back for those that fail.
+    fn revalidate(&self, is_affected: impl Fn(&Monitored) -> bool) {
+        let (policy, affected) = {
+            let state = self.state.lock();
+            let affected = state.monitored.iter().filter(|(_, monitored)| is_affected(monitored));
+            (state.policy.clone(), affected.map(|(id, monitored)| (*id, monitored.chain.clone())).collect::<Vec<_>>())
+        };
+
+        // Signatures are verified without the lock, and only once for the many connections that share a certificate.
+        let now_ms = self.env.wall_ms();
+        let mut verdicts = BTreeMap::new();
+        for (id, chain) in &affected {
+            let contents: Vec<&[u8]> = chain.certificates.iter().map(AsRef::as_ref).collect();
+            let verdict =
+                verdicts.entry((chain.usage, contents)).or_insert_with(|| policy.verify(chain, &self.provider, now_ms));
+            match *verdict {
+                Ok(expires_ms) => {
+                    self.state.lock().monitored.entry(*id).and_modify(|monitored| monitored.expires_ms = expires_ms);
+                }
+                Err(reason) => {
+                    let distrusted = self.state.lock().monitored.remove(id);
+                    if let Some(Monitored { on_distrust, .. }) = distrusted {
+                        on_distrust(reason);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Runs the loop that ends the access of peers whose certificates expire.
+    pub(super) async fn enforce_expiry(self: Arc<Self>) {
+        loop {
+            let now_ms = self.env.wall_ms();
+            {
+                let _revalidating = self.revalidating.lock();
+                self.revalidate(|monitored| monitored.expires_ms <= now_ms);
+            }
+
+            let next_ms = self.state.lock().monitored.values().map(|monitored| monitored.expires_ms).min();
+            let remaining = Duration::from_millis(next_ms.unwrap_or(u64::MAX).saturating_sub(now_ms));
+            tokio::select! {
+                biased;
+                () = self.expires_soon.notified() => {}
+                () = pause(remaining.min(EXPIRY_CHECK_INTERVAL)), if remaining < EXPIRY_CHECK_INTERVAL => {}
+                () = self.env.tick(EXPIRY_CHECK_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+impl Policy {
+    /// Verifies a chain, and returns the time at which its next certificate expires.
+    fn verify(&self, chain: &PeerChain, provider: &Arc<CryptoProvider>, now_ms: u64) -> Result<u64, Distrust> {
+        if self.revoked_keys.contains(&chain.key) || self.material.crl_revokes(&chain.certificates, provider) {
+            return Err(Distrust::Revoked);
+        }
+
+        let verified = self.material.verify_chain_for(chain.usage, &chain.certificates, provider, now_ms);
+        verified.map_err(|error| match error {
+            rustls::Error::InvalidCertificate(
+                CertificateError::Expired
+                | CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYet
+                | CertificateError::NotValidYetContext { .. },
+            ) => Distrust::Expired,
+            _ => Distrust::WrongAuthority,
+        })?;
+
+        // A certificate is valid throughout its last second. A chain may also carry expired certificates that the path
+        // to the CA does not need.
+        let expiries = chain.certificates.iter().filter_map(|der| u64::try_from(identity::not_after_ms(der)?).ok());
+        Ok(expiries.map(|last_second| last_second + 1_000).filter(|at| *at > now_ms).min().unwrap_or(u64::MAX))
+    }
+}
+
+impl Drop for Monitor {
+    fn drop(&mut self) {
+        // The callback is dropped after the lock is released, because it may own a connection.
+        let _monitored = self.trust.state.lock().monitored.remove(&self.id);
+    }
+}

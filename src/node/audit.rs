@@ -1,0 +1,236 @@
+//! The audit log: one line for each administrative action, with the identity that made it and the outcome.
+//!
+//! `serve` passes every request to [`Action::of`]. A request that only administrators may send is logged as a change
+//! unless it is listed here as a query, so a new request cannot be left out.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::common::limits;
+use crate::common::log_limiter::LogLimiter;
+use crate::common::meter::{Counter, labels};
+use crate::membership::seal::KeyId;
+use crate::net::Identity;
+use crate::wire::backup::BackupRequest;
+use crate::wire::examine::ExamineRequest;
+use crate::wire::gossip::KeyOrder;
+use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest};
+use crate::wire::properties::Callers;
+use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::wire::tasks::{TaskOrder, TasksRequest};
+
+/// The log target of audit lines.
+pub const AUDIT_TARGET: &str = "dynamomini::audit";
+/// The time for which a repeated action of one identity is not logged again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of denied actions that are logged per second. Any client can cause them.
+const DENIALS_PER_SECOND: u32 = 20;
+
+labels! {
+    /// The outcome of an administrative action.
+    pub AuditOutcome {
+        Ok => "ok",
+        Denied => "denied",
+        Failed => "failed",
+    }
+}
+
+/// An administrative action.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Action {
+    description: String,
+    /// Whether one command sends this request many times, as it polls or pages through data.
+    is_repeated: bool,
+}
+
+impl Action {
+    /// Returns an action that is logged every time.
+    pub(crate) fn change(description: impl Into<String>) -> Self {
+        Self { description: description.into(), is_repeated: false }
+    }
+
+    fn repeated(description: impl Into<String>) -> Self {
+        Self { description: description.into(), is_repeated: true }
+    }
+
+    /// Returns the action that a request performs, or `None` if the request is not administrative.
+    pub(crate) fn of(from: &Identity, callers: Callers, request: &Request) -> Option<Self> {
+        let is_node = matches!(from, Identity::Node(_));
+        match callers {
+            Callers::All | Callers::Granted => None,
+            // Nodes collect each other's health reports continuously.
+            Callers::Admins
+                if is_node
+                    && matches!(
+                        request,
+                        Request::Examine(ExamineRequest::Node | ExamineRequest::Hour | ExamineRequest::Tombstones)
+                    ) =>
+            {
+                None
+            }
+            Callers::Admins => Some(Self::describe(request)),
+            // The Redis listener submits the commands of its clients.
+            Callers::Members if is_node || matches!(request, Request::Submit(_)) => None,
+            Callers::Members => Some(Self::repeated(format!("send the internal request {}", request.label()))),
+        }
+    }
+
+    fn describe(request: &Request) -> Self {
+        match request {
+            Request::Layout(LayoutRequest::Change(ChangeRequest { change, despite })) => {
+                let flag = match despite {
+                    Despite::Nothing => "",
+                    Despite::Danger => " (--force)",
+                    Despite::NoMajority => " (--without-majority)",
+                };
+                Self::change(format!("change the layout: {}{flag}", change.describe()))
+            }
+            Request::Keys(KeyOrder::List) => Self::repeated("list the gossip keys"),
+            Request::Keys(KeyOrder::Add) => Self::change("add a gossip key"),
+            Request::Keys(KeyOrder::Use { id, .. }) => Self::change(format!("use gossip key {}", KeyId(*id))),
+            Request::Keys(KeyOrder::Remove { id }) => Self::change(format!("remove gossip key {}", KeyId(*id))),
+            Request::Log(None) => Self::repeated("read the log filters"),
+            Request::Log(Some(filters)) => Self::change(format!("set the log filters to {filters}")),
+            Request::Tasks(TasksRequest { order: TaskOrder::Pause(id), .. }) => {
+                Self::change(format!("pause task {id}"))
+            }
+            Request::Tasks(TasksRequest { order: TaskOrder::Resume(id), .. }) => {
+                Self::change(format!("resume task {id}"))
+            }
+            Request::Repair(repair) if repair.since_ms.is_some() => Self::repeated("read the progress of a repair"),
+            Request::Repair(_) => Self::change("start a repair"),
+            Request::Examine(ExamineRequest::Key { namespace, .. }) => {
+                Self::repeated(format!("inspect a key of namespace {namespace}"))
+            }
+            Request::Examine(_) => Self::repeated("read diagnostics"),
+            Request::Backup(BackupRequest::Lineage(_)) => {
+                Self::repeated("identify the cluster for a backup or restore")
+            }
+            Request::Backup(BackupRequest::Page(page)) => {
+                Self::repeated(format!("back up namespace {}", page.namespace))
+            }
+            Request::Backup(BackupRequest::Read(read)) => {
+                Self::repeated(format!("back up namespace {}", read.namespace))
+            }
+            Request::Backup(BackupRequest::Merge(merge)) => {
+                Self::repeated(format!("restore namespace {}", merge.namespace))
+            }
+            other => Self::change(other.label()),
+        }
+    }
+}
+
+/// Writes the audit log and counts its actions.
+#[derive(Debug)]
+pub(crate) struct AuditLog {
+    actions: [Counter; AuditOutcome::ALL.len()],
+    /// The time at which each repeated action was last logged, by identity, description and outcome.
+    last_logged: Mutex<BTreeMap<(String, String, &'static str), Instant>>,
+    denials: LogLimiter,
+}
+
+impl Default for AuditLog {
+    fn default() -> Self {
+        let denials = LogLimiter::new(DENIALS_PER_SECOND, Duration::from_secs(1));
+        Self { actions: Default::default(), last_logged: Mutex::default(), denials }
+    }
+}
+
+impl AuditLog {
+    /// Returns the number of actions with this outcome.
+    pub(crate) fn count(&self, outcome: AuditOutcome) -> u64 {
+        self.actions[outcome as usize].get()
+    }
+
+    /// Records an action with the response to its request.
+    pub(crate) fn record_reply(&self, by: &Identity, label: &str, action: Action, reply: &Result<Reply, ServeError>) {
+        let (outcome, error) = match reply {
+            Err(error @ ServeError::Forbidden(_)) => (AuditOutcome::Denied, Some(error.to_string())),
+            Err(error) => (AuditOutcome::Failed, Some(error.to_string())),
+            Ok(Reply::Layout(LayoutReply::Impossible(error))) => (AuditOutcome::Failed, Some(error.to_string())),
+            Ok(reply) => match reply.error() {
+                Some(error) => (AuditOutcome::Failed, Some(error.to_string())),
+                None => (AuditOutcome::Ok, None),
+            },
+        };
+        self.record(by, label, action, outcome, error.as_deref());
+    }
+
+    /// Records an action. `label` is the caller's identity and address.
+    pub(crate) fn record(
+        &self,
+        by: &Identity,
+        label: &str,
+        action: Action,
+        outcome: AuditOutcome,
+        error: Option<&str>,
+    ) {
+        self.actions[outcome as usize].increment();
+        let description: String = action.description.chars().take(limits::AUDIT_ACTION_MAX).collect();
+        if action.is_repeated && !self.is_due((by.to_string(), description.clone(), outcome.label())) {
+            return;
+        }
+
+        let action = description.as_str();
+        if outcome != AuditOutcome::Denied {
+            tracing::info!(target: AUDIT_TARGET, by = label, action, outcome = outcome.label(), error, "administrative action");
+        } else if let Some(suppressed) = self.denials.may_log() {
+            let suppressed = (suppressed > 0).then_some(suppressed);
+            tracing::warn!(target: AUDIT_TARGET, by = label, action, outcome = outcome.label(), error, suppressed, "administrative action");
+        }
+    }
+
+    /// Returns whether a repeated action is to be logged now, and remembers the time if so.
+    fn is_due(&self, action: (String, String, &'static str)) -> bool {
+        let mut last_logged = self.last_logged.lock();
+        if last_logged.get(&action).is_some_and(|at| at.elapsed() < REPEAT_INTERVAL) {
+            return false;
+        }
+        if last_logged.len() >= limits::AUDIT_REPEATS_MAX {
+            last_logged.clear();
+        }
+        last_logged.insert(action, Instant::now());
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn action(from: &Identity, request: &Request) -> Option<Action> {
+        Action::of(from, request.properties().callers, request)
+    }
+
+    #[test]
+    fn only_administrative_requests_are_actions() {
+        let (admin, node) = (Identity::admin("alice").unwrap(), Identity::Node("n1".parse().unwrap()));
+        let diagnostics = Request::Examine(ExamineRequest::Node);
+        for (from, request) in [(&admin, &Request::Status), (&node, &Request::Drain), (&node, &diagnostics)] {
+            assert_eq!(action(from, request), None);
+        }
+        assert!(action(&admin, &diagnostics).unwrap().is_repeated && action(&admin, &Request::Drain).is_some());
+        // A node's certificate can be used with the command line too.
+        assert_eq!(action(&node, &Request::Keys(KeyOrder::Add)), Some(Action::change("add a gossip key")));
+    }
+
+    #[test]
+    fn request_without_a_description_is_a_change() {
+        assert_eq!(
+            Action::of(&Identity::admin("a").unwrap(), Callers::Admins, &Request::View),
+            Some(Action::change("view"))
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_action_is_logged_once_per_interval() {
+        let log = AuditLog::default();
+        let is_due = |name: &str| log.is_due((name.to_owned(), "back up".to_owned(), "ok"));
+        assert_eq!([is_due("alice"), is_due("alice"), is_due("bob")], [true, false, true]);
+        tokio::time::advance(REPEAT_INTERVAL).await;
+        assert!(is_due("alice"));
+    }
+}

@@ -1,0 +1,127 @@
+//! Stops a node that is no longer part of the cluster from serving clients.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::common::env::wait_idle;
+use crate::net::trust::Trust;
+use crate::replication::transfer::Rebalancer;
+use crate::wire::properties::RequestKind;
+use crate::wire::rpc::ServeError;
+
+/// The interval at which the links are checked while a peer rejects this node's certificate.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The reason why a node serves no clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Exclusion {
+    /// The node has left the cluster, or was removed or replaced.
+    #[error("this node was removed from the cluster and serves no clients")]
+    Removed,
+    /// The node's certificate is revoked.
+    #[error("the certificate of this node has been revoked, so the node serves no clients")]
+    Revoked,
+}
+
+impl Exclusion {
+    /// Checks whether clients may still send a request of this kind.
+    fn allows(self, kind: RequestKind) -> bool {
+        use RequestKind::{Backup, Get, Log, Put, Scan, View, Watch};
+        match self {
+            // The node is still in contact with the members, and administrators follow its cleanup.
+            Self::Removed => !matches!(kind, Put | Get | Scan | Watch | Backup),
+            // The node's knowledge of the cluster is stale, but its view still leads a new client to the other nodes.
+            Self::Revoked => matches!(kind, View | Log),
+        }
+    }
+}
+
+/// The node's current exclusion, if any.
+#[derive(Debug, Default)]
+pub(crate) struct ExclusionState {
+    /// Whether `current` is set. A request to a member pays for only this one atomic load.
+    is_excluded: AtomicBool,
+    current: Mutex<Option<Exclusion>>,
+    changed: Notify,
+}
+
+impl ExclusionState {
+    pub(crate) fn get(&self) -> Option<Exclusion> {
+        if self.is_excluded.load(Ordering::Acquire) { *self.current.lock() } else { None }
+    }
+
+    /// Rejects a client's request if the node is excluded. The error is retryable, so the client uses another node.
+    pub(crate) fn check(&self, kind: RequestKind) -> Result<(), ServeError> {
+        match self.get() {
+            Some(exclusion) if !exclusion.allows(kind) => Err(ServeError::Unavailable(exclusion.to_string())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until the exclusion differs from `known`.
+    pub(crate) async fn changed_from(&self, known: Option<Exclusion>) {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            // Register before reading the state, so that no change is missed.
+            changed.as_mut().enable();
+            if self.get() != known {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Determines the exclusion from the layout, the revocations and the links.
+    pub(crate) fn refresh(&self, rebalancer: &Rebalancer) {
+        let mut current = self.current.lock();
+        let peers = &rebalancer.peers;
+        // The members disconnect a revoked node before it can learn of the revocation, so it relies on their reports.
+        // One peer's report is not enough, because that peer may be the only one with a wrong CRL.
+        let is_rejected = peers.any_reports_revocation() && !peers.any_accepts();
+        let exclusion = if is_rejected || is_own_certificate_revoked(peers.endpoint().trust()) {
+            Some(Exclusion::Revoked)
+        } else {
+            rebalancer.is_removed().then_some(Exclusion::Removed)
+        };
+        if std::mem::replace(&mut *current, exclusion) == exclusion {
+            return;
+        }
+
+        self.is_excluded.store(exclusion.is_some(), Ordering::Release);
+        self.changed.notify_waiters();
+        match exclusion {
+            Some(exclusion) => tracing::warn!("{exclusion}"),
+            None => tracing::info!("this node is part of the cluster again and serves clients"),
+        }
+    }
+
+    /// Runs the loop that keeps the exclusion up to date.
+    pub(crate) async fn run(self: Arc<Self>, rebalancer: Arc<Rebalancer>) {
+        let endpoint = rebalancer.peers.endpoint();
+        loop {
+            let view = rebalancer.view().digest();
+            let is_revoked = is_own_certificate_revoked(endpoint.trust());
+            self.refresh(&rebalancer);
+
+            let is_polling = rebalancer.peers.any_reports_revocation() || self.get() == Some(Exclusion::Revoked);
+            wait_idle(async {
+                tokio::select! {
+                    biased;
+                    _ = rebalancer.views.wait_for_change(view) => {}
+                    () = endpoint.revocation_reported().notified() => {}
+                    () = endpoint.trust().wait_until(|trust| is_own_certificate_revoked(trust) != is_revoked) => {}
+                    () = rebalancer.env.tick(POLL_INTERVAL), if is_polling => {}
+                }
+            })
+            .await;
+        }
+    }
+}
+
+fn is_own_certificate_revoked(trust: &Trust) -> bool {
+    trust.is_revoked(&trust.material())
+}

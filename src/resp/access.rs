@@ -1,0 +1,204 @@
+//! Decides who the client of a connection is, and decides again whenever one of the inputs changes: the trust in the
+//! client's certificate, the users file, or the node's membership in the cluster.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+
+use futures_util::future::select;
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
+
+use crate::common::env::wait_idle;
+use crate::net::grants::{Grant, Permissions};
+use crate::net::identity::{Certificate, IdentityError};
+use crate::net::tls::KeyUsage;
+use crate::net::trust::{Monitor, Verdict};
+use crate::net::{Grants, Identity};
+use crate::node::{Local, Principal};
+use crate::resp::reply::CommandError;
+use crate::resp::users::{Login, Users};
+
+/// The identity name of clients on a listener without authentication.
+const ANONYMOUS_NAME: &str = "redis";
+
+/// The inputs that all connections of a listener share.
+#[derive(Debug)]
+pub(super) struct AccessControl {
+    local: Local,
+    users: Option<Users>,
+    /// The signal of each open connection, by connection ID.
+    connections: Mutex<BTreeMap<u64, Arc<Signal>>>,
+}
+
+/// Tells one connection to check its access again. Polling it takes no lock.
+#[derive(Debug, Default)]
+struct Signal {
+    is_raised: AtomicBool,
+    waker: AtomicWaker,
+}
+
+impl Signal {
+    fn raise(&self) {
+        self.is_raised.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+}
+
+impl AccessControl {
+    pub(super) fn new(local: Local, users: Option<Users>) -> Arc<Self> {
+        Arc::new(Self { local, users, connections: Mutex::default() })
+    }
+
+    /// Runs the loop that signals all connections when the users or the node's exclusion change.
+    pub(super) async fn run(self: Arc<Self>) {
+        let users = self.users.clone().unwrap_or_default();
+        loop {
+            let (exclusion, version) = (self.local.exclusion(), users.version());
+            self.connections.lock().values().for_each(|signal| signal.raise());
+            wait_idle(select(pin!(self.local.exclusion_changed(exclusion)), pin!(users.changed_from(version)))).await;
+        }
+    }
+
+    /// Registers an unencrypted connection.
+    pub(super) fn open(self: &Arc<Self>, id: u64, address: SocketAddr) -> Access {
+        let signal = Arc::new(Signal::default());
+        // The first check rejects the connection if the node or the certificate has no access.
+        signal.raise();
+        self.connections.lock().insert(id, signal.clone());
+        Access {
+            control: self.clone(),
+            id,
+            address,
+            signal,
+            transport: Transport::Loopback,
+            verdict: Verdict::default(),
+            login: None,
+        }
+    }
+
+    /// Registers a TLS connection. `chain` is empty if the client has presented no certificate.
+    pub(super) fn open_tls(
+        self: &Arc<Self>,
+        id: u64,
+        address: SocketAddr,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<Access, IdentityError> {
+        let mut access = self.open(id, address);
+        let Some(leaf) = chain.first() else {
+            access.transport = Transport::Tls;
+            return Ok(access);
+        };
+
+        let identity = Certificate::parse(leaf)?.identity;
+        let endpoint = self.local.endpoint();
+        let (verdict, signal, counters) = (access.verdict.clone(), access.signal.clone(), endpoint.counters().clone());
+        let label = format!("{identity} at {address}");
+        // A resumed TLS session gets here with the chain of its first handshake, so it is checked like a new one.
+        let monitor = endpoint.trust().monitor(chain, KeyUsage::Client, move |reason| {
+            verdict.set(reason);
+            signal.raise();
+            counters.record_distrusted(&label, reason);
+        });
+        if let Err(reason) = monitor {
+            access.verdict.set(reason);
+            endpoint.counters().record_handshake_failure(reason.into());
+        }
+        access.transport = Transport::Certificate { identity, _monitor: monitor.ok() };
+        Ok(access)
+    }
+}
+
+/// The way in which a client is connected.
+#[derive(Debug)]
+enum Transport {
+    Loopback,
+    /// TLS without a client certificate.
+    Tls,
+    Certificate {
+        identity: Identity,
+        _monitor: Option<Monitor>,
+    },
+}
+
+/// The credentials of one connection.
+#[derive(Debug)]
+pub(super) struct Access {
+    control: Arc<AccessControl>,
+    id: u64,
+    address: SocketAddr,
+    signal: Arc<Signal>,
+    transport: Transport,
+    verdict: Verdict,
+    /// The user that the client has authenticated as with `AUTH` or `HELLO`.
+    login: Option<Login>,
+}
+
+impl Access {
+    /// Returns whether [`Access::check`] may have a new result, and clears that state.
+    pub(super) fn take_change(&self) -> bool {
+        self.signal.is_raised.load(Ordering::Relaxed) && self.signal.is_raised.swap(false, Ordering::Acquire)
+    }
+
+    /// Waits until [`Access::take_change`] would return `true`. Cancel-safe.
+    pub(super) async fn changed(&self) {
+        poll_fn(|context| {
+            self.signal.waker.register(context.waker());
+            if self.signal.is_raised.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    /// Sets or clears the user that the client has authenticated as.
+    pub(super) fn set_login(&mut self, login: Option<Login>) {
+        self.login = login;
+    }
+
+    /// Returns the client's current principal, or `None` if the client must authenticate.
+    pub(super) fn principal(&self) -> Option<Principal> {
+        let identity = match (&self.control.users, &self.login, &self.transport) {
+            (Some(users), Some(login), _) => users.identity_of(login),
+            (_, _, Transport::Certificate { identity, .. }) => Some(identity.clone()),
+            (Some(users), ..) => users.anonymous(),
+            (None, _, Transport::Tls) => None,
+            (None, _, Transport::Loopback) => {
+                let everything = Grant { namespace: None, permissions: Permissions::ALL, prefix: Vec::new() };
+                Identity::client(ANONYMOUS_NAME, Grants::new(vec![everything]).ok()?).ok()
+            }
+        };
+        Some(Principal { verdict: self.verdict.clone(), ..Principal::new(identity?, self.address) })
+    }
+
+    /// Returns the principal that replaces `current`, or the error with which the connection must be closed.
+    pub(super) fn check(&self, current: Option<&Principal>) -> Result<Option<Principal>, CommandError> {
+        if let (Some(reason), Transport::Certificate { identity, .. }) = (self.verdict.distrust(), &self.transport) {
+            return Err(CommandError::prefixed("NOPERM", reason.message(identity)));
+        }
+        if let Some(exclusion) = self.control.local.exclusion() {
+            return Err(CommandError::err(format!("{exclusion}; connect to another node")));
+        }
+
+        match (current, self.principal()) {
+            (Some(Principal { identity, label, .. }), None) => {
+                tracing::info!(
+                    client = label,
+                    "closing a Redis connection whose user was removed or has a new password"
+                );
+                let message = format!("user {} was removed or has a new password", identity.name());
+                Err(CommandError::prefixed("NOAUTH", message))
+            }
+            (_, principal) => Ok(principal),
+        }
+    }
+}
+
+impl Drop for Access {
+    fn drop(&mut self) {
+        self.control.connections.lock().remove(&self.id);
+    }
+}
