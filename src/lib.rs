@@ -124,11 +124,15 @@ pub mod cluster {
     #[doc(inline)]
     pub use crate::model::version::{Actor, Dot, Stamp};
     #[doc(inline)]
+    pub use crate::placement::catalog::NamespaceSettings;
+    #[doc(inline)]
     pub use crate::placement::layout::{Change, ChangeError, Layout, Next, Obstacle, Placement, Report, Role, Stage};
     #[doc(inline)]
     pub use crate::placement::ring::{Balance, NodeLoad, Ring};
     #[doc(inline)]
     pub use crate::placement::view::{ClusterView, ViewError};
+    #[doc(inline)]
+    pub use crate::wire::catalog::{CatalogOutcome, NamespaceInfo, NamespacesReport};
     #[doc(inline)]
     pub use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport, MemberState, MemberStatus, MembersReport};
     #[doc(inline)]

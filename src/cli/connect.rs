@@ -1,6 +1,7 @@
 //! Code shared by the client subcommands: loading the configuration, connecting, and key encodings.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use anyhow::anyhow;
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use crate::cli::{Context, Usage, program};
 use crate::client::{Client, ClientError, Hedging};
 use crate::config::settings::CLIENT;
 use crate::config::{ClientConfig, ClientFlags, HostChecks, load_client};
-use crate::model::types::{Namespace, NodeName};
+use crate::model::types::{Invalid, Namespace, NodeName};
 use crate::net::TlsMaterial;
 
 /// Flags that select the cluster, the credentials and the coordinator.
@@ -31,8 +32,13 @@ impl Connect {
 
     /// Returns the namespace given on the command line, for subcommands that default to all namespaces.
     pub(crate) fn namespace(&self) -> Result<Option<Namespace>, Usage> {
-        let named = self.flags.flags.iter().find(|(key, _)| key == "namespace");
-        named.map(|(_, text)| Namespace::new(text)).transpose().map_err(|invalid| Usage(invalid.to_string()))
+        self.parsed_flag("namespace")
+    }
+
+    /// Returns a setting if it was given on the command line, and not only in a file or the environment.
+    pub(crate) fn parsed_flag<T: FromStr<Err = Invalid>>(&self, setting: &str) -> Result<Option<T>, Usage> {
+        let given = self.flags.flags.iter().find(|(key, _)| key == setting);
+        given.map(|(_, text)| text.parse()).transpose().map_err(|invalid: Invalid| Usage(invalid.to_string()))
     }
 
     /// Formats the connection flags for a suggested command. Each flag is preceded by a space.

@@ -27,6 +27,7 @@ mod key;
 mod log_level;
 mod manual;
 mod members;
+mod namespace;
 mod node;
 mod out_file;
 mod output;
@@ -113,6 +114,8 @@ enum Command {
     Members(members::Args),
     /// Change data ownership (join, leave, replace) and rotate gossip keys.
     Cluster(cluster::Args),
+    /// Create, change, list and drop namespaces.
+    Namespace(namespace::Args),
     /// Show live request rates, latencies and resource usage per node.
     Top(top::Args),
     /// Show or change the log level of running nodes.
@@ -224,6 +227,7 @@ impl Cli {
             Command::Doctor(args) => args.run(&context),
             Command::Members(args) => args.run(&context),
             Command::Cluster(args) => args.run(&context),
+            Command::Namespace(args) => args.run(&context),
             Command::Top(args) => args.run(&context),
             Command::LogLevel(args) => args.run(&context),
             Command::Tasks(args) => args.run(&context),

@@ -122,7 +122,7 @@ impl Client {
     }
 
     /// Returns the pinned node, or otherwise any node that responds.
-    async fn responsive_node(&self) -> Result<NodeName, ClientError> {
+    pub(super) async fn responsive_node(&self) -> Result<NodeName, ClientError> {
         match &self.inner.pinned {
             Some(pinned) => Ok(pinned.clone()),
             None => Ok(self.members().await?.node),
@@ -143,7 +143,11 @@ impl Client {
     }
 
     /// Sends a request to one node without retries. The future is boxed so that all callers share one instantiation.
-    fn request_node<'a>(&'a self, node: &'a NodeName, request: Request) -> BoxFuture<'a, Result<Reply, ClientError>> {
+    pub(super) fn request_node<'a>(
+        &'a self,
+        node: &'a NodeName,
+        request: Request,
+    ) -> BoxFuture<'a, Result<Reply, ClientError>> {
         Box::pin(self.request_node_inner(node, request))
     }
 

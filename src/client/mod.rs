@@ -76,6 +76,7 @@ mod backup;
 mod batch;
 mod builder;
 mod call;
+mod catalog;
 mod choose;
 mod config;
 mod error;

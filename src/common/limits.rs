@@ -24,6 +24,8 @@ pub const SUPERSEDED_MAX: usize = 8;
 pub const CONTEXT_ACTORS_MAX: usize = 512;
 /// Maximum length of a namespace name.
 pub const NAMESPACE_NAME_MAX: usize = 64;
+/// Maximum length of a keyspace: a namespace name, a separator and a generation in decimal.
+pub const KEYSPACE_MAX: usize = NAMESPACE_NAME_MAX + 1 + 20;
 /// Maximum length of a node name, which must be a DNS label.
 pub const NODE_NAME_MAX: usize = 63;
 /// Maximum length of a zone name.
@@ -49,6 +51,10 @@ pub const TASKS_PAUSED_MAX: usize = 64;
 pub const MEMBERS_MAX: usize = 1024;
 /// Maximum number of namespaces in a cluster.
 pub const NAMESPACES_MAX: usize = 1024;
+/// Number of dropped namespaces that the catalog remembers, so that nodes that were down delete their data.
+pub const DROPPED_NAMESPACES_MAX: usize = 1024;
+/// Maximum encoded size of the catalog.
+pub const CATALOG_BYTES_MAX: usize = 1024 * 1024;
 /// Minimum partition count.
 pub const PARTITIONS_MIN: u32 = 16;
 /// Maximum partition count.
@@ -207,8 +213,8 @@ pub const RDB_ENTRY_MAX: usize = 512 * 1024 * 1024;
 
 /// Maximum number of operations that the replica combines into one storage batch.
 pub const STORE_BATCH_MAX: usize = 256;
-/// Maximum length of a storage key: the user's key, its namespace and a prefix.
-pub const STORE_KEY_MAX: usize = KEY_MAX + NAMESPACE_NAME_MAX + 16;
+/// Maximum length of a storage key: the user's key, its keyspace and a prefix.
+pub const STORE_KEY_MAX: usize = KEY_MAX + KEYSPACE_MAX + 16;
 /// Maximum number of reads or mutations in one storage call.
 pub const STORE_CALL_MAX: usize = 4 * STORE_BATCH_MAX;
 /// Average latency of storage calls above which the store is reported as slow.
@@ -619,6 +625,7 @@ const _: () = assert!(FRAME_MAX <= WORK_BYTES_MAX, "the largest request must be 
 const _: () = assert!(BATCH_KEYS_MAX <= CLIENT_WORK_MAX && BATCH_KEYS_MAX <= NODE_WORK_MAX);
 const _: () =
     assert!(CLIENT_WORK_MAX < NODE_WORK_MAX, "a request that one node admitted must not be rejected by the next");
+const _: () = assert!(2 * CATALOG_BYTES_MAX <= FRAME_MAX, "a catalog with a layout must fit a frame");
 const _: () = assert!(VALUE_MAX <= SIBLINGS_BYTES_MAX, "one value must fit among the siblings");
 const _: () = assert!(RECORD_MAX + KEY_MAX + 1024 <= FRAME_MAX, "a record with its key must fit a frame");
 const _: () = assert!(BATCH_BYTES_MAX + BATCH_KEYS_MAX * 64 <= FRAME_MAX, "a batch must fit a frame");

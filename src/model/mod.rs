@@ -5,6 +5,7 @@
 #[cfg(feature = "server")]
 pub mod collection;
 pub mod hash;
+pub mod keyspace;
 #[cfg(feature = "server")]
 pub mod record;
 pub mod types;

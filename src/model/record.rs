@@ -9,11 +9,12 @@
 //! u8][checksum: u64 LE][digest: u64 LE][header]`, with the digest and the header of the original, so that replicas
 //! compare it as equal to the original. It decodes to the same versions without their values.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace;
 use crate::model::types::Namespace;
 use crate::model::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, Stamp, Version};
 
@@ -38,19 +39,16 @@ pub enum RecordError {
     Malformed,
 }
 
-/// Returns the key under which a user's key is stored: the namespace, a zero byte, and the key.
+/// Returns the namespace, a zero byte, and the key. Backups identify records in this form, and a configured namespace
+/// also stores them in it (see [`Keyspace`](keyspace::Keyspace)).
 pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(namespace.as_str().len() + 1 + key.len());
-    bytes.put_slice(namespace.as_str().as_bytes());
-    bytes.put_u8(0);
-    bytes.put_slice(key);
-    bytes.freeze()
+    keyspace::prefixed_key(namespace.as_str(), key)
 }
 
 /// Splits a namespaced key into its namespace and key. Returns `None` if it is malformed.
 pub fn split_namespaced_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
-    let name = namespace_of(stored)?;
-    Some((Namespace::new(name).ok()?, stored.slice(name.len() + 1..)))
+    let prefix = keyspace_of(stored)?;
+    Some((Namespace::new(keyspace::namespace_name(prefix)).ok()?, stored.slice(prefix.len() + 1..)))
 }
 
 /// The earlier name of [`namespaced_key`].
@@ -65,16 +63,21 @@ pub fn split_storage_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
     split_namespaced_key(stored)
 }
 
-/// Returns the namespace of a namespaced key, or `None` if it is malformed.
-pub fn namespace_of(stored: &[u8]) -> Option<&str> {
+/// Returns the keyspace of a namespaced key, or `None` if it is malformed.
+pub fn keyspace_of(stored: &[u8]) -> Option<&str> {
     let zero = stored.iter().position(|byte| *byte == 0)?;
     std::str::from_utf8(&stored[..zero]).ok()
 }
 
+/// Returns the namespace of a namespaced key, or `None` if it is malformed.
+pub fn namespace_of(stored: &[u8]) -> Option<&str> {
+    keyspace_of(stored).map(keyspace::namespace_name)
+}
+
 /// Returns the position of a namespaced key in the hash space, or `None` if it is malformed.
 pub fn position(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
-    let name = namespace_of(stored)?;
-    Some(hash.position_in(name, &stored[name.len() + 1..]))
+    let prefix = keyspace_of(stored)?;
+    Some(hash.position_in(keyspace::namespace_name(prefix), &stored[prefix.len() + 1..]))
 }
 
 #[derive(Deserialize)]

@@ -9,12 +9,12 @@ use crate::common::log_limiter::LogLimiter;
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::audit::AuditLog;
+use crate::node::client_gate::ClientGate;
 use crate::node::exclusion::ExclusionState;
 use crate::node::process_host::ProcessHost;
 use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::report_cache::ReportCache;
-use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
 use crate::replication::base::Base;
@@ -34,8 +34,8 @@ pub(crate) struct Core {
     /// Runs ownership changes.
     pub(crate) rebalancer: Arc<Rebalancer>,
     pub(crate) timeouts: Timeouts,
-    /// Holds client requests during startup.
-    pub(crate) startup_gate: StartupGate,
+    /// Holds client requests after startup and after a pause, until the node has caught up with its peers.
+    pub(crate) client_gate: ClientGate,
     /// Rejects client requests once this node is removed or revoked.
     pub(crate) exclusion: Arc<ExclusionState>,
     pub(crate) audit: AuditLog,

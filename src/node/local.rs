@@ -21,6 +21,7 @@ use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
+use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;
@@ -137,6 +138,10 @@ impl Local {
         request: CommandRequest,
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
+        // The submission depends on the namespace's settings.
+        if !self.core().client_gate.is_open(Instant::now()) {
+            Box::pin(self.core().client_gate.pass()).await;
+        }
         let Some(submission) = consensus::command(self.core(), &request)? else {
             return Box::pin(self.execute_on_old_owners(principal, request, deadline)).await;
         };
@@ -262,7 +267,31 @@ impl Local {
 
     /// Waits until the node has learned the revocations and the layout that it may have missed while it was down.
     pub async fn wait_until_current(&self) {
-        self.core().startup_gate.pass().await;
+        self.core().client_gate.pass().await;
+    }
+
+    /// Creates a namespace with the settings of `template`, unless it exists. On success, this node's view has the
+    /// namespace. The caller is responsible for authorization.
+    ///
+    /// # Errors
+    /// Fails with a retryable error if there is no majority or if a member runs an older release.
+    pub async fn create_namespace_like(
+        &self,
+        namespace: &Namespace,
+        template: &Namespace,
+        deadline: Instant,
+    ) -> Result<(), ServeError> {
+        let change = CatalogChange::CreateNamespace {
+            namespace: namespace.clone(),
+            like: Some(template.clone()),
+            n: None,
+            settings: NamespaceSettings::default(),
+        };
+        match Box::pin(self.core().rebalancer.change_catalog(&change, deadline)).await? {
+            Ok(_) | Err(CatalogError::Exists { .. }) => Ok(()),
+            Err(CatalogError::Limit(text)) => Err(ServeError::Limit(text)),
+            Err(error) => Err(ServeError::Invalid(error.to_string())),
+        }
     }
 
     /// Returns the node's current cluster view.
@@ -272,7 +301,8 @@ impl Local {
 
     /// Returns the bucket of a key. Scans proceed bucket by bucket.
     pub fn bucket(&self, namespace: &Namespace, key: &[u8]) -> Bucket {
-        self.core().locator.locate(namespace, key).storage_key.bucket
+        let locator = &self.core().locator;
+        locator.buckets().bucket_of(locator.hash().position(namespace, key))
     }
 
     /// Returns the number of buckets.

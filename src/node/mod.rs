@@ -11,6 +11,8 @@ pub mod admin;
 mod admission;
 mod audit;
 mod backup;
+mod catalog;
+mod client_gate;
 mod core;
 mod examine;
 mod exclusion;
@@ -27,7 +29,6 @@ mod report_cache;
 mod request;
 mod rights;
 mod serve;
-mod startup_gate;
 mod status;
 mod tasks;
 mod timeouts;
@@ -63,12 +64,13 @@ use crate::net::{Endpoint, Identity, TlsMaterial};
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::audit::AuditLog;
+use crate::node::client_gate::ClientGate;
 use crate::node::core::Core;
 use crate::node::report_cache::ReportCache;
 use crate::node::serve::Serve;
-use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::TimeBudget;
 use crate::node::watch::Watchers;
+use crate::placement::catalog::Catalog;
 use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
 use crate::replication::base::Base;
@@ -184,9 +186,18 @@ pub enum RenewError {
 }
 
 /// Returns the initial view, using the configured layout or the saved one, whichever is newer.
-fn initial_view(cluster: ClusterInfo, saved: Option<Layout>) -> Result<ClusterView, StartError> {
+fn initial_view(cluster: ClusterInfo, saved: Option<Layout>, catalog: Arc<Catalog>) -> Result<ClusterView, StartError> {
     let newer = saved.filter(|saved| saved.version > cluster.layout.version);
-    let view = ClusterView::new(newer.map_or_else(|| cluster.clone(), |saved| cluster.with_layout(saved)))?;
+    let info = newer.map_or_else(|| cluster.clone(), |saved| cluster.with_layout(saved));
+    let view = ClusterView::with_catalog(info, catalog)?;
+    for (name, configured) in cluster.namespaces.iter().filter(|(name, _)| view.catalog().overrides(name)) {
+        if view.policy(name).is_none_or(|policy| *policy != configured.with_copies(policy.n)) {
+            tracing::warn!(
+                "ignoring namespaces.{name} in the configuration, because the namespace was changed or dropped at run \
+                 time; see `dynamomini namespace list`"
+            );
+        }
+    }
     override_warnings(&view).into_iter().for_each(|text| tracing::warn!("{text}"));
     Ok(view)
 }
@@ -229,10 +240,10 @@ impl Node {
     pub async fn start(parts: Parts, env: &Env) -> Result<Self, StartError> {
         let Parts { cluster, engine, endpoint, links, timeouts, bounds, clock_drift, hints_max, .. } = parts;
         let Parts { gossip, oversight, trees: trees_path, ownership: OwnershipParts { data_dir, joining }, .. } = parts;
-        let (ownership, saved) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
+        let (ownership, saved, catalog) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
 
         let id = ClusterHash::node_id(&cluster.node);
-        let view = initial_view(cluster, saved)?;
+        let view = initial_view(cluster, saved, catalog)?;
         let hash = *view.hash();
         let locator = KeyLocator::new(hash, view.info().partitions);
         let trees = Arc::new(Trees::new(&view, engine.epoch()));
@@ -276,8 +287,8 @@ impl Node {
             rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
             repairer,
             pubsub: Relay::new(&base),
+            client_gate: ClientGate::new(base.gossip.pauses.clone()),
             base,
-            startup_gate: StartupGate::default(),
             exclusion: Arc::default(),
             audit: AuditLog::default(),
             client_admission: Admission::new(bounds),
@@ -293,7 +304,7 @@ impl Node {
         });
 
         let gate_core = core.clone();
-        core.env.spawn("gate", async move { gate_core.startup_gate.open_when_connected(&gate_core.base).await });
+        core.env.spawn("gate", async move { gate_core.client_gate.run(&gate_core.rebalancer).await });
         core.exclusion.refresh(&core.rebalancer);
         core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
         repair::start(&core.repairer);

@@ -5,6 +5,7 @@ use crate::model::types::{Namespace, NodeName};
 use crate::net::{Identity, Permission};
 use crate::replication::base::Base;
 use crate::wire::consensus::Submission;
+use crate::wire::layout::{LayoutRequest, Update};
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Request, ServeError};
 
@@ -20,6 +21,12 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
         // A node that gossips or requests the cluster view may not be a known member yet. The handler checks its
         // cluster.
         Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View) => return Ok(()),
+        // A joining node needs the catalog first. It may fetch the layout and the catalog, but not supply them.
+        Identity::Node(_)
+            if matches!(request, Request::Layout(LayoutRequest::Sync(Update { layout: None, catalog: None, .. }))) =>
+        {
+            return Ok(());
+        }
         Identity::Node(name) => return check_member(base, name),
         Identity::Admin(name) => (name, None),
         Identity::Client { name, grants } => (name, Some(grants)),

@@ -10,20 +10,20 @@ use tracing::Instrument;
 use crate::common::limits;
 use crate::membership::members::gossip;
 use crate::membership::members::peers::encode;
+use crate::model::hash::ClusterHash;
 use crate::net::{Handler, Identity, Incoming, Responder};
 use crate::node::admission::Admitted;
 use crate::node::audit::Action;
 use crate::node::core::Core;
 use crate::node::examine::{self, ExplainGuard};
 use crate::node::request::{Caller, RequestTracker};
-use crate::node::{backup, merge, rights, status, tasks};
+use crate::node::{backup, catalog, merge, rights, status, tasks};
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
 use crate::replication::coordinate::{self, ClientKind, ClientPut, FetchOptions, PutOutcomes, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
-use crate::wire::properties::Callers;
 use crate::wire::rpc::{
     Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
 };
@@ -58,7 +58,7 @@ impl Serve {
         let from = incoming.peer.identity();
         let is_plain = matches!(traced.request, Request::Put(_) | Request::Set(_) | Request::Get(_));
         let is_from_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
-        if !is_plain || !is_from_client || !core.startup_gate.is_open() {
+        if !is_plain || !is_from_client || !core.client_gate.is_open(incoming.arrived) {
             return None;
         }
 
@@ -113,6 +113,13 @@ impl Serve {
     pub(crate) async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
         let (decoded, is_explained) = examine::unwrap_explain(caller.identity, decoded);
+        // This comes first, so that the request is tracked under the layout that it will use.
+        let caught_up = match &decoded {
+            Ok(traced) if self.may_be_outdated(&caller, traced) => {
+                Box::pin(self.catch_up(&caller, traced.layout)).await
+            }
+            _ => Ok(()),
+        };
         let (tracker, scope) = RequestTracker::begin(core, &caller, decoded.as_ref().ok());
         let explain_guard = is_explained.then(|| ExplainGuard::begin(core, scope.trace, caller.arrived));
 
@@ -123,7 +130,7 @@ impl Serve {
                 }
 
                 let span = caller.span(&traced);
-                match core.rebalancer.ownership.check(traced.layout) {
+                match caught_up.and_then(|()| core.rebalancer.ownership.check(traced.layout)) {
                     Ok(()) => self.admit(caller, traced.request, scope.borrow()).instrument(span).await,
                     Err(error) => Err(error),
                 }
@@ -141,6 +148,30 @@ impl Serve {
         }
     }
 
+    /// Checks whether this node may lack a layout or catalog that the request depends on.
+    fn may_be_outdated(&self, caller: &Caller<'_>, traced: &Traced) -> bool {
+        let core = &self.0;
+        match caller.identity {
+            // A forwarded request names a namespace, which may have been created or recreated in the sender's layout.
+            Identity::Node(_) => {
+                traced.request.namespace().is_some() && traced.layout.is_some_and(|sent| sent > core.view().version())
+            }
+            // These two requests help to find out why a node cannot reach its peers.
+            Identity::Client { .. } | Identity::Admin(_) => {
+                !core.client_gate.is_open(caller.arrived)
+                    && !matches!(traced.request, Request::Status | Request::Members)
+            }
+        }
+    }
+
+    async fn catch_up(&self, caller: &Caller<'_>, sender_layout: Option<u64>) -> Result<(), ServeError> {
+        if let (Identity::Node(name), Some(version)) = (caller.identity, sender_layout) {
+            return self.0.rebalancer.learn_from(ClusterHash::node_id(name), version, caller.deadline).await;
+        }
+        self.0.client_gate.pass().await;
+        Ok(())
+    }
+
     /// Waits for admission, checks the caller's permissions and serves the request.
     async fn admit(&self, caller: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
@@ -148,9 +179,6 @@ impl Serve {
         let admission = match caller.identity {
             Identity::Node(_) => &core.node_admission,
             Identity::Client { .. } | Identity::Admin(_) => {
-                if properties.callers != Callers::All {
-                    core.startup_gate.pass().await;
-                }
                 core.exclusion.check(properties.kind)?;
                 &core.client_admission
             }
@@ -256,6 +284,9 @@ impl Serve {
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::Layout(order) => Box::pin(core.rebalancer.serve(order, scope.deadline)).await.map(Reply::Layout),
+            Request::Catalog(request) => {
+                Box::pin(catalog::serve(core, request, scope.deadline)).await.map(Reply::Catalog)
+            }
             Request::Checkpoint(checkpoint) => {
                 Box::pin(recovery::serve_checkpoint(&core.repairer, from, checkpoint)).await.map(Reply::Checkpoint)
             }

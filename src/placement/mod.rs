@@ -2,7 +2,9 @@
 //!
 //! A [`layout`] records the members' roles and the stage of an ownership change. The [`ring`] assigns partitions to
 //! members from those roles. Start with [`view`], which combines both into the routing table of nodes and clients.
+//! The [`catalog`] holds the namespaces and other cluster-wide state that is agreed together with the layout.
 
+pub mod catalog;
 pub mod cluster_info;
 pub mod layout;
 #[cfg(feature = "server")]

@@ -4,10 +4,13 @@
 //! ownership only, not liveness.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace::Keyspace;
 use crate::model::types::{Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions};
+use crate::placement::catalog::Catalog;
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::{Change, ChangeError, Layout, Placement, Role};
 use crate::placement::ring::{PartitionCounts, Ring, RingError, RingMember};
@@ -50,9 +53,12 @@ pub enum ViewError {
 #[derive(Debug, Clone)]
 pub struct ClusterView {
     info: ClusterInfo,
+    /// The catalog, which is empty in a client's view.
+    catalog: Arc<Catalog>,
     hash: ClusterHash,
     members: BTreeMap<NodeId, MemberInfo>,
     namespaces: BTreeMap<Namespace, NamespacePolicy>,
+    keyspaces: BTreeMap<Namespace, Keyspace>,
     copies: BTreeMap<Namespace, Copies>,
     /// The distinct values of `copies`.
     all_copies: BTreeSet<Copies>,
@@ -69,7 +75,16 @@ impl ClusterView {
     /// # Errors
     /// Returns [`ViewError`] if the description is inconsistent.
     pub fn new(info: ClusterInfo) -> Result<Self, ViewError> {
-        Self::build(info, &[])
+        Self::with_catalog(info, Arc::default())
+    }
+
+    /// Like [`ClusterView::new`], but applies a catalog to the namespaces of the description.
+    ///
+    /// # Errors
+    /// As [`ClusterView::new`].
+    #[doc(hidden)]
+    pub fn with_catalog(info: ClusterInfo, catalog: Arc<Catalog>) -> Result<Self, ViewError> {
+        Self::build(info, catalog, &[])
     }
 
     /// Computes the view for a new description of the same cluster. Unchanged rings are reused, so a new address or the
@@ -78,11 +93,23 @@ impl ClusterView {
     /// # Errors
     /// As [`ClusterView::new`].
     pub fn becoming(&self, info: ClusterInfo) -> Result<Self, ViewError> {
-        let reusable: Vec<&Ring> = self.rings.values().chain(self.other.values()).collect();
-        Self::build(info, &reusable)
+        self.becoming_with_catalog(info, self.catalog.clone())
     }
 
-    fn build(info: ClusterInfo, reusable: &[&Ring]) -> Result<Self, ViewError> {
+    /// Like [`ClusterView::becoming`], but also switches to another catalog.
+    pub(crate) fn becoming_with_catalog(
+        &self,
+        mut info: ClusterInfo,
+        catalog: Arc<Catalog>,
+    ) -> Result<Self, ViewError> {
+        // A namespace that the previous catalog created must not pass for a configured one.
+        info.namespaces.retain(|(name, _)| self.keyspace(name).is_none_or(Keyspace::is_configured));
+        let reusable: Vec<&Ring> = self.rings.values().chain(self.other.values()).collect();
+        Self::build(info, catalog, &reusable)
+    }
+
+    fn build(mut info: ClusterInfo, catalog: Arc<Catalog>, reusable: &[&Ring]) -> Result<Self, ViewError> {
+        info.namespaces = catalog.resolve(info.namespaces, &info.layout);
         if info.members.len() > limits::MEMBERS_MAX {
             return Err(ViewError::TooManyMembers(info.members.len()));
         }
@@ -140,7 +167,26 @@ impl ClusterView {
         let other = other.transpose()?.unwrap_or_default();
         let rings = rings(info.layout.read_placement(), read_factor)?;
         let digest = digest(&hash, &info, &members, &namespaces);
-        Ok(Self { info, hash, members, namespaces, copies, all_copies, rings, other, digest })
+        let keyspaces = namespaces.keys().map(|name| (name.clone(), catalog.keyspace(name))).collect();
+        Ok(Self { info, catalog, hash, members, namespaces, keyspaces, copies, all_copies, rings, other, digest })
+    }
+
+    /// Returns the catalog. It is empty in a client's view.
+    #[doc(hidden)]
+    pub fn catalog(&self) -> &Arc<Catalog> {
+        &self.catalog
+    }
+
+    /// Returns the prefix of a namespace's stored keys, or `None` if the namespace is unknown. Only nodes know it.
+    #[doc(hidden)]
+    pub fn keyspace(&self, namespace: &Namespace) -> Option<&Keyspace> {
+        self.keyspaces.get(namespace)
+    }
+
+    /// Iterates over the keyspaces of all namespaces, with their replication factors.
+    #[doc(hidden)]
+    pub fn keyspaces(&self) -> impl Iterator<Item = (&Keyspace, Copies)> {
+        self.keyspaces.values().zip(self.copies.values().copied())
     }
 
     /// Returns the description from which the view was computed.

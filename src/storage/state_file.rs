@@ -103,7 +103,7 @@ impl StateFile {
 
     /// Like [`StateFile::load`], but treats content that `decode` rejects as corrupt. A corrupt file is renamed for
     /// inspection, unless it holds secrets.
-    fn load_as<T>(&self, decode: impl Fn(&[u8]) -> Option<T>) -> io::Result<Option<T>> {
+    pub(crate) fn load_as<T>(&self, decode: impl Fn(&[u8]) -> Option<T>) -> io::Result<Option<T>> {
         let Some(current) = &self.path else { return Ok(None) };
         let mut is_corrupt = false;
         let previous = self.keeps_previous.then(|| current.with_added_extension("old"));

@@ -1,7 +1,11 @@
-//! Messages with which nodes agree on the layout, and with which administrators inspect and change it.
+//! Messages with which nodes agree on the layout and the catalog, and with which administrators inspect and change the
+//! layout.
+
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::placement::catalog::Catalog;
 use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Prepared, Report, VoteRejection};
 
 /// A request concerning the layout.
@@ -9,7 +13,7 @@ use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Pr
 pub enum LayoutRequest {
     /// Any caller: return the node's layout and what the current change is waiting for.
     Show,
-    /// Nodes only: announce a decided layout. The reply is a report.
+    /// Nodes only: announce a decided layout to a release without a catalog. The reply is a report.
     #[serde(rename = "Tell")]
     Announce(Box<Layout>),
     /// Nodes only: reply with a report once all work under layouts older than this version has finished. From then on,
@@ -25,6 +29,31 @@ pub enum LayoutRequest {
     },
     /// Administrators only: change the layout.
     Change(ChangeRequest),
+    /// Protocol 3, nodes only: adopt the newer parts of this update, and return the parts that its sender lacks.
+    Sync(Update),
+    /// Protocol 3, voters only: like [`LayoutRequest::Accept`], for a layout that comes with a new catalog.
+    AcceptWithCatalog { ballot: Ballot, layout: Box<Layout>, catalog: Arc<Catalog> },
+}
+
+/// The versions of a node's layout and catalog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Versions {
+    pub layout: u64,
+    pub catalog: u64,
+}
+
+impl Versions {
+    /// The versions of a node that lacks nothing.
+    pub const LATEST: Self = Self { layout: u64::MAX, catalog: u64::MAX };
+}
+
+/// A node's layout and catalog, without the parts that the receiver is assumed to have.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Update {
+    /// The sender's versions.
+    pub versions: Versions,
+    pub layout: Option<Box<Layout>>,
+    pub catalog: Option<Arc<Catalog>>,
 }
 
 /// A requested layout change.
@@ -67,6 +96,17 @@ pub enum LayoutReply {
     Changed(Box<Layout>),
     /// The reason why the change is not possible.
     Impossible(ChangeError),
+    /// Protocol 3: the reply to [`LayoutRequest::Sync`].
+    Synced { update: Update, report: Report },
+    /// Protocol 3: the Paxos promise of a voter that has a catalog or has accepted one. An older release cannot decode
+    /// it, and therefore cannot get a layout decided without the catalog that belongs to it.
+    PreparedWithCatalog {
+        prepared: Prepared,
+        /// The catalog that came with the accepted layout.
+        accepted: Option<Arc<Catalog>>,
+        /// The version of the catalog that the voter has adopted.
+        adopted: u64,
+    },
 }
 
 /// One node's view of the layout and of the change in progress.

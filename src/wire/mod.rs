@@ -5,6 +5,7 @@
 
 pub mod backup;
 pub mod blob;
+pub mod catalog;
 pub mod changes;
 pub mod command;
 pub mod consensus;

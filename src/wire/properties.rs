@@ -3,6 +3,7 @@
 
 use crate::common::meter::labels;
 use crate::model::types::{Namespace, TraceId};
+use crate::wire::catalog::CatalogRequest;
 use crate::wire::consensus::{Operation, Submission};
 use crate::wire::examine::ExamineRequest;
 use crate::wire::layout::LayoutRequest;
@@ -44,6 +45,7 @@ labels! {
         Dropped => "dropped",
         Tasks => "tasks",
         Backup => "backup",
+        Catalog => "catalog",
         Unreadable => "unreadable",
     }
 }
@@ -115,6 +117,11 @@ impl Request {
             Self::Tasks(_) => (1, RequestKind::Tasks, Nobody, Admins, 0),
             Self::Layout(LayoutRequest::Show) => (1, RequestKind::Layout, Nobody, All, 0),
             Self::Layout(LayoutRequest::Change(_)) => (1, RequestKind::Layout, Nobody, Admins, 0),
+            Self::Layout(LayoutRequest::Sync(_) | LayoutRequest::AcceptWithCatalog { .. }) => {
+                (3, RequestKind::Layout, Nobody, Members, 0)
+            }
+            Self::Catalog(CatalogRequest::Namespaces) => (3, RequestKind::Catalog, Nobody, All, 0),
+            Self::Catalog(_) => (3, RequestKind::Catalog, Nobody, Admins, 0),
             Self::Layout(_) => (1, RequestKind::Layout, Nobody, Members, 0),
             Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
             Self::Replace(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
@@ -222,6 +229,7 @@ impl Reply {
             | Self::Checkpoint(_)
             | Self::Dropped(_)
             | Self::Layout(_)
+            | Self::Catalog(_)
             | Self::Tasks(_)
             | Self::WasReplaced(_)
             | Self::Examined(_)

@@ -11,6 +11,7 @@ use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
+use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::changes::{ChangesReply, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::wire::data::{
@@ -190,6 +191,8 @@ pub enum Request {
     FetchLivePage(LivePageRequest),
     /// Protocol 3, peers only: read the node's pub/sub messages, or count its subscriptions.
     Pubsub(PubsubRequest),
+    /// Protocol 3: list the namespaces, or inspect or change the catalog.
+    Catalog(CatalogRequest),
 }
 
 /// A node's reply to a request.
@@ -276,6 +279,8 @@ pub enum Reply {
     LivePage(LivePage),
     /// The reply to a pub/sub request.
     Pubsub(PubsubReply),
+    /// The reply to a catalog request.
+    Catalog(CatalogReply),
 }
 
 impl From<ExplainableRequest> for Request {

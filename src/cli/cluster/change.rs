@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cli::cluster::command::{ApplyFlags, ApplyOptions, ChangeCommand, ChangeRequest, PlanFlags};
+use crate::cli::cluster::command::{ApplyFlags, ChangeCommand, ChangeRequest, PlanFlags};
 use crate::cli::cluster::snapshot::ClusterSnapshot;
 use crate::cli::cluster::wait::WaitOutcome;
 use crate::cli::cluster::{plan_output, wait};
+use crate::cli::connect::Connect;
 use crate::cli::waiting::WaitFlags;
 use crate::cli::{AlreadyReported, Context, confirm};
 use crate::client::{Client, ClientError};
+use crate::model::types::Namespace;
 use crate::placement::layout::{Change, Layout};
 use crate::placement::plan::Plan;
 use crate::wire::layout::Despite;
@@ -42,61 +44,109 @@ pub(super) fn run(context: &Context, command: ChangeCommand<ApplyFlags>) -> anyh
         flags.yes,
         "this command changes data ownership (preview it with `dynamomini cluster plan`)",
     )?;
+    run_with_consensus_timeout(context, connect, async |client| {
+        let started = StartedChange::start(context, client, &request, flags.yes, flags.force_level()).await?;
+        started.finish(context, client, flags.waiting, json!({})).await
+    })
+}
+
+/// Like [`Connect::run`], with a request timeout that leaves a majority enough time to agree.
+pub(crate) fn run_with_consensus_timeout(
+    context: &Context,
+    connect: Connect,
+    work: impl AsyncFnOnce(&Client) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let mut connector = connect.prepare(context)?;
     connector.config.timeout = connector.config.timeout.max(CONSENSUS_TIMEOUT);
     context.block_on(None, async {
         let client = connector.connect().await?;
-        let result = apply(context, &client, &request, &flags).await;
+        let result = work(&client).await;
         client.close().await;
         result
     })
 }
 
-async fn apply(
-    context: &Context,
-    client: &Client,
-    request: &ChangeRequest,
-    flags: &ApplyOptions,
-) -> anyhow::Result<()> {
-    let (snapshot, change, plan) = build_plan(client, STATUS_TIMEOUT, request).await?;
-    let json = context.output.is_json();
-    if !json {
-        context.output.line(&plan_output::text(&plan, &snapshot))?;
+/// An ownership change that the members have agreed on.
+pub(crate) struct StartedChange {
+    change: Change,
+    /// The plan as JSON.
+    plan: Value,
+    /// The ID of the task, unless the change cancelled the previous one.
+    task: Option<String>,
+    version: u64,
+}
+
+impl StartedChange {
+    /// Starts changing the replica count of a namespace.
+    pub(crate) async fn of_copies(
+        context: &Context,
+        client: &Client,
+        namespace: Namespace,
+        n: u8,
+        yes: bool,
+        force: bool,
+    ) -> anyhow::Result<Self> {
+        // The plan depends on the namespace's R and W, which the caller may just have changed.
+        client.refresh().await?;
+        let force_level = if force { Despite::Danger } else { Despite::Nothing };
+        Self::start(context, client, &ChangeRequest::Copies(namespace, n), yes, force_level).await
     }
-    if flags.force_level() == Despite::Nothing && !plan.dangers.is_empty() {
-        if json {
-            let object = json!({"plan": plan_output::object(&plan, &snapshot), "refused": plan.dangers});
-            context.output.print(&object, |_| String::new())?;
+
+    /// Shows the plan, asks for confirmation unless `yes` is set, and submits the change.
+    async fn start(
+        context: &Context,
+        client: &Client,
+        request: &ChangeRequest,
+        yes: bool,
+        force_level: Despite,
+    ) -> anyhow::Result<Self> {
+        let (snapshot, change, plan) = build_plan(client, STATUS_TIMEOUT, request).await?;
+        let json = context.output.is_json();
+        if !json {
+            context.output.line(&plan_output::text(&plan, &snapshot))?;
         }
-        return reject_if_unsafe(&plan, context);
+        if force_level == Despite::Nothing && !plan.dangers.is_empty() {
+            if json {
+                let object = json!({"plan": plan_output::object(&plan, &snapshot), "refused": plan.dangers});
+                context.output.print(&object, |_| String::new())?;
+            }
+            reject_if_unsafe(&plan, context)?;
+        }
+        confirm::prompt(yes)?;
+        let layout = submit(client, &change, force_level).await?;
+        let task = layout.next.as_ref().map(|next| format!("layout-{}", next.since));
+        if !json {
+            let text = match &task {
+                Some(id) => format!("started task {id}; follow it with `dynamomini tasks show {id}`"),
+                None => "the ownership change was cancelled".to_owned(),
+            };
+            context.output.line(&text)?;
+        }
+        Ok(Self { change, plan: plan_output::object(&plan, &snapshot), task, version: layout.version })
     }
-    confirm::prompt(flags.yes)?;
-    let layout = submit(client, &change, flags.force_level()).await?;
-    let id = layout.next.as_ref().map(|next| format!("layout-{}", next.since));
-    if !json {
-        let text = match &id {
-            Some(id) => format!("started task {id}; follow it with `dynamomini tasks show {id}`"),
-            None => "the ownership change was cancelled".to_owned(),
+
+    /// Waits for the change if the flags ask for it, and prints the outcome. The JSON output extends `object`.
+    pub(crate) async fn finish(
+        self,
+        context: &Context,
+        client: &Client,
+        waiting: WaitFlags,
+        mut object: Value,
+    ) -> anyhow::Result<()> {
+        let outcome = match waiting {
+            WaitFlags { wait: true, within } => Some(wait::wait(client, &self.change, self.version, within).await?),
+            WaitFlags { wait: false, .. } => None,
         };
-        context.output.line(&text)?;
-    }
-    let outcome = match flags.waiting {
-        WaitFlags { wait: true, within } => Some(wait::wait(client, &change, layout.version, within).await?),
-        WaitFlags { wait: false, .. } => None,
-    };
-    let object = json!({
-        "plan": plan_output::object(&plan, &snapshot),
-        "task": id,
-        "version": layout.version,
-        "waited": outcome.as_ref().map(WaitOutcome::object),
-    });
-    match outcome {
-        None if !json => Ok(()),
-        Some(outcome) if !json => outcome.text().and_then(|text| context.output.line(&text)),
-        outcome => {
-            context.output.print(&object, |_| String::new())?;
-            if outcome.is_none_or(|outcome| outcome.is_done()) { Ok(()) } else { Err(AlreadyReported.into()) }
+        if !context.output.is_json() {
+            return outcome.map_or(Ok(()), |outcome| context.output.line(&outcome.text()?));
         }
+
+        object["plan"] = self.plan;
+        object["task"] = self.task.into();
+        object["version"] = self.version.into();
+        object["waited"] = outcome.as_ref().map(WaitOutcome::object).into();
+        context.output.print(&object, |_| String::new())?;
+        if outcome.is_none_or(|outcome| outcome.is_done()) { Ok(()) } else { Err(AlreadyReported.into()) }
     }
 }
 

@@ -10,6 +10,7 @@ mod show;
 mod snapshot;
 mod wait;
 
+pub(super) use change::{StartedChange, run_with_consensus_timeout};
 use clap::Subcommand;
 pub(crate) use wait::wait;
 

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 use crate::membership::members::peers::Peers;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Namespace, NamespacePolicy, NodeId, NodeName};
+use crate::placement::catalog::Catalog;
 use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
@@ -15,11 +16,14 @@ use crate::wire::rpc::{ClusterInfo, MemberInfo};
 /// A callback that receives each new view before the view is published.
 type ViewListener = Box<dyn Fn(&ClusterView) + Send + Sync>;
 
+/// A callback that receives each new catalog before the catalog is published.
+type CatalogListener = Box<dyn Fn(&Arc<Catalog>) + Send + Sync>;
+
 /// Holds the current cluster view. The view is replaced atomically, and a request keeps the view that it started with.
 pub(crate) struct Views {
     latest: RwLock<Arc<ClusterView>>,
-    /// Serializes updates: held while the next view is computed and published.
-    changing: Mutex<()>,
+    /// The catalog listeners. The lock also serializes updates: it is held while a view is computed and published.
+    changing: Mutex<Vec<CatalogListener>>,
     changed: Notify,
     peers: Arc<Peers>,
     listener: ViewListener,
@@ -41,6 +45,19 @@ impl Views {
     /// Returns the current view.
     pub(crate) fn latest(&self) -> Arc<ClusterView> {
         self.latest.read().clone()
+    }
+
+    /// Returns the current catalog.
+    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+        self.latest.read().catalog().clone()
+    }
+
+    /// Calls `listener` with the current catalog, and then with each new catalog before this node confirms that catalog
+    /// or serves a request under it. The listener must not block or change the view.
+    pub(crate) fn on_catalog(&self, listener: impl Fn(&Arc<Catalog>) + Send + Sync + 'static) {
+        let mut listeners = self.changing.lock();
+        listener(&self.catalog());
+        listeners.push(Box::new(listener));
     }
 
     /// Returns a member's name from gossip or, failing that, from the view.
@@ -71,10 +88,17 @@ impl Views {
     /// Replaces the view with one built from the result of `change`, and connects to any new members. If `change`
     /// returns `None`, the view is kept. Returns whether the view was replaced.
     pub(crate) fn change(&self, change: impl FnOnce(&ClusterInfo) -> Option<ClusterInfo>) -> Result<bool, ViewError> {
-        let _changing = self.changing.lock();
+        self.publish(|current| change(current.info()).map(|info| current.becoming(info)).transpose())
+    }
+
+    /// Replaces the view with the one that `derive` returns, if any. Returns whether the view was replaced.
+    fn publish(
+        &self,
+        derive: impl FnOnce(&ClusterView) -> Result<Option<ClusterView>, ViewError>,
+    ) -> Result<bool, ViewError> {
+        let catalog_listeners = self.changing.lock();
         let current = self.latest();
-        let Some(info) = change(current.info()) else { return Ok(false) };
-        let next = Arc::new(current.becoming(info)?);
+        let Some(next) = derive(&current)?.map(Arc::new) else { return Ok(false) };
 
         let old_warnings = override_warnings(&current);
         for warning in override_warnings(&next).into_iter().filter(|warning| !old_warnings.contains(warning)) {
@@ -83,13 +107,25 @@ impl Views {
 
         self.peers.reconcile(&next);
         (self.listener)(&next);
+        if next.catalog().version != current.catalog().version {
+            catalog_listeners.iter().for_each(|listener| listener(next.catalog()));
+        }
         self.replace(next);
         Ok(true)
     }
 
-    /// Adopts `layout` if it is newer than the current one, and returns whether it was adopted.
-    pub(crate) fn adopt(&self, layout: Layout) -> Result<bool, ViewError> {
-        self.change(|info| (layout.version > info.layout.version).then(|| info.with_layout(layout)))
+    /// Switches to a layout and a catalog in one step, each only if it is newer than the current one.
+    pub(crate) fn adopt(&self, layout: Option<Layout>, catalog: Arc<Catalog>) -> Result<bool, ViewError> {
+        self.publish(|current| {
+            let is_new_catalog = catalog.version > current.catalog().version;
+            let info = match layout.filter(|layout| layout.version > current.version()) {
+                Some(layout) => current.info().with_layout(layout),
+                None if is_new_catalog => current.info().clone(),
+                None => return Ok(None),
+            };
+            let catalog = if is_new_catalog { catalog } else { current.catalog().clone() };
+            current.becoming_with_catalog(info, catalog).map(Some)
+        })
     }
 
     /// Updates a member's data plane address, and returns whether the view changed.

@@ -5,6 +5,7 @@
 mod partition;
 mod rate_limit;
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -174,6 +175,12 @@ name!(
 impl Namespace {
     /// The name of the default namespace.
     pub const DEFAULT: &'static str = "default";
+}
+
+impl Borrow<str> for Namespace {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
 }
 
 impl Default for Namespace {

@@ -4,22 +4,19 @@ use crate::model::record;
 use crate::model::types::Namespace;
 use crate::model::version::Version;
 use crate::replication::base::Base;
+use crate::replication::coordinate;
 use crate::replication::replica::hint_record;
-use crate::replication::replica::locator::{KeyLocator, Owners};
+use crate::replication::replica::locator::{KeyLocation, KeyLocator, Owners};
 use crate::storage::StorageKey;
 use crate::wire::examine::{KeyContent, KeyState, StoredVersion};
 use crate::wire::rpc::{self, ServeError};
-use crate::wire::sync::TreeId;
 
 /// Returns the key's local record, and the owners for which this node holds a hint.
 pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Result<KeyState, ServeError> {
     rpc::check_key(key)?;
     let view = base.view();
-    let copies =
-        view.copies(namespace).ok_or_else(|| ServeError::Invalid(format!("there is no namespace {namespace}")))?;
-    let storage_key = base.locator.locate(namespace, key).storage_key;
-    let (_, partition) = view.place(namespace, key);
-    let owners = Owners::of(&view, TreeId { partition, copies }).all();
+    let KeyLocation { position, storage_key } = base.locator.locate(coordinate::keyspace(&view, namespace)?, key);
+    let owners = Owners::at(&view, namespace, position).all();
 
     // For each owner, check both the key's hint and the bucket hint.
     let mut storage_keys = vec![storage_key.clone()];

@@ -102,12 +102,12 @@ pub enum ChangeError {
     #[error("the change is unsafe: {}; use --force to apply it anyway", .0.join("; "))]
     Unsafe(Vec<String>),
     /// The named namespace does not exist.
-    #[error("namespace {0} does not exist; to create it, add it to every node's configuration")]
+    #[error("namespace {0} does not exist; to create it, run `dynamomini namespace create {0}`")]
     NotANamespace(Namespace),
     /// A namespace's configured read or write quorum would exceed its replica count.
     #[error(
-        "namespace {namespace} is configured with {letter} = {level}, which exceeds {n} copies; first change \
-         namespaces.{namespace} in every node's configuration, for example to `quorum`"
+        "namespace {namespace} is configured with {letter} = {level}, which exceeds {n} copies; first lower \
+         it with `dynamomini namespace set {namespace}`, for example to `quorum`"
     )]
     Above {
         /// The namespace.

@@ -20,6 +20,8 @@
 //!
 //! The use of two quorums follows joint consensus (Raft, §6). The closest existing design is Garage's cluster layout.
 //!
+//! A change of the [catalog](crate::placement::catalog) also takes a version, and leaves the stage as it is.
+//!
 //! This module is pure. Callers pass in everything that depends on rings or liveness.
 
 mod advance;
@@ -119,6 +121,11 @@ impl Layout {
     /// Returns the target placement, or the current placement if no change is in progress.
     pub fn last_placement(&self) -> &Placement {
         self.next.as_ref().map_or(&self.current, |next| &next.placement)
+    }
+
+    /// Returns the current placement, and the next one during a change.
+    pub(crate) fn placements_mut(&mut self) -> impl Iterator<Item = &mut Placement> {
+        std::iter::once(&mut self.current).chain(self.next.as_mut().map(|next| &mut next.placement))
     }
 
     /// Returns the larger partition count of the two placements.

@@ -41,6 +41,12 @@ impl Placement {
         self.roles.contains_key(name)
     }
 
+    /// Returns whether both placements assign the same owners to all namespaces that both of them list.
+    pub fn is_equivalent_to(&self, other: &Self) -> bool {
+        let agrees = |(namespace, n): (&Namespace, &u8)| other.copies.get(namespace).is_none_or(|other| other == n);
+        self.roles == other.roles && self.partitions == other.partitions && self.copies.iter().all(agrees)
+    }
+
     /// Returns whether no member has a nonzero weight.
     pub(super) fn is_ownerless(&self) -> bool {
         self.roles.values().all(|role| role.weight == 0)

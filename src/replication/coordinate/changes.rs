@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::env::millis;
 use crate::common::limits;
+use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::{Bucket, NodeId};
 use crate::model::version::Siblings;
@@ -31,7 +32,7 @@ use crate::net::Peer;
 use crate::replication::base::Base;
 use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, policy, records, ring};
+use crate::replication::coordinate::{Coordinator, keyspace, policy, records, ring};
 use crate::replication::replica::journal::JournalPage;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
@@ -112,8 +113,9 @@ async fn wait_for_changes(
         return Err(ServeError::Invalid("the resume token is malformed".to_owned()));
     }
 
-    let prefix = record::namespaced_key(&request.namespace, &request.prefix);
-    let poll = WatchPoll { coordinator, request: &request, prefix, known, keys_only: *keys_only, scope };
+    let keyspace = keyspace(&coordinator.view(), &request.namespace)?.clone();
+    let prefix = keyspace.key(&request.prefix);
+    let poll = WatchPoll { coordinator, request: &request, keyspace, prefix, known, keys_only: *keys_only, scope };
     if let Some(record_scan) = reading {
         return poll.scan(record_scan.clone()).await;
     }
@@ -156,6 +158,7 @@ fn current_cursor(base: &Base) -> NodeCursor {
 struct WatchPoll<'a> {
     coordinator: &'a Arc<Coordinator>,
     request: &'a ChangesRequest,
+    keyspace: Keyspace,
     /// The prefix of the namespaced keys.
     prefix: Bytes,
     known: &'a WatchPosition,
@@ -263,7 +266,7 @@ impl WatchPoll<'_> {
                 break;
             }
 
-            let after = cursor.after.as_ref().map(|after| record::namespaced_key(&self.request.namespace, after));
+            let after = cursor.after.as_ref().map(|after| self.keyspace.key(after));
             let page_limits = (limits::CHANGES_MAX, limits::SCAN_PAGE_BYTES);
             let mut pages =
                 coordinator.replica.walk_bucket(cursor.bucket, &self.prefix, page_limits).start_after(after);
@@ -350,7 +353,7 @@ impl WatchPoll<'_> {
             let (_, key) = record::split_namespaced_key(&storage_key.key)?;
             let mut found = get::to_get_result(
                 policy.conflict,
-                &coordinator.locator.locate(namespace, &key),
+                &coordinator.locator.locate(&self.keyspace, &key),
                 &state?,
                 coordinator.env.wall_ms(),
             );

@@ -74,7 +74,7 @@ impl LocalRead {
         let needed = quorum_size(&view, policy, Verb::Read, request.r).ok().filter(|needed| *needed <= 2)?;
 
         let started = Instant::now();
-        let location = coordinator.locator.locate(&request.namespace, key);
+        let location = coordinator.locator.locate(view.keyspace(&request.namespace)?, key);
         let ring = ring(&view, &request.namespace).ok()?;
         let level = ReadLevel::choose(coordinator, &view, request, ClientKind::Native, location.position, needed);
         let level = level.ok().filter(|level| level.mode != ReadMode::Joint)?;

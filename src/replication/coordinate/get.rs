@@ -28,9 +28,9 @@ use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, policy, quorum_error, quorum_size, ring, timed_out};
 use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
-use crate::replication::replica::Apply;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::replication::replica::stored::decode_one;
+use crate::replication::replica::{Apply, check_keyspace};
 use crate::replication::stats::Stage;
 use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
@@ -73,11 +73,12 @@ pub(crate) async fn get(
     let view = coordinator.view();
     let policy = policy(&view, &request.namespace)?;
     let needed = quorum_size(&view, policy, Verb::Read, request.r)?;
+    let keyspace = super::keyspace(&view, &request.namespace)?;
     coordinator.meters.gets.count(request.keys.len());
 
     let read_one = async |key: &Blob| {
         rpc::check_key(key)?;
-        let location = coordinator.locator.locate(&request.namespace, key);
+        let location = coordinator.locator.locate(keyspace, key);
         let level = ReadLevel::choose(coordinator, &view, &request, client_kind, location.position, needed)?;
         let ring = ring(&view, &request.namespace)?;
         let mut result = read(coordinator, ring, policy, &location.storage_key, level, scope).await;
@@ -773,8 +774,11 @@ pub(crate) async fn fetch(
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
+    // Read the catalog after the records, which a drop may have deleted.
+    let catalog = base.views.catalog();
     let to_fetched = |(storage_key, stored): (&StorageKey, StoredValue)| {
         let ticket = tickets.next();
+        check_keyspace(&catalog, &storage_key.key)?;
         if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
             base.replica.verify(&storage_key.key, record)?;
         }

@@ -57,7 +57,8 @@ impl KeyWrite {
     pub(super) fn new(request: &Arc<PutContext>, index: usize, item: &PutItem) -> Result<Self, ServeError> {
         rpc::check_key(&item.key)?;
         rpc::check_value(item.value.as_ref().map_or(0, |value| value.len()))?;
-        let location = request.coordinator.locator.locate(&request.header.namespace, &item.key);
+        let keyspace = super::keyspace(&request.settings.view, &request.header.namespace)?;
+        let location = request.coordinator.locator.locate(keyspace, &item.key);
         check_context(&item.context, &location)?;
 
         let settings = &request.settings;

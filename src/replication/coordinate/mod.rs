@@ -43,6 +43,7 @@ pub(crate) use put_batcher::PutBatcher;
 pub(crate) use put_context::{ClientPut, PutOutcomes};
 pub(crate) use scan::{live_page, page, scan};
 
+use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
@@ -51,22 +52,33 @@ use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
 
-/// Returns the policy of a namespace, or an error that lists the existing namespaces.
+/// The maximum number of existing namespaces that the error for an unknown namespace lists.
+const LISTED_NAMESPACES_MAX: usize = 20;
+
+/// Returns the policy of a namespace.
 fn policy<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a NamespacePolicy, ServeError> {
-    view.policy(namespace).ok_or_else(|| {
-        let known: Vec<String> = view.namespaces().map(|(name, _)| name.to_string()).collect();
-        ServeError::Invalid(format!(
-            "there is no namespace {namespace}: this cluster has {}; to add one, list it in every node's configuration",
-            known.join(", ")
-        ))
-    })
+    view.policy(namespace).ok_or_else(|| unknown_namespace(view, namespace))
+}
+
+/// Returns the prefix of a namespace's stored keys.
+pub(crate) fn keyspace<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Keyspace, ServeError> {
+    view.keyspace(namespace).ok_or_else(|| unknown_namespace(view, namespace))
+}
+
+fn unknown_namespace(view: &ClusterView, namespace: &Namespace) -> ServeError {
+    let known: Vec<&str> = view.namespaces().take(LISTED_NAMESPACES_MAX).map(|(name, _)| name.as_str()).collect();
+    let more = if view.info().namespaces.len() > known.len() { " and more" } else { "" };
+    ServeError::Invalid(format!(
+        "there is no namespace {namespace}: this cluster has {}{more}; to add it, run `dynamomini namespace create \
+         {namespace}`",
+        known.join(", ")
+    ))
 }
 
 /// Returns the ring that places the keys of a namespace.
 fn ring<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Ring, ServeError> {
-    view.copies(namespace)
-        .and_then(|copies| view.ring(copies))
-        .ok_or_else(|| ServeError::Internal("a ring is missing".to_owned()))
+    let copies = view.copies(namespace).ok_or_else(|| unknown_namespace(view, namespace))?;
+    view.ring(copies).ok_or_else(|| ServeError::Internal("a ring is missing".to_owned()))
 }
 
 /// Returns the quorum size. Fails early if it exceeds the number of nodes.

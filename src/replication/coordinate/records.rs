@@ -1,4 +1,7 @@
 //! Quorum reads of whole records, including tombstones and contexts, for backups.
+//!
+//! The checksum of a returned record covers its namespace and not its keyspace, so that a backup can be verified
+//! offline and restored into any incarnation of the namespace.
 
 use std::sync::Arc;
 
@@ -13,7 +16,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scan::Scan;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, policy, quorum_size, ring};
+use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum_size, ring};
 use crate::replication::replica::locator::KeyLocator;
 use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
@@ -32,11 +35,11 @@ pub(super) fn backup_quorum(
 }
 
 /// Converts a merged state to a record or digest for the response.
-fn to_fetched(locator: &KeyLocator, namespaced_key: &Bytes, state: &Siblings, digest_only: bool) -> Fetched {
+fn to_fetched(locator: &KeyLocator, namespace: &Namespace, key: &[u8], state: &Siblings, digest_only: bool) -> Fetched {
     if state.is_empty() {
         return Fetched::Missing;
     }
-    let encoded = record::encode(locator.hash(), namespaced_key, state);
+    let encoded = record::encode(locator.hash(), &record::namespaced_key(namespace, key), state);
     match record::digest(&encoded) {
         Some(digest) if digest_only => Fetched::Digest(digest),
         _ => Fetched::Record(Blob(encoded)),
@@ -53,23 +56,23 @@ pub(crate) async fn page(
     let view = coordinator.view();
     let ring = ring(&view, &namespace)?;
     let needed = backup_quorum(&view, &namespace, r)?;
-    let prefix = record::namespaced_key(&namespace, b"");
+    let keyspace = keyspace(&view, &namespace)?;
     // A backup keeps explicit deletes, so that restoring it applies them. It omits expired records.
     let wall_ms = coordinator.env.wall_ms();
     let scan = Scan {
         coordinator,
         ring,
         needed,
-        namespace: &namespace,
-        prefix,
+        keyspace,
+        prefix: keyspace.key(b""),
         limit: limits::SCAN_PAGE_MAX,
         wall_ms,
         with_deletes: true,
         scope,
     };
 
-    let to_item = |namespaced_key: &Bytes, _: &Bytes, state: &Siblings| {
-        let fetched = to_fetched(&coordinator.locator, namespaced_key, state, digest_only);
+    let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
+        let fetched = to_fetched(&coordinator.locator, &namespace, key, state, digest_only);
         let size = if let Fetched::Record(record) = &fetched { record.len() } else { 0 };
         Some((fetched, size))
     };
@@ -98,12 +101,13 @@ pub(crate) async fn read(
     let level = ReadLevel { needed: backup_quorum(&view, &namespace, r)?, mode: ReadMode::Plain };
     let ring = ring(&view, &namespace)?;
     let policy = policy(&view, &namespace)?;
+    let keyspace = keyspace(&view, &namespace)?;
 
     let read_one = async |key: &Blob| {
         rpc::check_key(key)?;
-        let storage_key = coordinator.locator.locate(&namespace, key).storage_key;
+        let storage_key = coordinator.locator.locate(keyspace, key).storage_key;
         let state = Box::pin(get::read(coordinator, ring, policy, &storage_key, level, scope)).await?;
-        Ok::<_, ServeError>(to_fetched(&coordinator.locator, &storage_key.key, &state, false))
+        Ok::<_, ServeError>(to_fetched(&coordinator.locator, &namespace, key, &state, false))
     };
 
     let mut found = Vec::with_capacity(keys.len());

@@ -56,15 +56,16 @@ pub(crate) async fn merge(
     let policy = policy(&view, &namespace)?;
     let needed = write_quorums(&view, &namespace, policy, w)?;
     let copies = view.copies(&namespace).unwrap_or(Copies::settled(policy.n));
+    let keyspace = super::keyspace(&view, &namespace)?;
 
     let mut records = Vec::with_capacity(items.len());
     for (key, record) in items {
         rpc::check_key(&key)?;
-        let KeyLocation { position, storage_key } = base.locator.locate(&namespace, &key);
-        record::check(base.locator.hash(), &storage_key.key, &record.0)
+        let KeyLocation { position, storage_key } = base.locator.locate(keyspace, &key);
+        let record = rekey(base, &record::namespaced_key(&namespace, &key), &storage_key.key, record.0)
             .map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
         let tree = TreeId { partition: view.partitions().of(position), copies };
-        records.push(RestoredRecord { storage_key, tree, record: record.0 });
+        records.push(RestoredRecord { storage_key, tree, record });
     }
 
     let requested = records.len();
@@ -106,6 +107,15 @@ pub(crate) async fn merge(
         }
     }
     Ok(BackupReply::Merged { skipped: left_out })
+}
+
+/// Verifies a record whose checksum covers the key `from`, and returns it with a checksum that covers the key `to`.
+fn rekey(base: &Base, from: &[u8], to: &[u8], encoded: Bytes) -> Result<Bytes, record::RecordError> {
+    let hash = base.locator.hash();
+    if from == to {
+        return record::check(hash, from, &encoded).map(|()| encoded);
+    }
+    Ok(record::encode(hash, to, &record::decode(hash, from, &encoded)?))
 }
 
 /// Merges records into one owner. Returns one outcome per record, in order.

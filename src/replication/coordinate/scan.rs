@@ -14,16 +14,17 @@ use tokio::time::Instant;
 
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
+use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
-use crate::model::types::{Bucket, Namespace, NodeId, PartitionId};
+use crate::model::types::{Bucket, NodeId, PartitionId};
 use crate::model::version::Siblings;
 use crate::placement::ring::Ring;
 use crate::replication::base::Base;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, get, policy, quorum_error, quorum_size, ring};
+use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum_error, quorum_size, ring};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::key_ref;
-use crate::replication::replica::storage_error;
+use crate::replication::replica::{check_keyspace, storage_error};
 use crate::replication::stats::StorageCall;
 use crate::storage::{ScanPage, StorageKey, StoreError};
 use crate::wire::blob::Blob;
@@ -52,14 +53,13 @@ pub(crate) async fn scan(
 
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
     let ScanRequest { namespace, prefix, cursor, keys_only, .. } = request;
-    let prefix = record::namespaced_key(&namespace, &prefix);
+    let keyspace = keyspace(&view, &namespace)?;
+    let prefix = keyspace.key(&prefix);
     let wall_ms = coordinator.env.wall_ms();
-    let scan =
-        Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit, wall_ms, with_deletes: false, scope };
+    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, with_deletes: false, scope };
 
     let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
-        let mut found =
-            get::to_get_result(policy.conflict, &coordinator.locator.locate(&namespace, key), state, wall_ms);
+        let mut found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
         if keys_only {
             found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
         }
@@ -81,7 +81,7 @@ pub(super) struct Scan<'a> {
     pub(super) coordinator: &'a Arc<Coordinator>,
     pub(super) ring: &'a Ring,
     pub(super) needed: u8,
-    pub(super) namespace: &'a Namespace,
+    pub(super) keyspace: &'a Keyspace,
     pub(super) prefix: Bytes,
     /// The maximum number of keys in a response.
     pub(super) limit: usize,
@@ -171,7 +171,7 @@ impl Scan<'_> {
 
     /// Returns the merged page of one bucket.
     async fn read_bucket(&self, bucket: Bucket, after: Option<Blob>) -> Result<Page, ServeError> {
-        let after = after.map(|key| record::namespaced_key(self.namespace, &key));
+        let after = after.map(|key| self.keyspace.key(&key));
         let partitions = self.ring.partitions().within(bucket, self.coordinator.locator.buckets());
         let reads = partitions.map(|partition| self.read_quorum(bucket, partition, after.clone()).boxed());
         let quorums = try_join_all(reads).await?;
@@ -329,6 +329,7 @@ pub(crate) async fn page(
     request: &PageRequest,
     deadline: Instant,
 ) -> Result<(Vec<(Bytes, Bytes)>, bool), ServeError> {
+    check_keyspace(&base.views.catalog(), &request.prefix)?;
     let epoch = base.replica.wait_until_readable(deadline).await?;
     let after = request.after.as_ref().map(|after| &after[..]);
     let read =
@@ -349,6 +350,7 @@ pub(crate) async fn live_page(
     deadline: Instant,
 ) -> Result<LivePage, ServeError> {
     let LivePageRequest { page: range, wall_ms, with_deletes } = request;
+    check_keyspace(&base.views.catalog(), &range.prefix)?;
     let epoch = base.replica.wait_until_readable(deadline).await?;
     let limit = page_limit(range);
     let is_dead = |record: &[u8]| {

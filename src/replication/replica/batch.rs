@@ -14,9 +14,11 @@ use crate::model::hash::ClusterHash;
 use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
+use crate::placement::catalog::Catalog;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::dedup::{DedupTable, DedupUpdate};
 use crate::replication::replica::dedup_store::{self, Fingerprint};
+use crate::replication::replica::errors::check_keyspace;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
@@ -53,6 +55,8 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) floor: &'a mut DotFloor,
     pub(crate) dedup: &'a DedupTable,
     pub(crate) acceptor: &'a Acceptor,
+    /// Decides which keyspaces accept writes.
+    pub(crate) catalog: &'a Catalog,
 }
 
 /// The outcome of planning one [`Mint`].
@@ -77,7 +81,7 @@ pub(crate) enum OpOutcome {
     Done,
     /// Whether a record, or some of its versions, was removed.
     Removed(bool),
-    /// The number of records that were purged or stripped.
+    /// The number of records that were purged, stripped or discarded.
     Count(usize),
     Prepared(Result<PrepareVote, ServeError>),
     /// The vote on each proposal.
@@ -358,6 +362,7 @@ impl Planner<'_, '_> {
             Op::Cleanup(cleanup, _) => OpOutcome::Removed(self.clean_up(cleanup)),
             Op::Purge(purge, _) => OpOutcome::Count(self.purge(purge)),
             Op::Strip(keys, now_ms, _) => OpOutcome::Count(keys.iter().filter(|key| self.strip(key, *now_ms)).count()),
+            Op::Discard(keys, _) => OpOutcome::Count(keys.iter().filter(|key| self.discard(key)).count()),
             Op::Forget(forget, _) => OpOutcome::Removed(self.forget(forget)),
             Op::Prepare(storage_key, ballot, _) => OpOutcome::Prepared(self.prepare(storage_key, *ballot)),
             Op::Accept(proposals, _) => {
@@ -372,6 +377,7 @@ impl Planner<'_, '_> {
 
     /// Returns the entry of a record that may be changed. A corrupt record counts as absent.
     fn entry(&mut self, storage_key: &StorageKey) -> Result<&mut BatchEntry, ServeError> {
+        check_keyspace(self.context.catalog, &storage_key.key)?;
         let entry = self.entries.entry(storage_key.clone()).or_default();
         if let Some(format_error) = &entry.format_error {
             return Err(ServeError::Unavailable(format_error.to_string()));
@@ -449,6 +455,7 @@ impl Planner<'_, '_> {
         };
 
         if is_new {
+            self.context.floor.record_assigned(dot.counter);
             self.context.send_times.record(request, mint.cutoff.until_ms.min(self.context.wall_ms));
         }
         if !state.holds(request) {
@@ -772,6 +779,13 @@ impl Planner<'_, '_> {
         let Ok(state) = record::decode_checked(&stripped) else { return false };
 
         (entry.record, entry.state, entry.dirty) = (Some(stripped), Some(state), true);
+        true
+    }
+
+    /// Removes an entry of a dropped keyspace, whatever its contents. Returns whether the entry existed.
+    fn discard(&mut self, storage_key: &StorageKey) -> bool {
+        let Some(entry) = self.entries.get_mut(storage_key).filter(|entry| entry.exists()) else { return false };
+        *entry = BatchEntry { drop: true, before: entry.before, ..BatchEntry::default() };
         true
     }
 

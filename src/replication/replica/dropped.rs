@@ -69,7 +69,7 @@ impl Replica {
         });
 
         let frontier_of =
-            |key: &[u8]| record::namespace_of(key).and_then(|name| frontiers.get(name)).copied().unwrap_or_default();
+            |key: &[u8]| record::keyspace_of(key).and_then(|name| frontiers.get(name)).copied().unwrap_or_default();
         let dropped =
             keys.iter().zip(local).map(|((key, versions), local)| dropped(versions, local.as_ref(), frontier_of(key)));
         let dropped = dropped.collect();
@@ -81,10 +81,10 @@ impl Replica {
         Ok(DroppedReply { frontier, dropped })
     }
 
-    /// Returns the frontier of each namespace in a tree.
+    /// Returns the frontier of each keyspace in a tree.
     async fn frontiers_in(&self, view: &ClusterView, tree: TreeId) -> Result<BTreeMap<String, Stamp>, ServeError> {
-        let in_tree = view.copies_of_each().filter(|(_, copies)| *copies == tree.copies);
-        let names = in_tree.map(|(namespace, _)| namespace.to_string());
+        let in_tree = view.keyspaces().filter(|(_, copies)| *copies == tree.copies);
+        let names = in_tree.map(|(keyspace, _)| keyspace.to_string());
         let partitions = names.flat_map(|name| {
             let ancestors = lineage(tree.partition, self.locator.buckets());
             ancestors.map(move |partition| (name.clone(), partition))

@@ -1,5 +1,7 @@
 //! Maps storage errors to the errors that callers receive.
 
+use crate::model::record;
+use crate::placement::catalog::Catalog;
 use crate::storage::StoreError;
 use crate::wire::rpc::ServeError;
 
@@ -29,4 +31,14 @@ pub(super) fn write_error(error: &StoreError) -> ServeError {
 /// Returns the error for a write that was in progress when the node stopped.
 pub(crate) fn stopped_midway() -> ServeError {
     ServeError::Uncertain("the node stopped while the write was in progress".to_owned())
+}
+
+/// Rejects a key whose keyspace was dropped or is not known yet. A coordinator that has missed a drop therefore cannot
+/// get a quorum from replicas that have not.
+pub(crate) fn check_keyspace(catalog: &Catalog, key: &[u8]) -> Result<(), ServeError> {
+    if record::keyspace_of(key).is_none_or(|keyspace| catalog.accepts(keyspace)) {
+        return Ok(());
+    }
+    let name = record::namespace_of(key).unwrap_or_default();
+    Err(ServeError::Unavailable(format!("namespace {name} was dropped or is not known yet")))
 }

@@ -3,20 +3,45 @@
 //! The dots that this node has assigned for a key are recorded only in the context of the key's record. Before a record
 //! is removed, the floor is therefore raised to the record's counter, and stored in the same batch. New counters start
 //! above the floor, so a dot never identifies two values.
+//!
+//! Dropping a namespace removes all its records at once. A context or a backup from the dropped namespace must not
+//! cover the writes to a successor with the same name, so a new catalog raises the floor above all assigned dots.
+
+use crate::common::limits;
 
 /// An upper bound on the counters of this node's dots in all records that were removed in the current storage epoch.
 #[derive(Debug, Default)]
-pub(crate) struct DotFloor(u64);
+pub(crate) struct DotFloor {
+    floor: u64,
+    /// The highest counter that this process has assigned. Earlier processes stayed below the start floor.
+    assigned: u64,
+    catalog_version: u64,
+}
 
 impl DotFloor {
     /// Returns the floor, which is zero until a record has been removed.
     pub(crate) fn get(&self) -> u64 {
-        self.0
+        self.floor
     }
 
     /// Records the removal of a record with this counter.
     pub(crate) fn raise(&mut self, counter: u64) {
-        self.0 = self.0.max(counter).max(1);
+        self.floor = self.floor.max(counter).max(1);
+    }
+
+    /// Records that a dot with this counter was assigned.
+    pub(crate) fn record_assigned(&mut self, counter: u64) {
+        // A client can put any count into a context, and the floor of all keys must not follow an absurd one.
+        if counter <= limits::REAP_COUNT_MAX {
+            self.assigned = self.assigned.max(counter);
+        }
+    }
+
+    /// Raises the floor above all assigned dots if the catalog has changed since the last call.
+    pub(crate) fn observe_catalog(&mut self, version: u64) {
+        if std::mem::replace(&mut self.catalog_version, version) != version {
+            self.floor = self.floor.max(self.assigned);
+        }
     }
 }
 
@@ -31,5 +56,15 @@ mod tests {
             floor.raise(counter);
             assert_eq!(floor.get(), expected);
         }
+    }
+
+    #[test]
+    fn new_catalog_raises_the_floor_above_assigned_dots() {
+        let mut floor = DotFloor::default();
+        [9, 4, u64::MAX].into_iter().for_each(|counter| floor.record_assigned(counter));
+        floor.observe_catalog(0);
+        assert_eq!(floor.get(), 0);
+        floor.observe_catalog(3);
+        assert_eq!(floor.get(), 9);
     }
 }

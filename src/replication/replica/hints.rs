@@ -61,6 +61,8 @@ pub(crate) struct HintBudget {
     counting: Mutex<BTreeMap<NodeId, HintCounts>>,
     /// The targets that may have hints that were not counted yet.
     uncounted: Mutex<BTreeSet<NodeId>>,
+    /// The targets whose counts are too high, because hints were deleted without being delivered.
+    outdated: Mutex<BTreeSet<NodeId>>,
     /// Notified when a target is added to `uncounted`.
     hints_added: Notify,
     /// The targets whose hints are being delivered.
@@ -85,6 +87,7 @@ impl HintBudget {
             counts: Mutex::default(),
             counting: Mutex::default(),
             uncounted: Mutex::default(),
+            outdated: Mutex::default(),
             hints_added: Notify::new(),
             delivering: Mutex::default(),
         }
@@ -114,6 +117,17 @@ impl HintBudget {
             self.uncounted().extend(targets);
             self.hints_added.notify_one();
         }
+    }
+
+    /// Records that hints for a target were deleted without being delivered.
+    pub(crate) fn request_recount(&self, target: NodeId) {
+        self.outdated.lock().insert(target);
+        self.hints_added.notify_one();
+    }
+
+    /// Returns whether a recount was requested for a target since the last call.
+    pub(crate) fn take_recount_request(&self, target: NodeId) -> bool {
+        self.outdated.lock().remove(&target)
     }
 
     /// Checks whether there may be hints for a target.

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::{Bucket, Namespace, NodeId, PartitionId, Partitions};
 use crate::placement::ring::Ring;
@@ -78,10 +79,10 @@ impl KeyLocator {
     }
 
     /// Returns the location of a key.
-    pub(crate) fn locate(&self, namespace: &Namespace, key: &[u8]) -> KeyLocation {
-        let position = self.hash.position(namespace, key);
+    pub(crate) fn locate(&self, keyspace: &Keyspace, key: &[u8]) -> KeyLocation {
+        let position = self.hash.position_in(keyspace.namespace(), key);
         let bucket = self.buckets.bucket_of(position);
-        KeyLocation { position, storage_key: StorageKey { bucket, key: record::namespaced_key(namespace, key) } }
+        KeyLocation { position, storage_key: StorageKey { bucket, key: keyspace.key(key) } }
     }
 
     /// Validates and converts a storage key received in a message.
@@ -89,7 +90,7 @@ impl KeyLocator {
         if reference.bucket.0 >= self.buckets.count() {
             return Err(self.not_in_cluster(format!("bucket {}", reference.bucket)));
         }
-        let max_len = limits::KEY_MAX + limits::NAMESPACE_NAME_MAX + 1;
+        let max_len = limits::KEY_MAX + limits::KEYSPACE_MAX + 1;
         if reference.key.is_empty() || reference.key.len() > max_len {
             return Err(ServeError::Invalid(format!("invalid namespaced key length: {} bytes", reference.key.len())));
         }
@@ -108,9 +109,11 @@ impl KeyLocator {
         Some(StorageKey { bucket: self.buckets.bucket_of(position), key })
     }
 
-    /// Returns the tree that a record belongs to, or `None` if its namespace does not exist.
+    /// Returns the tree that a record belongs to, or `None` if its keyspace does not exist.
     pub(crate) fn tree_of(&self, view: &ClusterView, storage_key: &StorageKey) -> Option<TreeId> {
         let (namespace, _) = record::split_namespaced_key(&storage_key.key)?;
+        view.keyspace(&namespace)
+            .filter(|keyspace| record::keyspace_of(&storage_key.key) == Some(keyspace.as_str()))?;
         let partition = view.partitions().of(record::position(&self.hash, &storage_key.key)?);
         Some(TreeId { partition, copies: view.copies(&namespace)? })
     }

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-pub(crate) use errors::storage_error;
+pub(crate) use errors::{check_keyspace, storage_error};
 use futures_util::future::join_all;
 use rand::Rng;
 pub(crate) use storage::health_status;
@@ -291,15 +291,15 @@ impl Replica {
         self.submit(|reply| Op::Cleanup(cleanup, reply)).await
     }
 
-    /// Removes up to [`PURGED_KEYS_MAX`] dead records of one namespace, each only if it still has the given digest.
+    /// Removes up to [`PURGED_KEYS_MAX`] dead records of one keyspace, each only if it still has the given digest.
     /// Returns the number removed.
     pub(crate) async fn purge(
         &self,
         partition: PartitionId,
-        namespace: String,
+        keyspace: String,
         records: Vec<(StorageKey, u64)>,
     ) -> Result<usize, ServeError> {
-        let frontier = system::frontier_key(self.node, partition, &namespace);
+        let frontier = system::frontier_key(self.node, partition, &keyspace);
         self.submit(|reply| Op::Purge(Purge { frontier, records }, reply)).await
     }
 
@@ -307,6 +307,11 @@ impl Replica {
     /// number stripped.
     pub(crate) async fn strip(&self, keys: Vec<StorageKey>, now_ms: u64) -> Result<usize, ServeError> {
         self.submit(|reply| Op::Strip(keys, now_ms, reply)).await
+    }
+
+    /// Removes up to [`limits::BACKGROUND_DROP_STEP`] entries of a dropped keyspace. Returns the number removed.
+    pub(crate) async fn discard(&self, keys: Vec<StorageKey>) -> Result<usize, ServeError> {
+        self.submit(|reply| Op::Discard(keys, reply)).await
     }
 
     /// Waits until every write that is already queued has been stored or has failed.

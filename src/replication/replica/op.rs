@@ -21,6 +21,7 @@ pub(crate) const STRIPPED_KEYS_MAX: usize = KEYS_MAX;
 /// The maximum total size of the records in one operation.
 const OP_BYTES_MAX: usize = 1024 * 1024;
 const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with a hint for every replica must fit");
+const _: () = assert!(limits::BACKGROUND_DROP_STEP <= KEYS_MAX, "a page of discarded keys must fit");
 const _: () = assert!(limits::PROPOSALS_PER_MESSAGE_MAX <= KEYS_MAX, "the proposals of a message must fit");
 
 /// The channel for an operation's result. The operation takes effect even if the receiver has been dropped.
@@ -43,6 +44,8 @@ pub(crate) enum Op {
     Purge(Purge, ReplyTo<usize>),
     /// Remove the values that have expired by the given time from these records. Returns the number of records changed.
     Strip(Vec<StorageKey>, u64, ReplyTo<usize>),
+    /// Remove records, hints or frontiers of a dropped keyspace, and return their number.
+    Discard(Vec<StorageKey>, ReplyTo<usize>),
     /// Remove versions that the other owners have garbage-collected.
     Forget(Forget, ReplyTo<bool>),
     /// Vote on a prepare.
@@ -259,6 +262,7 @@ impl Op {
             Self::Cleanup(..) => "cleanup",
             Self::Purge(..) => "purge",
             Self::Strip(..) => "strip",
+            Self::Discard(..) => "discard",
             Self::Forget(..) => "forget",
             Self::Prepare(..) => "prepare",
             Self::Accept(..) => "accept",
@@ -285,7 +289,7 @@ impl Op {
             Self::Apply(applies, _) => applies.len(),
             Self::Accept(proposals, _) => proposals.len(),
             Self::Purge(purge, _) => purge.records.len(),
-            Self::Strip(keys, ..) => keys.len(),
+            Self::Strip(keys, ..) | Self::Discard(keys, _) => keys.len(),
             _ => 1,
         }
     }
@@ -295,12 +299,12 @@ impl Op {
         matches!(self, Self::Mint(_, reply) if reply.is_closed())
     }
 
-    /// Checks whether the operation may complete before it is on disk. That is safe for a cleanup, which is simply
-    /// repeated if a crash undoes it.
+    /// Checks whether the operation may complete before it is on disk. That is safe for a cleanup or a discard, which
+    /// is simply repeated if a crash undoes it.
     pub(crate) fn may_be_unsynced(&self) -> bool {
         match self {
             Self::Apply(applies, _) => applies.iter().all(|apply| apply.unsynced),
-            Self::Cleanup(..) => true,
+            Self::Cleanup(..) | Self::Discard(..) => true,
             _ => false,
         }
     }
@@ -313,7 +317,12 @@ impl Op {
             Self::Hint(_, hints, _) => hints.len(),
             Self::Cleanup(cleanup, _) => cleanup.hint_targets.len(),
             Self::Purge(..) => 1,
-            Self::Strip(..) | Self::Forget(..) | Self::Prepare(..) | Self::Accept(..) | Self::RaiseCeiling(..) => 0,
+            Self::Strip(..)
+            | Self::Discard(..)
+            | Self::Forget(..)
+            | Self::Prepare(..)
+            | Self::Accept(..)
+            | Self::RaiseCeiling(..) => 0,
             Self::RemoveHint(removal, _) => 2 + removal.deletable_owners.as_ref().map_or(0, |owners| 2 * owners.len()),
         };
         self.count() + extra
@@ -330,7 +339,7 @@ impl Op {
             Self::RemoveHint(removal, _) => removal.storage_key.key.len(),
             Self::Cleanup(cleanup, _) => cleanup.storage_key.key.len(),
             Self::Purge(purge, _) => purge.records.iter().map(|(key, _)| key.key.len()).sum(),
-            Self::Strip(keys, ..) => keys.iter().map(|key| key.key.len()).sum(),
+            Self::Strip(keys, ..) | Self::Discard(keys, _) => keys.iter().map(|key| key.key.len()).sum(),
             Self::Forget(forget, _) => forget.storage_key.key.len() + forget.dots.len() * size_of::<Dot>(),
         }
     }

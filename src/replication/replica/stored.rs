@@ -84,7 +84,7 @@ pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
                 storage_keys.extend(purge.records.iter().map(|(storage_key, _)| storage_key.clone()));
                 &purge.frontier
             }
-            Op::Strip(keys, ..) => {
+            Op::Strip(keys, ..) | Op::Discard(keys, _) => {
                 storage_keys.extend_from_slice(keys);
                 continue;
             }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace::Keyspace;
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
 use crate::storage::StorageKey;
@@ -17,6 +18,8 @@ use crate::wire::recovery::Checkpoint;
 const DOMAIN: &[u8] = b"past";
 /// The checksum domain of the counter floor.
 const FLOOR: &[u8] = b"floor";
+/// The key tag of garbage collection frontiers.
+const FRONTIER_TAG: &[u8] = b"frontier";
 /// The key tag of deduplication entries. It sorts after all other tags, so that counting can stop there.
 const DEDUP_TAG: &[u8] = b"twice";
 
@@ -64,10 +67,25 @@ pub(super) fn peer_of_checkpoint_key(key: &[u8]) -> Option<NodeId> {
     key.get(12..)?.try_into().ok().map(u64::from_be_bytes).map(NodeId)
 }
 
-/// Returns the key of a namespace's garbage collection frontier in a partition. Frontiers are per namespace, because
+/// Returns the key of a keyspace's garbage collection frontier in a partition. Frontiers are per keyspace, because
 /// another namespace may join the same tree later by changing its replica count.
-pub(crate) fn frontier_key(node: NodeId, partition: PartitionId, namespace: &str) -> StorageKey {
-    storage_key(node, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
+pub(crate) fn frontier_key(node: NodeId, partition: PartitionId, keyspace: &str) -> StorageKey {
+    storage_key(node, FRONTIER_TAG, &[&partition.0.to_be_bytes()[..], keyspace.as_bytes()].concat())
+}
+
+/// Returns the key prefix of all frontiers.
+pub(crate) fn frontier_prefix(node: NodeId) -> Bytes {
+    storage_key(node, FRONTIER_TAG, b"").key
+}
+
+/// Checks whether the frontier with this key belongs to the keyspace.
+pub(crate) fn is_frontier_of(key: &[u8], keyspace: &Keyspace) -> bool {
+    key.get(8 + FRONTIER_TAG.len() + 4..) == Some(keyspace.as_str().as_bytes())
+}
+
+/// Returns the key of the catalog version up to which the data of dropped namespaces has been deleted.
+pub(super) fn discarded_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"discarded", b"")
 }
 
 /// Returns the key of the counter floor. This node assigns only dots with a higher counter.

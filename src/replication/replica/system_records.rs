@@ -10,8 +10,8 @@ use crate::model::types::{Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
 use crate::replication::replica::Replica;
 use crate::replication::replica::system::{
-    OwnCheckpoint, decode, decode_frontier, encode, frontier_key, lineage_key, own_checkpoint_key, peer_checkpoint_key,
-    peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key,
+    OwnCheckpoint, decode, decode_frontier, discarded_key, encode, frontier_key, lineage_key, own_checkpoint_key,
+    peer_checkpoint_key, peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key,
 };
 use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
@@ -63,7 +63,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the latest frontier of each namespace among the given partitions.
+    /// Returns the latest frontier of each keyspace among the given partitions.
     pub(crate) async fn frontiers(
         &self,
         partitions: Vec<(String, PartitionId)>,
@@ -78,6 +78,19 @@ impl Replica {
             *frontier = decode_frontier(self.locator.hash(), stored.as_ref()).max(*frontier);
         }
         Ok(frontiers)
+    }
+
+    /// Returns the catalog version up to which the data of dropped namespaces has been deleted.
+    pub(crate) async fn discarded(&self) -> Result<u64, StoreError> {
+        Ok(self.read_system_record(&discarded_key(self.node)).await?.unwrap_or(0))
+    }
+
+    /// Syncs the deletions to disk, and then records that they are complete up to a catalog version. Fails if the
+    /// storage epoch is no longer `epoch`.
+    pub(crate) async fn write_discarded(&self, epoch: Epoch, version: u64) -> Result<(), StoreError> {
+        self.engine.flush().await?;
+        let put = Mutation::Put { slot: discarded_key(self.node), value: encode(self.locator.hash(), &version) };
+        self.engine.write(epoch, vec![put]).await
     }
 
     /// Returns the cluster's lineage ID. If none is stored, stores and returns `offered`.

@@ -12,6 +12,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
+use crate::placement::catalog::Catalog;
 use crate::replication::replica::batch::{BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint, plan};
 use crate::replication::replica::dedup::DedupTable;
 use crate::replication::replica::floor::DotFloor;
@@ -58,6 +59,7 @@ pub(crate) struct TestReplica {
     /// Whether the hint budget is exhausted.
     pub(crate) bucket_hints: bool,
     pub(crate) wall_ms: u64,
+    pub(crate) catalog: Catalog,
 }
 
 pub(crate) fn key(name: &'static str) -> StorageKey {
@@ -96,6 +98,7 @@ impl TestReplica {
             is_caught_up: true,
             is_out_of_memory: false,
             bucket_hints: false,
+            catalog: Catalog::default(),
             wall_ms: 1,
         }
     }
@@ -136,6 +139,7 @@ impl TestReplica {
             send_times: &mut self.send_times,
             floor: &mut self.floor,
             dedup: &self.dedup,
+            catalog: &self.catalog,
             acceptor: &crate::replication::replica::acceptor::Acceptor::new(0),
         };
         let plan = plan(ops, storage_keys, stored, &mut context);

@@ -8,6 +8,7 @@
 pub(crate) mod file;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,8 +17,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace::{self, Keyspace};
 use crate::model::record::{self, Lifetime, RecordError};
-use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
+use crate::model::types::{Copies, Epoch, PartitionId};
+use crate::placement::catalog::Catalog;
 use crate::placement::view::ClusterView;
 use crate::replication::merkle::{Forest, PendingBatch, ScannedRecord, Shape, TreeChange};
 use crate::replication::replica::batch::PlannedChange;
@@ -45,8 +48,10 @@ pub(crate) struct Trees {
 #[derive(Debug)]
 struct TreesState {
     forest: Forest,
-    /// The replica count of each namespace, sorted by name.
-    copies: Vec<(Namespace, Copies)>,
+    /// The replica count of each keyspace, sorted by keyspace.
+    copies: Vec<(Keyspace, Copies)>,
+    /// The catalog that `copies` is based on.
+    catalog: Arc<Catalog>,
     /// The time at which corruption was last found in each partition.
     suspected: BTreeMap<PartitionId, Instant>,
     garbage: Garbage,
@@ -61,6 +66,7 @@ impl Trees {
         let state = TreesState {
             forest,
             copies: copies(view),
+            catalog: view.catalog().clone(),
             suspected: BTreeMap::new(),
             garbage: Garbage::default(),
             unknown_outcome: None,
@@ -68,16 +74,20 @@ impl Trees {
         Self { hash: *view.hash(), state: Mutex::new(state), expiry_queued: Notify::new() }
     }
 
-    /// Adopts a new cluster view. Must be called before the view is used. If a replica count changed or partitions were
-    /// split, all trees are rebuilt.
+    /// Adopts a new cluster view. Must be called before the view is used. If a replica count changed, a namespace was
+    /// dropped or partitions were split, all trees are rebuilt.
     pub(crate) fn apply_view(&self, view: &ClusterView) {
         let mut state = self.lock();
         let next = copies(view);
-        if state.copies != next {
-            state.copies = next;
+        // A keyspace that was just created has no records, because the write loop has rejected them until now.
+        let may_have_records =
+            |(keyspace, _): &&(Keyspace, Copies)| keyspace.is_configured() || state.catalog.accepts(keyspace.as_str());
+        if !next.iter().filter(may_have_records).eq(&state.copies) {
             state.forest.clear();
             state.garbage.reset();
         }
+        state.copies = next;
+        state.catalog = view.catalog().clone();
         if state.forest.partitions() != view.partitions() {
             state.forest.repartition(view.partitions());
             state.garbage.reset();
@@ -90,8 +100,13 @@ impl Trees {
         record::position(&self.hash, key).map_or(PartitionId::NONE, |position| partitions.of(position))
     }
 
-    /// Returns the replica count of each namespace, as the trees currently use it.
-    pub(crate) fn copies(&self) -> Vec<(Namespace, Copies)> {
+    /// Returns the catalog that decides which keyspaces accept writes. The trees cover all of those that exist.
+    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+        self.lock().catalog.clone()
+    }
+
+    /// Returns the replica count of each keyspace, as the trees currently use it.
+    pub(crate) fn copies(&self) -> Vec<(Keyspace, Copies)> {
         self.lock().copies.clone()
     }
 
@@ -182,7 +197,7 @@ impl Trees {
     /// namespace does not exist.
     pub(crate) fn item(
         &self,
-        copies: &[(Namespace, Copies)],
+        copies: &[(Keyspace, Copies)],
         key: &Bytes,
         record: &Bytes,
     ) -> Option<(ScannedRecord, Option<RecordError>)> {
@@ -210,9 +225,9 @@ impl TreesState {
 
     fn change(&self, hash: &ClusterHash, changed: &PlannedChange) -> Option<TreeChange> {
         let PlannedChange { ref storage_key, before, after, .. } = *changed;
-        let name = record::namespace_of(&storage_key.key)?;
-        let copies = copies_of_namespace(&self.copies, name)?;
-        let position = hash.position_in(name, &storage_key.key[name.len() + 1..]);
+        let name = record::keyspace_of(&storage_key.key)?;
+        let copies = copies_of_keyspace(&self.copies, name)?;
+        let position = hash.position_in(keyspace::namespace_name(name), &storage_key.key[name.len() + 1..]);
 
         let old = match before {
             PreviousRecord::Digest(digest) => Some(digest),
@@ -223,17 +238,19 @@ impl TreesState {
     }
 }
 
-fn copies(view: &ClusterView) -> Vec<(Namespace, Copies)> {
-    view.copies_of_each().map(|(name, copies)| (name.clone(), copies)).collect()
+fn copies(view: &ClusterView) -> Vec<(Keyspace, Copies)> {
+    let mut copies: Vec<_> = view.keyspaces().map(|(keyspace, copies)| (keyspace.clone(), copies)).collect();
+    copies.sort_unstable();
+    copies
 }
 
-/// Returns the replica count of a key's namespace.
-pub(crate) fn copies_of(copies: &[(Namespace, Copies)], key: &[u8]) -> Option<Copies> {
-    copies_of_namespace(copies, record::namespace_of(key)?)
+/// Returns the replica count of a key's keyspace.
+pub(crate) fn copies_of(copies: &[(Keyspace, Copies)], key: &[u8]) -> Option<Copies> {
+    copies_of_keyspace(copies, record::keyspace_of(key)?)
 }
 
-fn copies_of_namespace(copies: &[(Namespace, Copies)], name: &str) -> Option<Copies> {
-    let index = copies.binary_search_by(|(namespace, _)| namespace.as_str().cmp(name)).ok()?;
+fn copies_of_keyspace(copies: &[(Keyspace, Copies)], name: &str) -> Option<Copies> {
+    let index = copies.binary_search_by(|(keyspace, _)| keyspace.as_str().cmp(name)).ok()?;
     Some(copies[index].1)
 }
 

@@ -246,6 +246,9 @@ impl Writer {
         // Advance the clock past the watermark given to watchers, so that they cannot miss new writes.
         self.clock.advance_to(batch.max_watermark);
 
+        let catalog = self.trees.catalog();
+        self.floor.observe_catalog(catalog.version);
+
         let mut plan = {
             let dedup = self.dedup.lock();
             let mut context = PlanContext {
@@ -261,6 +264,7 @@ impl Writer {
                 floor: &mut self.floor,
                 dedup: &dedup,
                 acceptor: &self.acceptor,
+                catalog: &catalog,
             };
             batch::plan(ops, storage_keys, stored, &mut context)
         };
@@ -406,7 +410,9 @@ fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
                 drop(reply.send(Ok(())))
             }
             (Op::Cleanup(_, reply) | Op::Forget(_, reply), OpOutcome::Removed(done)) => drop(reply.send(Ok(done))),
-            (Op::Purge(_, reply) | Op::Strip(_, _, reply), OpOutcome::Count(count)) => drop(reply.send(Ok(count))),
+            (Op::Purge(_, reply) | Op::Strip(_, _, reply) | Op::Discard(_, reply), OpOutcome::Count(count)) => {
+                drop(reply.send(Ok(count)))
+            }
             (op, _) => send_error(op, &ServeError::Internal("an operation has no outcome".to_owned())),
         }
     }
@@ -421,7 +427,7 @@ fn mint_result(plan: &BatchPlan, mint: Mint, planned: PlannedMint) -> Result<Min
 fn send_error(op: Op, error: &ServeError) {
     match op {
         Op::Mint(_, reply) => drop(reply.send(Err(error.clone()))),
-        Op::Purge(_, reply) | Op::Strip(_, _, reply) => drop(reply.send(Err(error.clone()))),
+        Op::Purge(_, reply) | Op::Strip(_, _, reply) | Op::Discard(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Cleanup(_, reply) | Op::Forget(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Apply(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Prepare(_, _, reply) => drop(reply.send(Err(error.clone()))),

@@ -133,6 +133,8 @@ pub(crate) struct Meters {
     pub(crate) copied_bytes: Counter,
     /// Records deleted because this node no longer owns them.
     pub(crate) cleaned_up: Counter,
+    /// Records deleted because their namespace was dropped.
+    pub(crate) discarded: Counter,
     /// Reads by Redis clients that found siblings and returned only one.
     pub(crate) siblings_left_out: Counter,
     /// The highest recent sibling count.
@@ -194,7 +196,7 @@ impl Meters {
     }
 
     /// Returns the plain counters, each with its name in the status report and its help text.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 40] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 41] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -262,6 +264,7 @@ impl Meters {
             ("copied_bytes", "Bytes of records fetched in ownership changes.", &self.copied_bytes),
             ("shed", "Deprecated name of cleaned_up.", &self.cleaned_up),
             ("cleaned_up", "Records deleted after an ownership change moved them to other nodes.", &self.cleaned_up),
+            ("discarded", "Records deleted because their namespace was dropped.", &self.discarded),
             (
                 "siblings_left_out",
                 "Reads by Redis clients that returned only the newest of several siblings.",

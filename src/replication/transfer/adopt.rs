@@ -1,23 +1,75 @@
-//! Switches this node to a newer layout.
+//! Switches this node to a newer layout or catalog.
+
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::placement::layout::{Layout, Vote};
-use crate::replication::transfer::state_file::{SavedLayout, WriteGuard, save};
-use crate::replication::transfer::{ABSTAIN_PERIOD, Rebalancer, tasks};
+use crate::placement::catalog::Catalog;
+use crate::placement::layout::Layout;
+use crate::replication::transfer::state_file::{SavedLayout, SavedVote, WriteGuard, save};
+use crate::replication::transfer::{ABSTAIN_PERIOD, Rebalancer, check_soundness, tasks};
 use crate::wire::rpc::ServeError;
 
 impl Rebalancer {
-    /// Persists `layout` and starts using it, unless the current layout is at least as new.
-    pub(crate) async fn adopt(&self, layout: Layout) -> Result<(), ServeError> {
-        if !layout.is_sound() {
-            return Err(ServeError::Invalid("the layout is invalid".to_owned()));
+    /// Persists a layout and a catalog and starts using them, each unless the current one is at least as new.
+    pub(super) async fn adopt(&self, layout: Option<Layout>, catalog: Option<Arc<Catalog>>) -> Result<(), ServeError> {
+        if layout.is_none() && catalog.is_none() {
+            return Ok(());
         }
+        check_soundness(layout.as_ref(), catalog.as_deref())?;
         let guard = self.ownership.write_lock.clone().lock_owned().await;
-        if layout.version <= self.view().version() {
+        let previous_view = self.view();
+        let layout = layout.filter(|layout| layout.version > previous_view.version());
+        let catalog = catalog.filter(|catalog| catalog.version > previous_view.catalog().version);
+        if layout.is_none() && catalog.is_none() {
             return Ok(());
         }
 
+        let is_new_catalog = catalog.is_some();
+        let layout = layout.unwrap_or_else(|| previous_view.layout().clone());
+        let catalog = catalog.unwrap_or_else(|| previous_view.catalog().clone());
+        let guard = match self.save_layout(&layout, &catalog, guard).await {
+            Ok(guard) => guard,
+            Err(error) => {
+                // A full disk must not keep a revoked certificate or a dropped namespace in use. The layout stays
+                // behind, so the peers send it again, and the catalog is saved with it.
+                self.views.adopt(None, catalog).map_err(|error| ServeError::Invalid(error.to_string()))?;
+                return Err(error);
+            }
+        };
+
+        let version = layout.version;
+        let stage = layout.stage();
+        let ended = tasks::ended_by(self, previous_view.layout(), &layout);
+        let start_version = |layout: &Layout| layout.next.as_ref().map(|next| next.since);
+        if start_version(&layout) != start_version(previous_view.layout()) {
+            self.ownership.state().change_began_ms = self.env.wall_ms();
+        }
+
+        let catalog_version = catalog.version;
+        self.views.adopt(Some(layout), catalog).map_err(|error| ServeError::Invalid(error.to_string()))?;
+        drop(guard);
+        if is_new_catalog {
+            tracing::info!(version = catalog_version, "adopted a new catalog");
+        }
+        if version > catalog_version {
+            tracing::info!(version, stage = stage.map_or("settled", |stage| stage.as_str()), "adopted a new layout");
+        }
+        self.ownership.set_obstacles(Vec::new());
+        self.ownership.layout_changed.notify_one();
+
+        if !ended.is_empty() {
+            self.ownership.tasks.end(self, ended).await;
+        }
+        Ok(())
+    }
+
+    async fn save_layout(
+        &self,
+        layout: &Layout,
+        catalog: &Arc<Catalog>,
+        guard: WriteGuard,
+    ) -> Result<WriteGuard, ServeError> {
         let own_name = self.own_name();
         let previous_view = self.view();
         let (was_member, copied, copied_in) = {
@@ -28,34 +80,15 @@ impl Rebalancer {
             // That cannot apply if it was already running when version 1 arrived, or if it is only now joining.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
             let may_have_voted = layout.current.has(&own_name);
-            if previous_view.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
+            if previous_view.version() == 0 && state.vote == SavedVote::default() && is_late && may_have_voted {
                 state.abstains_until = Some(Instant::now() + ABSTAIN_PERIOD);
             }
             (state.was_member, state.copied, state.copied_in)
         };
 
         let guard = self.save_first_vote(guard).await?;
-        let saved = SavedLayout { layout: layout.clone(), was_member, copied, copied_in };
-        let guard = save(&self.ownership.files.layout, &saved, guard, &self.env).await?;
-
-        let version = layout.version;
-        let stage = layout.stage();
-        let ended = tasks::ended_by(self, previous_view.layout(), &layout);
-        let start_version = |layout: &Layout| layout.next.as_ref().map(|next| next.since);
-        if start_version(&layout) != start_version(previous_view.layout()) {
-            self.ownership.state().change_began_ms = self.env.wall_ms();
-        }
-
-        self.views.adopt(layout).map_err(|error| ServeError::Invalid(error.to_string()))?;
-        drop(guard);
-        if !ended.is_empty() {
-            self.ownership.tasks.end(self, ended).await;
-        }
-
-        tracing::info!(version, stage = stage.map_or("settled", |stage| stage.as_str()), "adopted a new layout");
-        self.ownership.set_obstacles(Vec::new());
-        self.ownership.layout_changed.notify_one();
-        Ok(())
+        let saved = SavedLayout { layout: layout.clone(), was_member, copied, copied_in, catalog: catalog.clone() };
+        save(&self.ownership.files.layout, &saved, guard, &self.env).await
     }
 
     /// Persists an empty vote if this node has never voted. This must precede saving a layout, because a layout file
@@ -63,7 +96,7 @@ impl Rebalancer {
     async fn save_first_vote(&self, guard: WriteGuard) -> Result<WriteGuard, ServeError> {
         let first = {
             let state = self.ownership.state();
-            (state.vote == Vote::default() && state.abstains_until.is_none()).then(Vote::default)
+            (state.vote == SavedVote::default() && state.abstains_until.is_none()).then(SavedVote::default)
         };
         match first {
             Some(vote) => save(&self.ownership.files.vote, &vote, guard, &self.env).await,

@@ -179,16 +179,13 @@ fn least_write_quorum(view: &ClusterView, copies: Copies) -> usize {
 
 /// Asks the current owners to confirm the layout, and returns those that did. They now reject writes from coordinators
 /// that do not also write to this node.
-async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
+async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
     let owners: BTreeSet<NodeId> = gained.iter().flat_map(|target| target.owners.iter().copied()).collect();
     let mut ready = BTreeSet::new();
     for owner in owners {
         let name = view.name_of(owner);
-        let sent =
-            request_by_name(base, &name, LayoutRequest::Announce(Box::new(view.layout().clone())), CONFIRM_TIMEOUT)
-                .await;
-        let response = match sent {
-            Ok(_) => request_by_name(base, &name, LayoutRequest::Confirm(view.version()), CONFIRM_TIMEOUT).await,
+        let response = match rebalancer.push(owner, CONFIRM_TIMEOUT).await {
+            Ok(_) => request_by_name(rebalancer, &name, LayoutRequest::Confirm(view.version()), CONFIRM_TIMEOUT).await,
             Err(error) => Err(error),
         };
 

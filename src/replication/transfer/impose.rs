@@ -13,12 +13,11 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
+use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, ChangeError, Layout};
-use crate::replication::base::Base;
-use crate::replication::transfer::propose::{ProposeError, VOTE_TIMEOUT, announce};
-use crate::replication::transfer::{Rebalancer, request_by_name};
-use crate::wire::layout::LayoutRequest;
+use crate::replication::transfer::Rebalancer;
+use crate::replication::transfer::propose::{ProposeError, announce};
 use crate::wire::rpc::ServeError;
 
 /// Imposes the layout that `make` returns, without a vote. If the previous change is still in its final stage, this
@@ -53,17 +52,15 @@ pub(super) async fn impose(
     );
 
     let undecided = |error: ServeError| ProposeError::Undecided(error.to_string());
-    rebalancer.adopt(imposed.clone()).await.map_err(undecided)?;
-    announce(rebalancer, &current, &imposed).await;
+    announce(rebalancer, &current, &imposed.clone().into()).await.map_err(undecided)?;
     Ok(imposed)
 }
 
-/// Probes all members and returns those that respond, including this node.
-async fn responding(base: &Base, current: &Layout) -> BTreeSet<NodeName> {
-    let own_name = base.own_name();
+/// Learns what the other members know, and returns those that respond, including this node.
+async fn responding(rebalancer: &Rebalancer, current: &Layout) -> BTreeSet<NodeName> {
+    let own_name = rebalancer.own_name();
     let probes = current.members().into_keys().map(async |name| {
-        let responds =
-            *name == own_name || request_by_name(base, name, LayoutRequest::Show, VOTE_TIMEOUT).await.is_ok();
+        let responds = *name == own_name || rebalancer.pull(ClusterHash::node_id(name)).await.is_ok();
         responds.then(|| name.clone())
     });
     join_all(probes).await.into_iter().flatten().collect()

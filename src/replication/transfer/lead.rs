@@ -20,8 +20,8 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{Consistency, NodeId, NodeName};
 use crate::placement::layout::{self, ChangeError, Layout, LeaderView, Obstacle, Progress, Report};
 use crate::placement::view::ClusterView;
-use crate::replication::transfer::{Rebalancer, copy, propose, request_by_name, request_node};
-use crate::wire::layout::{LayoutReply, LayoutRequest};
+use crate::replication::transfer::{Rebalancer, copy, propose, request_by_name};
+use crate::wire::layout::LayoutRequest;
 
 /// The polling interval during a change.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(250);
@@ -33,6 +33,9 @@ const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(240);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a member to finish the operations that it started under an earlier layout.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
+/// The delay before a version that changes only the catalog is confirmed. Confirming it rejects the requests that are
+/// still in flight under the previous version, although their owners have not changed.
+const CATALOG_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The timeout for agreeing on the next stage.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,7 +57,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
         };
         if !last_refresh.is_some_and(is_recent) {
             let before = std::mem::replace(&mut linked, rebalancer.peers.linked());
-            refresh(rebalancer, &refresh_candidates(&linked, &before), last_refresh.is_some()).await;
+            refresh(rebalancer, &refresh_candidates(&linked, &before)).await;
             last_refresh = Some(Instant::now());
         }
 
@@ -74,30 +77,15 @@ fn refresh_candidates(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
     if reconnected.is_empty() { linked.to_vec() } else { reconnected }
 }
 
-/// Fetches and adopts the layout of a random node in `others`. The node need not be a known member, because all known
-/// members may have left.
-///
-/// A routine poll requests only the version first. A layout grows with the cluster and would dominate the traffic of an
-/// idle node.
-async fn refresh(rebalancer: &Arc<Rebalancer>, others: &[NodeId], is_routine: bool) {
+/// Adopts the layout and catalog of a random node in `others`, if they are newer. The node need not be a known member,
+/// because all known members may have left.
+async fn refresh(rebalancer: &Arc<Rebalancer>, others: &[NodeId]) {
     if others.is_empty() {
         return;
     }
     let other = others[rebalancer.env.rng("ownership/refresh").random_range(0..others.len())];
-
-    if is_routine {
-        // Confirming version 0 has no effect, so this only requests a report.
-        match request_node(&rebalancer.peers, other, LayoutRequest::Confirm(0), REPORT_TIMEOUT).await {
-            Ok(LayoutReply::Report(report)) if report.adopted > rebalancer.view().version() => {}
-            _ => return,
-        }
-    }
-
-    if let Ok(LayoutReply::Show(shown)) =
-        request_node(&rebalancer.peers, other, LayoutRequest::Show, REPORT_TIMEOUT).await
-        && let Err(error) = rebalancer.adopt(shown.layout).await
-    {
-        tracing::warn!(node = %other, %error, "failed to adopt a member's layout");
+    if let Err(error) = rebalancer.pull(other).await {
+        tracing::debug!(node = %other, error = error.reason, "failed to poll a member for a newer layout; will retry");
     }
 }
 
@@ -107,6 +95,8 @@ struct Leader {
     /// The layout version that the reports refer to.
     version: u64,
     reports: BTreeMap<NodeName, Report>,
+    /// The time before which the members are not asked to confirm the version.
+    confirm_after: Option<Instant>,
     is_complete: bool,
 }
 
@@ -116,7 +106,9 @@ impl Leader {
         let view = rebalancer.view();
         let layout = view.layout();
         if layout.version != self.version {
-            *self = Self { version: layout.version, ..Self::default() };
+            let is_catalog_change = view.catalog().version == layout.version;
+            let confirm_after = is_catalog_change.then(|| Instant::now() + CATALOG_GRACE_PERIOD);
+            *self = Self { version: layout.version, confirm_after, ..Self::default() };
         }
 
         if self.is_complete || layout.version == 0 {
@@ -142,6 +134,7 @@ impl Leader {
                 self.is_complete = true;
                 rebalancer.ownership.set_obstacles(Vec::new());
             }
+            Progress::Confirm(_) if self.confirm_after.is_some_and(|after| Instant::now() < after) => {}
             Progress::Confirm(members) => self.request_confirmations(rebalancer, layout.version, members).await,
             Progress::Wait(obstacles) => rebalancer.ownership.set_obstacles(obstacles),
             Progress::Advance(next) => advance(rebalancer, layout, *next).await,
@@ -151,14 +144,10 @@ impl Leader {
 
     async fn collect_reports(&mut self, rebalancer: &Arc<Rebalancer>, layout: &Layout) {
         let own_name = rebalancer.own_name();
-        let request = LayoutRequest::Announce(Box::new(layout.clone()));
         let members: Vec<NodeName> =
             layout.members().into_keys().filter(|name| !layout.is_dead(name)).cloned().collect();
         let request_report =
-            async |name: &NodeName| match request_by_name(rebalancer, name, request.clone(), REPORT_TIMEOUT).await {
-                Ok(LayoutReply::Report(report)) => Some(report),
-                _ => None,
-            };
+            async |name: &NodeName| rebalancer.push(ClusterHash::node_id(name), REPORT_TIMEOUT).await.ok();
 
         let others = members.iter().filter(|name| **name != own_name);
         let responses = join_all(others.map(async |name| (name.clone(), request_report(name).await))).await;

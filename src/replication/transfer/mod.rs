@@ -8,11 +8,17 @@
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners.
 //! 4. `cleanup` deletes the data from the previous owners.
 //!
+//! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange` carries
+//! decided layouts and catalogs between nodes, and `discard` deletes the data of dropped namespaces.
+//!
 //! [`crate::placement::layout`] defines layouts and the conditions for advancing a change.
 
 mod adopt;
+mod catalog;
 mod cleanup;
 mod copy;
+pub(crate) mod discard;
+mod exchange;
 mod impose;
 mod jobs;
 mod join;
@@ -42,12 +48,13 @@ use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpecte
 use crate::membership::swim::ClusterState;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Epoch, NodeId, NodeName};
-use crate::placement::layout::{Ballot, Layout, Obstacle, Prepared, Report, Vote, VoteRejection};
+use crate::placement::catalog::{Catalog, Proposal};
+use crate::placement::layout::{Ballot, Layout, Obstacle, Report, VoteRejection};
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::{OwnershipChanges, Repairer};
 use crate::replication::transfer::progress::ProgressTracker;
-use crate::replication::transfer::state_file::{Files, SavedLayout, save};
+use crate::replication::transfer::state_file::{Files, SavedLayout, SavedVote, save};
 use crate::replication::transfer::task_file::Tasks;
 use crate::wire::layout::{LayoutReply, LayoutRequest, Shown};
 use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
@@ -135,8 +142,14 @@ impl Rebalancer {
         let copied_in = Some(epoch);
         let guard = self.ownership.write_lock.clone().lock_owned().await;
         let was_member = self.ownership.state().was_member;
-        let layout = self.view().layout().clone();
-        let saved = SavedLayout { layout, was_member, copied, copied_in };
+        let view = self.view();
+        let saved = SavedLayout {
+            layout: view.layout().clone(),
+            was_member,
+            copied,
+            copied_in,
+            catalog: view.catalog().clone(),
+        };
         let _guard = save(&self.ownership.files.layout, &saved, guard, &self.env).await?;
 
         let mut state = self.ownership.state();
@@ -148,7 +161,7 @@ impl Rebalancer {
     /// Applies `change` to this node's vote. A successful change is durable when this returns.
     async fn vote<T>(
         &self,
-        change: impl FnOnce(&mut Vote, &Layout) -> Result<T, VoteRejection>,
+        change: impl FnOnce(&mut SavedVote, &ClusterView) -> Result<T, VoteRejection>,
     ) -> Result<Result<T, VoteRejection>, ServeError> {
         let guard = self.ownership.write_lock.clone().lock_owned().await;
         let view = self.view();
@@ -166,7 +179,7 @@ impl Rebalancer {
             ));
         }
 
-        let outcome = change(&mut vote, view.layout());
+        let outcome = change(&mut vote, &view);
         if outcome.is_ok() {
             let _guard = save(&self.ownership.files.vote, &vote, guard, &self.env).await?;
             self.ownership.state().vote = vote;
@@ -174,16 +187,41 @@ impl Rebalancer {
         Ok(outcome)
     }
 
-    async fn prepare(&self, version: u64, ballot: Ballot) -> Result<Result<Prepared, VoteRejection>, ServeError> {
-        self.vote(|vote, current| vote.prepare(current, version, ballot)).await
+    async fn prepare(&self, version: u64, ballot: Ballot) -> Result<LayoutReply, ServeError> {
+        let promise = self.vote(|saved, view| {
+            let prepared = saved.vote.prepare(view.layout(), version, ballot)?;
+            if prepared.accepted.is_none() {
+                saved.catalog = None;
+            }
+            Ok(match (saved.catalog.clone(), view.catalog().version) {
+                (None, 0) => LayoutReply::Prepared(prepared),
+                (accepted, adopted) => LayoutReply::PreparedWithCatalog { prepared, accepted, adopted },
+            })
+        });
+        Ok(promise.await?.unwrap_or_else(LayoutReply::Rejected))
     }
 
-    async fn accept(&self, ballot: Ballot, layout: Layout) -> Result<Result<(), VoteRejection>, ServeError> {
-        if !layout.is_sound() {
-            return Err(ServeError::Invalid("the layout is invalid".to_owned()));
-        }
-        self.vote(|vote, current| vote.accept(current, ballot, layout)).await
+    async fn accept(&self, ballot: Ballot, proposal: Proposal) -> Result<LayoutReply, ServeError> {
+        let Proposal { layout, catalog } = proposal;
+        check_soundness(Some(&layout), catalog.as_deref())?;
+        let vote = self.vote(|saved, view| {
+            saved.vote.accept(view.layout(), ballot, layout)?;
+            saved.catalog = catalog;
+            Ok(LayoutReply::Accepted)
+        });
+        Ok(vote.await?.unwrap_or_else(LayoutReply::Rejected))
     }
+}
+
+/// Validates a layout and a catalog from a peer.
+fn check_soundness(layout: Option<&Layout>, catalog: Option<&Catalog>) -> Result<(), ServeError> {
+    if !layout.is_none_or(Layout::is_sound) {
+        return Err(ServeError::Invalid("the layout is invalid".to_owned()));
+    }
+    if !catalog.is_none_or(Catalog::is_sound) {
+        return Err(ServeError::Invalid("the catalog is invalid".to_owned()));
+    }
+    Ok(())
 }
 
 /// This node's state for ownership changes.
@@ -193,6 +231,8 @@ pub(crate) struct Ownership {
     files: Files,
     /// Serializes writes of the vote and layout files, so that they reach the disk in order.
     write_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a newer layout is fetched on behalf of a request.
+    learning: tokio::sync::Mutex<()>,
     /// The progress of fetching gained data.
     pub(crate) copying: ProgressTracker,
     /// The progress of deleting data that this node no longer owns.
@@ -207,7 +247,7 @@ pub(crate) struct Ownership {
 
 #[derive(Debug, Default)]
 struct OwnershipState {
-    vote: Vote,
+    vote: SavedVote,
     /// Requests from coordinators with an earlier layout version are rejected.
     min_version: u64,
     confirmed: u64,
@@ -223,12 +263,18 @@ struct OwnershipState {
     change_began_ms: u64,
     /// The layout version for which cleanup has finished.
     cleaned_up: u64,
+    /// The catalog version up to which the data of dropped namespaces has been deleted, and the store epoch for which
+    /// that holds.
+    discarded: Option<(Epoch, u64)>,
 }
 
 impl Ownership {
-    /// Loads the state from the data directory, if there is one, and also returns the last saved layout. `initial` is
-    /// the cluster description that a node without saved state starts from.
-    pub(crate) fn open(data_dir: Option<&Path>, initial: &ClusterInfo) -> io::Result<(Self, Option<Layout>)> {
+    /// Loads the state from the data directory, if there is one, and also returns the last saved layout and catalog.
+    /// `initial` is the cluster description that a node without saved state starts from.
+    pub(crate) fn open(
+        data_dir: Option<&Path>,
+        initial: &ClusterInfo,
+    ) -> io::Result<(Self, Option<Layout>, Arc<Catalog>)> {
         let (files, layout, vote) = Files::open(data_dir)?;
         let mut state = OwnershipState::default();
         if let Some(saved) = &layout {
@@ -248,13 +294,15 @@ impl Ownership {
             state: Mutex::new(state),
             files,
             write_lock: Arc::default(),
+            learning: tokio::sync::Mutex::default(),
             copying: ProgressTracker::default(),
             cleanup: ProgressTracker::default(),
             tasks: Tasks::open(data_dir)?,
             layout_changed: Notify::new(),
             pause_changed: Notify::new(),
         };
-        Ok((ownership, layout.map(|saved| saved.layout)))
+        let (layout, catalog) = layout.map(|saved| (saved.layout, saved.catalog)).unzip();
+        Ok((ownership, layout, catalog.unwrap_or_default()))
     }
 
     fn state(&self) -> MutexGuard<'_, OwnershipState> {

@@ -35,7 +35,7 @@ pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
 }
 
 /// Returns the nodes for which this node stores hints.
-async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
+pub(super) async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
     let mut targets = Vec::new();
     let mut walk = replica.walk_system(&[], 1);
     while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {

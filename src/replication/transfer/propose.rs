@@ -5,6 +5,8 @@
 //! 3. It asks them to accept the desired layout, or the highest-ballot layout that a voter has already accepted.
 //! 4. Once a majority accepts, it adopts the layout and sends it to the members. If another proposer's layout won, it
 //!    starts over from that layout.
+//!
+//! A layout may come with a new catalog. The two are then accepted and decided as one value.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,11 +20,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::common::env::Backoff;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
+use crate::placement::catalog::Proposal;
 use crate::placement::layout::{Ballot, Change, ChangeError, Layout, VoteRejection};
 use crate::placement::plan::{Observations, Plan, PlanError};
+use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::transfer::{Rebalancer, request_by_name};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
+use crate::wire::rpc::ServeError;
 
 /// The timeout for one vote.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,13 +38,25 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The reason why a proposal failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProposeError {
+pub(crate) enum ProposeError<E = ChangeError> {
     /// The requested change is not possible.
     #[error(transparent)]
-    Impossible(#[from] ChangeError),
+    Impossible(#[from] E),
     /// The outcome is unknown: the proposal may or may not be decided later.
     #[error("{0}")]
     Undecided(String),
+}
+
+/// The reason why a change cannot be applied to the latest state.
+pub(super) trait Rejection: std::error::Error + 'static {
+    /// Returns whether the same change, applied earlier, could be the cause.
+    fn may_mean_already_applied(&self) -> bool;
+}
+
+impl Rejection for ChangeError {
+    fn may_mean_already_applied(&self) -> bool {
+        matches!(self, Self::Nothing(_) | Self::Member(_) | Self::NotAMember(_))
+    }
 }
 
 /// Proposes this node's own join, without the safety checks.
@@ -97,12 +114,22 @@ pub(super) fn check_safety(base: &Base, change: &Change) -> Result<(), ChangeErr
     }
 }
 
-/// Runs ballots until the layout that `make` derives from the latest layout is decided, or the deadline passes.
+/// Like [`agree`], for a change that leaves the catalog as it is.
 pub(super) async fn decide(
     rebalancer: &Arc<Rebalancer>,
     make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
     deadline: Instant,
 ) -> Result<Layout, ProposeError> {
+    agree(rebalancer, |view| make(view.layout()).map(Proposal::from), deadline).await
+}
+
+/// Runs ballots until the proposal that `make` derives from the latest view is decided, or the deadline passes. Returns
+/// the decided layout.
+pub(super) async fn agree<E: Rejection>(
+    rebalancer: &Arc<Rebalancer>,
+    make: impl Fn(&ClusterView) -> Result<Proposal, E>,
+    deadline: Instant,
+) -> Result<Layout, ProposeError<E>> {
     let mut highest = Ballot::default();
     let mut proposed = false;
     // The backoff must grow, because competing proposers preempt each other until one of them waits longer than a whole
@@ -111,26 +138,27 @@ pub(super) async fn decide(
     let mut rng = rebalancer.env.rng("ownership");
 
     loop {
-        let current = rebalancer.view().layout().clone();
-        let desired = match make(&current) {
+        let view = rebalancer.view();
+        let current = view.layout();
+        let desired = match make(&view) {
             Ok(desired) => desired,
             // Another proposer may have completed this node's earlier proposal.
-            Err(ChangeError::Nothing(_) | ChangeError::Member(_) | ChangeError::NotAMember(_)) if proposed => {
-                return Ok(current);
-            }
-            Err(error) => return Err(error.into()),
+            Err(error) if proposed && error.may_mean_already_applied() => return Ok(current.clone()),
+            Err(error) => return Err(ProposeError::Impossible(error)),
         };
 
-        let mut attempt = Attempt { rebalancer, current: &current, highest, missing: BTreeSet::new() };
+        let mut attempt = Attempt { rebalancer, view: &view, highest, missing: BTreeSet::new(), has_proposed: false };
         let outcome = timeout_at(deadline, attempt.run(desired.clone())).await;
         highest = attempt.highest;
-        proposed = true;
+        // A layout change counts even if it was not sent, because a concurrent request for it has the same effect.
+        proposed |= attempt.has_proposed || desired.catalog.is_none();
 
         match outcome {
             Ok(Some(decided)) => {
-                announce(rebalancer, &current, &decided).await;
+                let announced = announce(rebalancer, current, &decided).await;
+                announced.map_err(|error| ProposeError::Undecided(error.to_string()))?;
                 if decided == desired {
-                    return Ok(decided);
+                    return Ok(decided.layout);
                 }
             }
             Ok(None) if rebalancer.view().version() > current.version => {}
@@ -154,44 +182,62 @@ pub(super) async fn decide(
 /// The proposer's state for one ballot.
 struct Attempt<'a> {
     rebalancer: &'a Arc<Rebalancer>,
-    current: &'a Layout,
+    /// The view from which the desired proposal was derived.
+    view: &'a ClusterView,
     highest: Ballot,
     /// The voters that did not respond.
     missing: BTreeSet<NodeName>,
+    /// Whether the desired proposal was sent to the voters.
+    has_proposed: bool,
 }
 
 impl Attempt<'_> {
-    /// Runs both phases and returns the decided layout. Returns `None` if a phase gets no majority, for example because
-    /// the version is already decided.
-    async fn run(&mut self, desired: Layout) -> Option<Layout> {
-        let version = self.current.version + 1;
+    /// Runs both phases and returns the decided proposal. Returns `None` if a phase gets no majority, for example
+    /// because the version is already decided.
+    async fn run(&mut self, desired: Proposal) -> Option<Proposal> {
+        let version = self.view.version() + 1;
         let ballot = self.highest.above(self.rebalancer.id);
         self.highest = ballot;
         self.missing.clear();
 
+        let is_promise =
+            |reply: &LayoutReply| matches!(reply, LayoutReply::Prepared(_) | LayoutReply::PreparedWithCatalog { .. });
         let mut promises = 0;
-        let mut value: Option<(Ballot, Layout)> = None;
-        let prepare = LayoutRequest::Prepare { version, ballot };
-        for reply in self.request_all(&prepare, |reply| matches!(reply, LayoutReply::Prepared(_))).await {
-            if let LayoutReply::Prepared(prepared) = reply {
-                promises += 1;
-                value = value.into_iter().chain(prepared.accepted).max_by_key(|(ballot, _)| *ballot);
-            }
+        let mut value: Option<(Ballot, Proposal)> = None;
+        for (name, reply) in self.request_all(&LayoutRequest::Prepare { version, ballot }, is_promise).await {
+            let (prepared, catalog) = match reply {
+                LayoutReply::Prepared(prepared) => (prepared, None),
+                // This node got its layout without the catalog, from a seed. Its proposal would undo earlier changes.
+                LayoutReply::PreparedWithCatalog { adopted, .. } if adopted > self.view.catalog().version => {
+                    self.pull(&name).await;
+                    return None;
+                }
+                LayoutReply::PreparedWithCatalog { prepared, accepted, .. } => (prepared, accepted),
+                _ => continue,
+            };
+            promises += 1;
+            let accepted = prepared.accepted.map(|(ballot, layout)| (ballot, Proposal { layout, catalog }));
+            value = value.into_iter().chain(accepted).max_by_key(|(ballot, _)| *ballot);
         }
 
         if promises < self.majority() {
             return None;
         }
 
-        let layout = value.map_or(desired, |(_, layout)| layout);
-        let accept = LayoutRequest::Accept { ballot, layout: Box::new(layout.clone()) };
+        let proposal = value.map_or_else(|| desired.clone(), |(_, proposal)| proposal);
+        self.has_proposed = proposal == desired;
+        let layout = Box::new(proposal.layout.clone());
+        let accept = match proposal.catalog.clone() {
+            Some(catalog) => LayoutRequest::AcceptWithCatalog { ballot, layout, catalog },
+            None => LayoutRequest::Accept { ballot, layout },
+        };
         let replies = self.request_all(&accept, |reply| *reply == LayoutReply::Accepted).await;
-        let votes = replies.iter().filter(|reply| **reply == LayoutReply::Accepted).count();
-        (votes >= self.majority()).then_some(layout)
+        let votes = replies.iter().filter(|(_, reply)| *reply == LayoutReply::Accepted).count();
+        (votes >= self.majority()).then_some(proposal)
     }
 
     fn majority(&self) -> usize {
-        self.current.voters().count() / 2 + 1
+        self.view.layout().voters().count() / 2 + 1
     }
 
     /// Sends a request to all voters and collects replies until a majority satisfies `is_granted` or no request is
@@ -200,9 +246,9 @@ impl Attempt<'_> {
         &mut self,
         request: &LayoutRequest,
         is_granted: impl Fn(&LayoutReply) -> bool,
-    ) -> Vec<LayoutReply> {
+    ) -> Vec<(NodeName, LayoutReply)> {
         let rebalancer = self.rebalancer;
-        let current = self.current;
+        let current = self.view.layout();
         let request_vote = async |name: &NodeName| {
             let response = if *name == rebalancer.own_name() {
                 rebalancer
@@ -225,7 +271,7 @@ impl Attempt<'_> {
                 Ok(LayoutReply::Rejected(rejection)) => self.on_rejection(&name, rejection).await,
                 Ok(reply) => {
                     granted += usize::from(is_granted(&reply));
-                    replies.push(reply);
+                    replies.push((name, reply));
                 }
                 Err(error) => {
                     tracing::debug!(member = %name, error, "failed to get a vote on the next layout");
@@ -239,38 +285,48 @@ impl Attempt<'_> {
     async fn on_rejection(&mut self, name: &NodeName, rejection: VoteRejection) {
         match rejection {
             VoteRejection::Promised(ballot) => self.highest = self.highest.max(ballot),
-            VoteRejection::Decided(layout) => {
-                if let Err(error) = self.rebalancer.adopt(*layout).await {
-                    tracing::warn!(member = %name, %error, "failed to adopt a member's layout");
-                }
+            // The rejection lacks the catalog that belongs to its layout.
+            VoteRejection::Decided(layout) if layout.version > self.rebalancer.view().version() => {
+                self.pull(name).await
             }
-            VoteRejection::Behind(_) => send_layout(self.rebalancer, name, self.current).await,
+            VoteRejection::Decided(_) => {}
+            VoteRejection::Behind(_) => push(self.rebalancer, name).await,
+        }
+    }
+
+    async fn pull(&self, name: &NodeName) {
+        if let Err(error) = self.rebalancer.pull(ClusterHash::node_id(name)).await {
+            tracing::warn!(member = %name, error = error.reason, "failed to adopt a member's layout; will retry");
         }
     }
 }
 
-/// Adopts a decided layout, and sends it to the connected members of both layouts in the background.
-pub(super) async fn announce(rebalancer: &Arc<Rebalancer>, before: &Layout, decided: &Layout) {
-    if let Err(error) = rebalancer.adopt(decided.clone()).await {
+/// Adopts a decided proposal, and sends it to the connected members of both layouts in the background.
+pub(super) async fn announce(
+    rebalancer: &Arc<Rebalancer>,
+    before: &Layout,
+    decided: &Proposal,
+) -> Result<(), ServeError> {
+    if let Err(error) = rebalancer.adopt(Some(decided.layout.clone()), decided.catalog.clone()).await {
+        // The voters keep their votes, so the next proposer completes the same decision.
         tracing::warn!(%error, "failed to adopt the decided layout");
+        return Err(error);
     }
 
     let mut members: BTreeSet<NodeName> = before.members().into_keys().cloned().collect();
-    members.extend(decided.members().into_keys().cloned());
+    members.extend(decided.layout.members().into_keys().cloned());
     members.remove(&rebalancer.own_name());
     members.retain(|name| rebalancer.peer(ClusterHash::node_id(name)).is_connected());
 
     let sender = rebalancer.clone();
-    let decided = decided.clone();
     rebalancer.env.spawn("ownership/tell", async move {
-        join_all(members.iter().map(|name| send_layout(&sender, name, &decided))).await;
+        join_all(members.iter().map(|name| push(&sender, name))).await;
     });
+    Ok(())
 }
 
-async fn send_layout(base: &Base, name: &NodeName, layout: &Layout) {
-    if let Err(error) =
-        request_by_name(base, name, LayoutRequest::Announce(Box::new(layout.clone())), VOTE_TIMEOUT).await
-    {
+async fn push(rebalancer: &Rebalancer, name: &NodeName) {
+    if let Err(error) = rebalancer.push(ClusterHash::node_id(name), VOTE_TIMEOUT).await {
         tracing::debug!(member = %name, error = error.reason, "failed to send the layout to a member; it will poll for it");
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::placement::catalog::Proposal;
 use crate::placement::layout::Layout;
 use crate::replication::transfer::propose::ProposeError;
 use crate::replication::transfer::{Rebalancer, impose, propose};
@@ -17,19 +18,22 @@ impl Rebalancer {
         request: LayoutRequest,
         deadline: Instant,
     ) -> Result<LayoutReply, ServeError> {
-        let rejected = LayoutReply::Rejected;
         Ok(match request {
             LayoutRequest::Show => LayoutReply::Show(Box::new(self.show())),
             LayoutRequest::Announce(layout) => {
-                self.adopt(*layout).await?;
+                self.adopt(Some(*layout), None).await?;
                 LayoutReply::Report(self.report())
             }
             LayoutRequest::Confirm(version) => LayoutReply::Report(self.confirm(version).await?),
-            LayoutRequest::Prepare { version, ballot } => {
-                self.prepare(version, ballot).await?.map_or_else(rejected, LayoutReply::Prepared)
+            LayoutRequest::Sync(update) => {
+                let sender = update.versions;
+                self.apply_update(update).await?;
+                LayoutReply::Synced { update: self.update_for(sender), report: self.report() }
             }
-            LayoutRequest::Accept { ballot, layout } => {
-                self.accept(ballot, *layout).await?.map_or_else(rejected, |()| LayoutReply::Accepted)
+            LayoutRequest::Prepare { version, ballot } => self.prepare(version, ballot).await?,
+            LayoutRequest::Accept { ballot, layout } => self.accept(ballot, Proposal::from(*layout)).await?,
+            LayoutRequest::AcceptWithCatalog { ballot, layout, catalog } => {
+                self.accept(ballot, Proposal { layout: *layout, catalog: Some(catalog) }).await?
             }
             LayoutRequest::Change(change_request) => match execute_change(self, &change_request, deadline).await {
                 Ok(layout) => LayoutReply::Changed(Box::new(layout)),

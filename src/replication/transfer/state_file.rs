@@ -1,18 +1,24 @@
-//! Persistence of the layout and of this node's vote.
+//! Persistence of the layout, the catalog and this node's vote.
+//!
+//! The catalog is the last field of both files, so it is written atomically with the layout that it belongs to.
+//! Releases without a catalog ignore the trailing bytes, and the files that they write lack them.
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::common::env::Env;
 use crate::model::types::Epoch;
+use crate::placement::catalog::Catalog;
 use crate::placement::layout::{Layout, Vote};
 use crate::storage::StateFile;
 use crate::wire::rpc::ServeError;
 
 /// The contents of the layout file.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct SavedLayout {
     /// The latest known layout.
     pub(super) layout: Layout,
@@ -22,6 +28,35 @@ pub(super) struct SavedLayout {
     pub(super) copied: u64,
     /// The store epoch for which `copied` is valid.
     pub(super) copied_in: Option<Epoch>,
+    /// The latest known catalog.
+    pub(super) catalog: Arc<Catalog>,
+}
+
+impl SavedLayout {
+    fn decode(body: &[u8]) -> Option<Self> {
+        let ((layout, was_member, copied, copied_in), catalog) = decode_with_trailer(body)?;
+        Some(Self { layout, was_member, copied, copied_in, catalog })
+    }
+}
+
+/// The contents of the vote file.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub(super) struct SavedVote {
+    pub(super) vote: Vote,
+    /// The catalog that came with the accepted layout, if any.
+    pub(super) catalog: Option<Arc<Catalog>>,
+}
+
+impl SavedVote {
+    fn decode(body: &[u8]) -> Option<Self> {
+        decode_with_trailer(body).map(|(vote, catalog)| Self { vote, catalog })
+    }
+}
+
+/// Decodes a value that is followed by an optional second value.
+fn decode_with_trailer<T: DeserializeOwned, U: DeserializeOwned + Default>(body: &[u8]) -> Option<(T, U)> {
+    let (value, trailer) = postcard::take_from_bytes(body).ok()?;
+    Some((value, if trailer.is_empty() { U::default() } else { postcard::from_bytes(trailer).ok()? }))
 }
 
 /// The write lock. It moves into each write and is held until the write finishes, even if the caller is cancelled.
@@ -37,13 +72,13 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn open(data_dir: Option<&Path>) -> io::Result<(Self, Option<SavedLayout>, Option<Vote>)> {
+    pub(super) fn open(data_dir: Option<&Path>) -> io::Result<(Self, Option<SavedLayout>, Option<SavedVote>)> {
         let layout = StateFile::new(data_dir, "layout", b"DMLAYOU2");
         // Ignoring a file in another format would reset the node to the initial layout and its outdated ownership.
         layout.check_version()?;
         let vote = StateFile::secret(data_dir, "vote", b"DMVOTE02");
-        let last_layout = layout.load_value()?;
-        let last_vote = vote.load_value()?;
+        let last_layout = layout.load_as(SavedLayout::decode)?;
+        let last_vote = vote.load_as(SavedVote::decode)?;
         Ok((Self { layout, vote }, last_layout, last_vote))
     }
 }
@@ -61,8 +96,6 @@ pub(super) async fn save<T: Serialize>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures_util::FutureExt;
 
     use super::*;
@@ -79,12 +112,36 @@ mod tests {
         Files::open(Some(dir.path())).unwrap();
     }
 
+    #[test]
+    fn files_are_compatible_with_releases_without_a_catalog() {
+        let catalog = Arc::new(Catalog { version: 4, ..Catalog::default() });
+        let released = (Layout { version: 5, ..Layout::default() }, true, 3_u64, Some(Epoch(2)));
+        let saved = SavedLayout::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
+        assert_eq!((saved.layout.version, saved.copied_in, saved.catalog.version), (5, Some(Epoch(2)), 0));
+        let saved = SavedLayout { catalog: catalog.clone(), ..saved };
+        let body = postcard::to_stdvec(&saved).unwrap();
+        assert_eq!(postcard::from_bytes(&body), Ok(released));
+        assert_eq!(SavedLayout::decode(&body), Some(saved));
+
+        assert_eq!(SavedVote::decode(&postcard::to_stdvec(&Vote::default()).unwrap()), Some(SavedVote::default()));
+        let saved = SavedVote { vote: Vote::default(), catalog: Some(catalog) };
+        let body = postcard::to_stdvec(&saved).unwrap();
+        assert_eq!(postcard::from_bytes(&body), Ok(Vote::default()));
+        assert_eq!(SavedVote::decode(&body), Some(saved));
+    }
+
     #[tokio::test]
     async fn undecodable_layout_falls_back_to_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real();
         let (files, ..) = Files::open(Some(dir.path())).unwrap();
-        let saved = SavedLayout { layout: Layout::default(), was_member: true, copied: 3, copied_in: None };
+        let saved = SavedLayout {
+            layout: Layout::default(),
+            was_member: true,
+            copied: 3,
+            copied_in: None,
+            catalog: Arc::default(),
+        };
         let guard = Arc::new(tokio::sync::Mutex::default()).lock_owned().await;
         drop(save(&files.layout, &saved, guard, &env).await.unwrap());
         StateFile::new(dir.path(), "layout", b"DMLAYOU2").save(&[0xff; 30]).unwrap();
@@ -100,11 +157,11 @@ mod tests {
         let env = Env::real();
         let guard = writing.clone().lock_owned().await;
         assert!(
-            save(&files.vote, &Vote::default(), guard, &env).now_or_never().is_none(),
+            save(&files.vote, &SavedVote::default(), guard, &env).now_or_never().is_none(),
             "the write was started and then cancelled"
         );
         let _guard = writing.lock_owned().await;
         let (_, _, saved) = Files::open(Some(dir.path())).unwrap();
-        assert_eq!(saved, Some(Vote::default()), "the cancelled write finished before the lock was released");
+        assert_eq!(saved, Some(SavedVote::default()), "the cancelled write finished before the lock was released");
     }
 }

@@ -145,7 +145,7 @@ pub(super) fn ended_by(rebalancer: &Rebalancer, before: &Layout, layout: &Layout
     }
 
     // This node may have missed versions, so it infers the outcome from the resulting placement.
-    let state = if layout.current == next.placement { TaskState::Done } else { TaskState::Cancelled };
+    let state = if layout.current.is_equivalent_to(&next.placement) { TaskState::Done } else { TaskState::Cancelled };
     let ended_ms = rebalancer.env.wall_ms();
     let what: Vec<String> = before.differences().iter().map(Change::describe).collect();
 

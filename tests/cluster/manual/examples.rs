@@ -287,6 +287,7 @@ pages! {
     data_model: "docs/data-model.md",
     getting_started: "docs/getting-started.md",
     monitoring: "docs/monitoring.md",
+    namespaces: "docs/namespaces.md",
     recipes: "docs/recipes.md",
     redis_clients: "docs/redis.md",
 }

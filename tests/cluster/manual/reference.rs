@@ -157,6 +157,8 @@ fn limit_tables() {
         &[
             ("Nodes", count(limits::MEMBERS_MAX)),
             ("Namespaces", count(limits::NAMESPACES_MAX)),
+            ("Dropped namespaces that returning nodes delete", count(limits::DROPPED_NAMESPACES_MAX)),
+            ("Size of the catalog", size(limits::CATALOG_BYTES_MAX)),
             ("Replicas of a key", count(limits::REPLICAS_MAX)),
             ("Partitions", count(limits::PARTITIONS_MAX.try_into().unwrap())),
             ("Node name", size(limits::NODE_NAME_MAX)),

@@ -175,6 +175,7 @@ impl Driver {
                 + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
+            self.gossip.pauses.expect_wakeup(Instant::now(), due);
             let socket = self.socket.clone();
 
             // Datagrams take priority, so that client-driven commands cannot delay failure detection. The limit on

@@ -53,6 +53,7 @@ use crate::membership::members::gossip::counters::TrafficCounters;
 use crate::membership::members::gossip::keys::KeyringStore;
 use crate::membership::members::gossip::members::SavedMembers;
 use crate::membership::members::gossip::signer::CertificateSigner;
+use crate::membership::members::pauses::PauseDetector;
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
 use crate::membership::seal::ProcessId;
@@ -164,6 +165,8 @@ pub(crate) struct Gossip {
     /// Set briefly after the process was paused. Queued requests have waited as long as the pause, and their senders
     /// may have retried them on another node.
     pub(crate) recently_paused: ExpiringFlag,
+    /// Counts the pauses that were long enough to miss a change of the catalog.
+    pub(crate) pauses: Arc<PauseDetector>,
     /// Set while some member's clock is ahead. Earlier writes may then have later timestamps than new local writes.
     pub(crate) clock_behind: ExpiringFlag,
     /// The scope of the gossip tasks.
@@ -236,6 +239,7 @@ impl Gossip {
             streams: Arc::new(Semaphore::new(limits::GOSSIP_STREAMS_MAX)),
             started: Instant::now(),
             recently_paused: ExpiringFlag::unset(),
+            pauses: Arc::new(PauseDetector::new()),
             clock_behind: ExpiringFlag::unset(),
             env,
         };

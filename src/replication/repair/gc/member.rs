@@ -220,9 +220,9 @@ impl Member<'_> {
         }
 
         // Until the first ownership change, a node builds trees only for the partitions that it owns.
-        for (namespace, copies) in self.repairer.replica.trees().copies() {
+        for (keyspace, copies) in self.repairer.replica.trees().copies() {
             if copies == tree.copies {
-                let prefix = record::namespaced_key(&namespace, b"");
+                let prefix = keyspace.key(b"");
                 let page = self.repairer.replica.scan(tree.partition, &prefix, None, (1, 1)).await;
                 if !page.map_err(|error| storage_error(&error))?.items.is_empty() {
                     return Ok(false);
@@ -303,15 +303,15 @@ impl Member<'_> {
 
     /// Removes records that are still unchanged, and returns their number.
     async fn remove(&self, tree: TreeId, records: &[ExpiringRecord]) -> Result<u64, ServeError> {
-        let namespace = |record: &ExpiringRecord| record::namespace_of(&record.key.key).unwrap_or_default().to_owned();
-        let is_same_namespace = |one: &ExpiringRecord, other: &ExpiringRecord| {
-            record::namespace_of(&one.key.key) == record::namespace_of(&other.key.key)
+        let keyspace = |record: &ExpiringRecord| record::keyspace_of(&record.key.key).unwrap_or_default().to_owned();
+        let is_same_keyspace = |one: &ExpiringRecord, other: &ExpiringRecord| {
+            record::keyspace_of(&one.key.key) == record::keyspace_of(&other.key.key)
         };
 
         let mut purges = Vec::new();
-        for chunk in records.chunk_by(is_same_namespace).flat_map(|records| records.chunks(PURGED_KEYS_MAX)) {
+        for chunk in records.chunk_by(is_same_keyspace).flat_map(|records| records.chunks(PURGED_KEYS_MAX)) {
             let digests = chunk.iter().map(|record| (record.key.clone(), record.digest)).collect();
-            purges.push(self.repairer.replica.purge(tree.partition, namespace(&chunk[0]), digests));
+            purges.push(self.repairer.replica.purge(tree.partition, keyspace(&chunk[0]), digests));
         }
 
         let removed = join_all(purges).await.into_iter().sum::<Result<usize, ServeError>>()?;

@@ -54,6 +54,7 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
                         && (connected || repairer.replica.hint_budget().is_exhausted(target))
                 }
             };
+            let due = repairer.replica.hint_budget().take_recount_request(target) || due;
 
             if due || (connected && has_hints && repairer.replica.is_caught_up() && !is_backing_off) {
                 if deliver_to(&repairer, target).await {

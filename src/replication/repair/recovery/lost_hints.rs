@@ -4,7 +4,6 @@
 use futures_util::future::try_join_all;
 
 use crate::common::limits;
-use crate::model::record;
 use crate::model::types::PartitionId;
 use crate::replication::base::Base;
 use crate::replication::replica::locator::Owners;
@@ -23,15 +22,15 @@ pub(super) async fn recreate(base: &Base) -> Result<(), ServeError> {
 
     // Until the first ownership change, each partition is exactly one bucket.
     for (partition, bucket) in view.partitions().iter().zip(view.partitions().buckets()) {
-        let owners = |(namespace, copies)| (namespace, Owners::of(&view, TreeId { partition, copies }).read);
-        let not_owned = view.copies_of_each().map(owners).filter(|(_, owners)| !owners.contains(&base.id));
+        let owners = |(keyspace, copies)| (keyspace, Owners::of(&view, TreeId { partition, copies }).read);
+        let not_owned = view.keyspaces().map(owners).filter(|(_, owners)| !owners.contains(&base.id));
         let not_owned: Vec<_> = not_owned.collect();
         if not_owned.is_empty() || is_empty(base, partition).await? {
             continue;
         }
 
-        for (namespace, owners) in not_owned {
-            let prefix = record::namespaced_key(namespace, &[]);
+        for (keyspace, owners) in not_owned {
+            let prefix = keyspace.key(&[]);
             let mut walk = base.replica.walk_bucket(bucket, &prefix, (limits::HINT_PAGE_MAX, limits::SYNC_BYTES));
             while let Some(records) = walk.next().await.map_err(|error| storage_error(&error))? {
                 let hint = |(key, _)| base.replica.store_hints(StorageKey { bucket, key }, owners);

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
+use crate::model::keyspace::Keyspace;
+use crate::model::types::{Copies, Epoch, PartitionId};
 use crate::replication::merkle::{Shape, Tree};
 use crate::replication::replica::trees::Trees;
 use crate::storage;
@@ -24,7 +25,7 @@ const DOMAIN: &[u8] = b"hash trees";
 #[derive(Serialize, Deserialize)]
 struct SavedTrees {
     epoch: Epoch,
-    copies: Vec<(Namespace, Copies)>,
+    copies: Vec<(Keyspace, Copies)>,
     partitions: Vec<(PartitionId, Vec<SavedTree>)>,
 }
 
@@ -133,7 +134,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::model::types::{NamespacePolicy, Partitions};
+    use crate::model::types::{Namespace, NamespacePolicy, Partitions};
     use crate::placement::view::ClusterView;
     use crate::replication::merkle::{ScanProgress, ScannedRecord};
     use crate::wire::rpc::{ClusterInfo, MemberInfo};

@@ -1,0 +1,403 @@
+//! `dynamomini namespace`: creates, changes, lists and drops namespaces while the cluster runs.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::{ArgAction, Subcommand};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::cli::cluster::{StartedChange, run_with_consensus_timeout};
+use crate::cli::connect::Connect;
+use crate::cli::table::{row, table};
+use crate::cli::waiting::WaitFlags;
+use crate::cli::{AlreadyReported, Context, Usage, confirm, output};
+use crate::client::Client;
+use crate::common::env::millis;
+use crate::common::meter::quantity;
+use crate::model::types::{ConflictPolicy, Invalid, Namespace, NamespacePolicy, NodeName, RateLimit, parse_duration};
+use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
+use crate::wire::catalog::{CatalogOutcome, NamespaceInfo};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The timeout for a node's report on its progress in deleting data.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Arguments of `namespace`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Changes take effect on all nodes within seconds, without a restart. They require an administrator certificate \
+and a majority of the members. A namespace that was created, changed or dropped here overrides the [namespaces] tables in \
+configuration files.
+
+Examples:
+  dynamomini namespace list
+  dynamomini namespace create orders -n 3 -w all
+  dynamomini namespace create sessions --ttl 1d --conflict last-write-wins
+  dynamomini namespace set sessions --ttl never
+  dynamomini namespace set orders -n 5 --wait
+  dynamomini namespace drop sessions"
+)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the namespaces and their settings.
+    #[command(visible_alias = "ls")]
+    List {
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Create an empty namespace. Settings that are not given are copied from the default namespace.
+    Create(CreateArgs),
+    /// Change the settings of a namespace. Settings that are not given stay as they are.
+    Set(SetArgs),
+    /// Drop a namespace. Its data becomes unreachable at once, and is deleted in the background.
+    Drop(DropArgs),
+}
+
+#[derive(Debug, clap::Args)]
+struct CreateArgs {
+    /// The name: 1 to 64 of a-z, 0-9, '-' and '_'.
+    name: Namespace,
+    /// Copy the settings of this namespace instead of those of the default namespace.
+    #[arg(long, value_name = "NAMESPACE")]
+    like: Option<Namespace>,
+    /// Succeed without any change if the namespace exists.
+    #[arg(long)]
+    if_not_exists: bool,
+    #[command(flatten)]
+    flags: SettingFlags,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Changing N is an ownership change like `dynamomini cluster copies`: it prints a plan, asks for \
+confirmation, and moves data in the background."
+)]
+struct SetArgs {
+    /// The namespace.
+    name: Namespace,
+    /// Change N without asking for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Change N even if the plan is unsafe.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    waiting: WaitFlags,
+    #[command(flatten)]
+    flags: SettingFlags,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "With --wait, the command ends once every member has deleted the data, including members that \
+are down.")]
+struct DropArgs {
+    /// The namespace.
+    name: Namespace,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Succeed without any change if the namespace does not exist.
+    #[arg(long)]
+    if_exists: bool,
+    #[command(flatten)]
+    waiting: WaitFlags,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+/// The flags for a namespace's settings. `-r` and `-w` are the connection flags that every client subcommand has.
+#[derive(Debug, clap::Args)]
+#[command(
+    mut_arg("r", |arg| arg.help("Number of replicas that must respond to a read by default: one, quorum, all or 1 to N").help_heading(None)),
+    mut_arg("w", |arg| arg.help("Number of replicas that must store a write by default: one, quorum, all or 1 to N").help_heading(None)),
+)]
+struct SettingFlags {
+    /// Number of replicas of each key.
+    #[arg(short = 'n', long = "copies", value_name = "N")]
+    n: Option<u8>,
+    /// Handling of concurrent writes: siblings or last-write-wins.
+    #[arg(long, value_name = "POLICY")]
+    conflict: Option<ConflictPolicy>,
+    /// TTL of writes that do not specify one, such as 30m or 7d, or never. Existing values keep their expiry.
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
+    ttl: Option<Duration>,
+    /// Whether a fallback node takes the place of an owner that does not respond.
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set)]
+    sloppy: Option<bool>,
+    /// Requests per second that each node accepts for the namespace, or unlimited.
+    #[arg(long, value_name = "COUNT", value_parser = |text: &str| RateLimit::parse_requests(text).map(or_unlimited))]
+    requests_per_second: Option<u64>,
+    /// Bytes per second that each node accepts for the namespace, such as 10MiB, or unlimited.
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| RateLimit::parse_bytes(text).map(or_unlimited))]
+    bytes_per_second: Option<u64>,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+fn parse_ttl(text: &str) -> Result<Duration, Invalid> {
+    match text {
+        "never" => Ok(NamespaceSettings::NO_TTL),
+        _ => match parse_duration(text)? {
+            Duration::ZERO => Err(Invalid::new("TTL", text, "more than 0, or never")),
+            ttl => Ok(ttl),
+        },
+    }
+}
+
+fn or_unlimited(rate: Option<u64>) -> u64 {
+    rate.unwrap_or(NamespaceSettings::UNLIMITED)
+}
+
+impl SettingFlags {
+    fn settings(&self) -> Result<NamespaceSettings, Usage> {
+        Ok(NamespaceSettings {
+            r: self.connect.parsed_flag("r")?,
+            w: self.connect.parsed_flag("w")?,
+            conflict: self.conflict,
+            ttl: self.ttl,
+            sloppy: self.sloppy,
+            requests_per_second: self.requests_per_second,
+            bytes_per_second: self.bytes_per_second,
+        })
+    }
+}
+
+impl Args {
+    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
+        match self.command {
+            Command::List { connect } => connect.run(context, async |client, _| list(context, client).await),
+            Command::Create(args) => args.run(context),
+            Command::Set(args) => args.run(context),
+            Command::Drop(args) => args.run(context),
+        }
+    }
+}
+
+async fn list(context: &Context, client: &Client) -> anyhow::Result<()> {
+    let report = client.namespaces().await?;
+    let namespaces: Vec<Value> = report.namespaces.iter().map(object).collect();
+    let object = json!({"node": report.node, "version": report.version, "namespaces": namespaces});
+    context.output.print(&object, |_| text(&report.namespaces))
+}
+
+impl CreateArgs {
+    fn run(self, context: &Context) -> anyhow::Result<()> {
+        let Self { name, like, if_not_exists, flags } = self;
+        let change =
+            CatalogChange::CreateNamespace { namespace: name.clone(), like, n: flags.n, settings: flags.settings()? };
+        run_with_consensus_timeout(context, flags.connect, async |client| {
+            let outcome = match client.change_catalog(change).await {
+                Ok(outcome) => Some(outcome),
+                Err(_) if if_not_exists && find(client, &name).await.is_ok_and(|found| found.is_some()) => None,
+                Err(error) => return Err(error.into()),
+            };
+            let state = if outcome.is_some() { "created" } else { "already exists" };
+            let info = require(client, &name).await?;
+            context
+                .output
+                .print(&outcome_object(&info, outcome.as_ref()), |_| outcome_text(&info, state, outcome.as_ref()))
+        })
+    }
+}
+
+impl SetArgs {
+    fn run(self, context: &Context) -> anyhow::Result<()> {
+        let Self { name, yes, force, waiting, flags } = self;
+        let settings = flags.settings()?;
+        if settings == NamespaceSettings::default() && flags.n.is_none() {
+            return Err(Usage("no setting was given; see `dynamomini namespace set --help`".to_owned()).into());
+        }
+
+        run_with_consensus_timeout(context, flags.connect, async |client| {
+            let current = require(client, &name).await?.policy;
+            let n = flags.n.filter(|n| *n != current.n);
+            if n.is_some() {
+                confirm::check(context, yes, "changing N moves data")?;
+            }
+            let target = current.with_copies(n.unwrap_or(current.n));
+            settings.applied_to(&target)?;
+
+            // R and W may never exceed N. They are therefore lowered before N, and raised after it.
+            let alter = async || client.alter_namespace(name.clone(), settings.clone()).await.map(Some);
+            let must_lower_first = (target.r, target.w) != (current.r, current.w);
+            let mut outcome = if must_lower_first { alter().await? } else { None };
+            let copies_change = match n {
+                Some(n) => Some(StartedChange::of_copies(context, client, name.clone(), n, yes, force).await?),
+                None => None,
+            };
+            if !must_lower_first {
+                outcome = alter().await?;
+            }
+
+            let info = require(client, &name).await?;
+            let changed = copies_change.is_some() || outcome.as_ref().is_some_and(|outcome| outcome.changed);
+            let mut object = outcome_object(&info, outcome.as_ref());
+            object["changed"] = changed.into();
+            let text =
+                outcome_text(&info, if changed { "changed" } else { "already has these settings" }, outcome.as_ref());
+            let Some(copies_change) = copies_change else { return context.output.print(&object, |_| text) };
+            if !context.output.is_json() {
+                context.output.line(&text)?;
+            }
+            copies_change.finish(context, client, waiting, object).await
+        })
+    }
+}
+
+impl DropArgs {
+    fn run(self, context: &Context) -> anyhow::Result<()> {
+        let Self { name, yes, if_exists, waiting, connect } = self;
+        confirm::check(context, yes, &format!("this command permanently deletes all data in namespace {name}"))?;
+        run_with_consensus_timeout(context, connect, async |client| {
+            let Some(info) = find(client, &name).await? else {
+                if !if_exists {
+                    bail!(CatalogError::Unknown(name));
+                }
+                let object = json!({"name": name, "changed": false});
+                return context.output.print(&object, |_| format!("namespace {name} does not exist"));
+            };
+            if !yes {
+                let cluster = client.view().info().cluster.clone();
+                context.output.line(&format!("This permanently deletes namespace {name} of cluster {cluster}."))?;
+            }
+            confirm::prompt(yes)?;
+
+            // Only the namespace that the user has confirmed is dropped, not a successor with the same name.
+            let change = CatalogChange::DropNamespace { namespace: name.clone(), keyspace: Some(info.keyspace) };
+            let outcome = client.change_catalog(change).await?;
+            let version = outcome.catalog.version;
+            let mut object = json!({"name": name, "changed": true, "version": version, "lagging": outcome.lagging});
+            if !context.output.is_json() {
+                let lagging = lagging_text(&outcome.lagging);
+                context
+                    .output
+                    .line(&format!("namespace {name} dropped; its data is deleted in the background\n{lagging}"))?;
+            }
+            if !waiting.wait {
+                return context.output.print(&object, |_| String::new());
+            }
+
+            let remaining = wait_until_deleted(client, &name, version, waiting.within).await;
+            object["deleting"] = json!(remaining);
+            if remaining.is_empty() {
+                return context.output.print(&object, |_| "all members have deleted the data".to_owned());
+            }
+            if !context.output.is_json() {
+                bail!("timed out; the data has not been deleted yet on {}", join(&remaining));
+            }
+            context.output.print(&object, |_| String::new())?;
+            Err(AlreadyReported.into())
+        })
+    }
+}
+
+/// Waits until all members have deleted the data of a namespace that was dropped by a catalog version. Returns the
+/// members that have not done so when the time is up.
+async fn wait_until_deleted(
+    client: &Client,
+    name: &Namespace,
+    version: u64,
+    within: Option<Duration>,
+) -> Vec<NodeName> {
+    let started = Instant::now();
+    let is_done = async |node: &NodeName| {
+        let report = tokio::time::timeout(REPORT_TIMEOUT, client.namespaces_on(node)).await;
+        matches!(report, Ok(Ok(report)) if report.version >= version && !report.deleting.contains(&name.to_string()))
+    };
+
+    let mut done: Vec<NodeName> = Vec::new();
+    let mut reported = Vec::new();
+    loop {
+        let members = client.view().info().members.clone().into_iter().map(|member| member.name);
+        let asked: Vec<NodeName> = members.filter(|node| !done.contains(node)).collect();
+        let results = join_all(asked.iter().map(is_done)).await;
+        done.extend(asked.iter().zip(results).filter(|(_, is_done)| *is_done).map(|(node, _)| node.clone()));
+
+        let remaining: Vec<NodeName> = asked.into_iter().filter(|node| !done.contains(node)).collect();
+        if remaining.is_empty() || within.is_some_and(|within| started.elapsed() >= within) {
+            return remaining;
+        }
+        if remaining != reported && started.elapsed() >= REPORT_TIMEOUT {
+            output::note(&format!("waiting for {} to delete the data", join(&remaining)));
+            reported = remaining;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn find(client: &Client, name: &Namespace) -> anyhow::Result<Option<NamespaceInfo>> {
+    Ok(client.namespaces().await?.namespaces.into_iter().find(|info| info.name == *name))
+}
+
+async fn require(client: &Client, name: &Namespace) -> anyhow::Result<NamespaceInfo> {
+    find(client, name).await?.with_context(|| CatalogError::Unknown(name.clone()))
+}
+
+fn source(info: &NamespaceInfo) -> &'static str {
+    if info.is_in_catalog { "catalog" } else { "file" }
+}
+
+fn object(info: &NamespaceInfo) -> Value {
+    let NamespacePolicy { n, r, w, conflict, ttl, sloppy } = &info.policy;
+    json!({
+        "name": info.name, "n": n, "r": r.to_string(), "w": w.to_string(), "conflict": conflict.to_string(),
+        "sloppy": sloppy, "ttl_ms": ttl.map(millis), "requests_per_second": info.rate_limit.requests,
+        "bytes_per_second": info.rate_limit.bytes, "previous_n": info.copies.is_changing().then_some(info.copies.now),
+        "source": source(info),
+    })
+}
+
+fn text(namespaces: &[NamespaceInfo]) -> String {
+    let mut rows = vec![row(["NAMESPACE", "N", "R", "W", "CONFLICT", "SLOPPY", "TTL", "RATE LIMIT", "SOURCE"])];
+    rows.extend(namespaces.iter().map(|info| {
+        let NamespacePolicy { r, w, conflict, ttl, sloppy, .. } = &info.policy;
+        let ttl = ttl.map_or_else(|| "never".to_owned(), quantity::span);
+        let rates = [
+            info.rate_limit.requests.map(|requests| format!("{requests} requests/s")),
+            info.rate_limit.bytes.map(|bytes| format!("{}/s", quantity::bytes(bytes))),
+        ];
+        let rates = rates.into_iter().flatten().reduce(|one, other| format!("{one}, {other}"));
+        row([
+            info.name.as_str(),
+            &info.copies.to_string(),
+            &r.to_string(),
+            &w.to_string(),
+            &conflict.to_string(),
+            if *sloppy { "yes" } else { "no" },
+            &ttl,
+            rates.as_deref().unwrap_or("none"),
+            source(info),
+        ])
+    }));
+    table(&rows)
+}
+
+fn outcome_object(info: &NamespaceInfo, outcome: Option<&CatalogOutcome>) -> Value {
+    let mut object = object(info);
+    object["changed"] = outcome.is_some_and(|outcome| outcome.changed).into();
+    object["lagging"] = json!(outcome.map_or(&[][..], |outcome| &outcome.lagging));
+    object
+}
+
+fn outcome_text(info: &NamespaceInfo, state: &str, outcome: Option<&CatalogOutcome>) -> String {
+    let lagging = lagging_text(outcome.map_or(&[][..], |outcome| &outcome.lagging));
+    format!("namespace {} {state}\n{}{lagging}", info.name, text(std::slice::from_ref(info)))
+}
+
+fn lagging_text(lagging: &[NodeName]) -> String {
+    match lagging {
+        [] => String::new(),
+        nodes => format!("{} did not respond, and will adopt the change after reconnecting\n", join(nodes)),
+    }
+}
+
+fn join(nodes: &[NodeName]) -> String {
+    nodes.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
+}

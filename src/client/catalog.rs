@@ -1,0 +1,138 @@
+//! Administrative requests for the cluster catalog, which holds the namespaces that are managed at run time.
+
+use std::sync::Arc;
+
+use crate::client::call::unexpected;
+use crate::client::{Client, ClientError};
+use crate::model::types::{Namespace, NodeName};
+use crate::placement::catalog::{Catalog, CatalogChange, CatalogError, NamespaceSettings};
+use crate::wire::catalog::{self, CatalogOutcome, CatalogReply, CatalogRequest, NamespacesReport};
+use crate::wire::rpc::{Reply, Request, ServeError};
+
+/// Namespaces.
+impl Client {
+    /// Lists the namespaces, as the pinned node or any available node knows them.
+    ///
+    /// # Errors
+    /// Fails if no node responds, or if the node runs a release without a catalog.
+    pub async fn namespaces(&self) -> Result<NamespacesReport, ClientError> {
+        self.namespaces_on(&self.responsive_node().await?).await
+    }
+
+    /// Like [`Client::namespaces`], for the given node.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown or does not respond.
+    #[doc(hidden)]
+    pub async fn namespaces_on(&self, node: &NodeName) -> Result<NamespacesReport, ClientError> {
+        match self.catalog_request(node, CatalogRequest::Namespaces).await? {
+            CatalogReply::Namespaces(report) => Ok(report),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Creates an empty namespace with `n` replicas of each key, or with as many as the default namespace has. The
+    /// namespace is usable when this returns. Requires an administrator certificate.
+    ///
+    /// # Errors
+    /// Fails if the namespace exists, the settings are invalid, a member runs an older release, or no majority agreed.
+    /// If no majority agreed in time or the response is lost, the change may still take effect.
+    pub async fn create_namespace(
+        &self,
+        namespace: Namespace,
+        n: Option<u8>,
+        settings: NamespaceSettings,
+    ) -> Result<CatalogOutcome, ClientError> {
+        self.change_catalog(CatalogChange::CreateNamespace { namespace, like: None, n, settings }).await
+    }
+
+    /// Changes the settings of a namespace. From then on, the nodes ignore its entry in their configuration files. Use
+    /// [`Client::change_layout`] to change the replication factor. Requires an administrator certificate.
+    ///
+    /// # Errors
+    /// Fails if the namespace does not exist, and otherwise like [`Client::create_namespace`].
+    pub async fn alter_namespace(
+        &self,
+        namespace: Namespace,
+        settings: NamespaceSettings,
+    ) -> Result<CatalogOutcome, ClientError> {
+        self.change_catalog(CatalogChange::AlterNamespace { namespace, settings }).await
+    }
+
+    /// Drops a namespace. Its data becomes unreachable at once, and the nodes delete it in the background. Requires an
+    /// administrator certificate.
+    ///
+    /// # Errors
+    /// Fails if the namespace does not exist or is the default namespace, and otherwise like
+    /// [`Client::create_namespace`].
+    pub async fn drop_namespace(&self, namespace: Namespace) -> Result<CatalogOutcome, ClientError> {
+        self.change_catalog(CatalogChange::DropNamespace { namespace, keyspace: None }).await
+    }
+
+    /// Returns the catalog of the pinned node or of any available node. Requires an administrator certificate.
+    ///
+    /// # Errors
+    /// Fails like [`Client::namespaces`].
+    #[doc(hidden)]
+    pub async fn catalog(&self) -> Result<Arc<Catalog>, ClientError> {
+        match self.catalog_request(&self.responsive_node().await?, CatalogRequest::Show).await? {
+            CatalogReply::Show(catalog) => Ok(catalog),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Changes the catalog through the pinned node or any available node. Requires an administrator certificate.
+    ///
+    /// # Errors
+    /// Fails like [`Client::create_namespace`].
+    #[doc(hidden)]
+    pub async fn change_catalog(&self, change: CatalogChange) -> Result<CatalogOutcome, ClientError> {
+        self.change_catalog_on(&self.responsive_node().await?, change).await
+    }
+
+    /// Like [`Client::change_catalog`], with the node that proposes the change.
+    ///
+    /// # Errors
+    /// Fails like [`Client::create_namespace`].
+    #[doc(hidden)]
+    pub async fn change_catalog_on(
+        &self,
+        node: &NodeName,
+        change: CatalogChange,
+    ) -> Result<CatalogOutcome, ClientError> {
+        let outcome = match self.catalog_request(node, CatalogRequest::Change(change)).await? {
+            CatalogReply::Changed(outcome) => outcome,
+            CatalogReply::Impossible(CatalogError::Limit(text)) => {
+                return Err(ClientError::Rejected(ServeError::Limit(text)));
+            }
+            CatalogReply::Impossible(error) => {
+                return Err(ClientError::Rejected(ServeError::Invalid(error.to_string())));
+            }
+            _ => return Err(unexpected()),
+        };
+
+        // Without the new view, the next request would take a detour. The long poll fetches the view if this fails.
+        match self.request_node(node, Request::View).await {
+            Ok(Reply::View(info)) => drop(self.routes().install_view(info).await?),
+            _ => tracing::debug!(%node, "failed to refresh the cluster view after changing the catalog"),
+        }
+        Ok(outcome)
+    }
+
+    async fn catalog_request(&self, node: &NodeName, request: CatalogRequest) -> Result<CatalogReply, ClientError> {
+        let response = self.request_node(node, Request::Catalog(request)).await;
+        let protocol = self.routes().table().and_then(|table| table.target_by_name(node)?.link.protocol());
+        match response {
+            Ok(Reply::Catalog(reply)) => Ok(reply),
+            Ok(_) => Err(unexpected()),
+            Err(_) if protocol.is_some_and(|protocol| protocol < catalog::PROTOCOL) => {
+                Err(ClientError::Rejected(catalog_needs_upgrade(node)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn catalog_needs_upgrade(node: &NodeName) -> ServeError {
+    ServeError::Unavailable(catalog::upgrade_incomplete(std::slice::from_ref(node)))
+}

@@ -1,0 +1,130 @@
+//! The prefix under which a namespace stores its keys.
+//!
+//! A namespace can be dropped and created again while a replica that is down still holds its old records. Each
+//! incarnation therefore stores its keys under a prefix of its own, so that the old records are unreachable from the
+//! new namespace no matter when they are deleted. Placement depends only on the namespace's name, so clients do not
+//! know about keyspaces.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::model::types::Namespace;
+
+/// Separates the namespace from its generation. No namespace name contains it.
+const SEPARATOR: char = '.';
+
+/// One incarnation of a namespace: `NAME` for a namespace from a configuration file, or `NAME.GENERATION` for a
+/// namespace that was created at run time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(transparent)]
+pub struct Keyspace(Arc<str>);
+
+impl Keyspace {
+    /// Returns the keyspace of a namespace from a configuration file.
+    pub fn configured(namespace: &Namespace) -> Self {
+        Self(namespace.as_str().into())
+    }
+
+    /// Returns the keyspace of a namespace that was created at run time. A generation is never used twice.
+    pub fn created(namespace: &Namespace, generation: u64) -> Self {
+        Self(format!("{namespace}{SEPARATOR}{generation}").into())
+    }
+
+    /// Returns whether this is the keyspace of a namespace from a configuration file.
+    pub fn is_configured(&self) -> bool {
+        !self.0.contains(SEPARATOR)
+    }
+
+    /// Returns the name of the namespace.
+    pub fn namespace(&self) -> &str {
+        namespace_name(&self.0)
+    }
+
+    /// Returns the keyspace as it appears in stored keys.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the key under which a user's key is stored: the keyspace, a zero byte, and the key.
+    pub fn key(&self, key: &[u8]) -> Bytes {
+        prefixed_key(&self.0, key)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let keyspace = match text.split_once(SEPARATOR) {
+            Some((name, generation)) => Self::created(&Namespace::new(name).ok()?, generation.parse().ok()?),
+            None => Self::configured(&Namespace::new(text).ok()?),
+        };
+        (keyspace.as_str() == text).then_some(keyspace)
+    }
+}
+
+/// Returns the name of the namespace in a keyspace that was read from a stored key.
+pub fn namespace_name(keyspace: &str) -> &str {
+    keyspace.bytes().position(|byte| char::from(byte) == SEPARATOR).map_or(keyspace, |end| &keyspace[..end])
+}
+
+/// Joins a keyspace and a user's key with a zero byte.
+pub(crate) fn prefixed_key(keyspace: &str, key: &[u8]) -> Bytes {
+    let mut bytes = BytesMut::with_capacity(keyspace.len() + 1 + key.len());
+    bytes.put_slice(keyspace.as_bytes());
+    bytes.put_u8(0);
+    bytes.put_slice(key);
+    bytes.freeze()
+}
+
+impl Borrow<str> for Keyspace {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Keyspace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Keyspace {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let text = <std::borrow::Cow<'de, str>>::deserialize(from)?;
+        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("invalid keyspace"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::limits;
+    use crate::model::hash::ClusterHash;
+    use crate::model::record;
+
+    #[test]
+    fn generations_share_a_position_but_not_a_key() {
+        let hash = ClusterHash::new(&"demo".parse().unwrap());
+        let orders = Namespace::new("orders").unwrap();
+        let [configured, created] = [Keyspace::configured(&orders), Keyspace::created(&orders, 17)];
+        assert_eq!(configured.key(b"a.b"), record::namespaced_key(&orders, b"a.b"));
+        assert_eq!(created.key(b"a.b"), &b"orders.17\0a.b"[..]);
+        for keyspace in [configured, created] {
+            let key = keyspace.key(b"a.b");
+            assert_eq!(record::position(&hash, &key), Some(hash.position(&orders, b"a.b")));
+            assert_eq!(record::keyspace_of(&key), Some(keyspace.as_str()));
+            assert_eq!(record::split_namespaced_key(&key), Some((orders.clone(), Bytes::from_static(b"a.b"))));
+        }
+    }
+
+    #[test]
+    fn only_canonical_keyspaces_are_decoded() {
+        let longest = Keyspace::created(&Namespace::new("n".repeat(limits::NAMESPACE_NAME_MAX)).unwrap(), u64::MAX);
+        assert_eq!(longest.as_str().len(), limits::KEYSPACE_MAX);
+        assert_eq!(Keyspace::parse(longest.as_str()), Some(longest));
+        for invalid in ["", ".1", "a.", "a.01", "a.+1", "a.1.2", "A", "a\0b"] {
+            assert_eq!(Keyspace::parse(invalid), None, "{invalid:?}");
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The catalog changes that can be requested, and the proposals that they produce.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::common::limits;
+use crate::model::keyspace::Keyspace;
+use crate::model::types::{Namespace, NamespacePolicy};
+use crate::placement::catalog::error::CatalogError;
+use crate::placement::catalog::revocations::RevocationChange;
+use crate::placement::catalog::settings::NamespaceSettings;
+use crate::placement::catalog::{Catalog, NamespaceEntry, Proposal};
+use crate::placement::cluster_info::ClusterInfo;
+use crate::placement::layout::Layout;
+
+/// A requested change of the catalog.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatalogChange {
+    /// Creates an empty namespace.
+    CreateNamespace {
+        /// The new namespace.
+        namespace: Namespace,
+        /// The namespace whose settings are copied, or `None` for the default namespace.
+        like: Option<Namespace>,
+        /// The replication factor, if it differs from that of `like`.
+        n: Option<u8>,
+        /// The settings that differ from those of `like`.
+        settings: NamespaceSettings,
+    },
+    /// Changes the settings of a namespace. A configured namespace moves into the catalog and keeps its data.
+    AlterNamespace {
+        /// The namespace.
+        namespace: Namespace,
+        /// The settings to change.
+        settings: NamespaceSettings,
+    },
+    /// Drops a namespace and all its data.
+    DropNamespace {
+        /// The namespace.
+        namespace: Namespace,
+        /// The incarnation to drop, or `None` for the current one.
+        keyspace: Option<Keyspace>,
+    },
+    /// Changes the revoked certificates.
+    Revocation(RevocationChange),
+}
+
+impl CatalogChange {
+    /// Returns the proposal for the next layout version, with this change applied to `catalog`. The namespaces in
+    /// `cluster` must be those that [`Catalog::resolve`] returns.
+    ///
+    /// An ownership change in progress stays in its stage.
+    ///
+    /// # Errors
+    /// Returns a [`CatalogError`] if the change is not possible.
+    pub fn apply(&self, cluster: &ClusterInfo, catalog: &Catalog) -> Result<Proposal, CatalogError> {
+        let version = cluster.layout.version + 1;
+        let mut draft = Draft {
+            cluster,
+            layout: Layout { version, ..cluster.layout.clone() },
+            catalog: Catalog { version, ..catalog.clone() },
+        };
+        match self {
+            Self::CreateNamespace { namespace, like, n, settings } => {
+                draft.create(namespace, &like.clone().unwrap_or_default(), *n, settings)?;
+            }
+            Self::AlterNamespace { namespace, settings } => draft.alter(namespace, settings)?,
+            Self::DropNamespace { namespace, keyspace } => draft.drop_namespace(namespace, keyspace.as_ref())?,
+            Self::Revocation(change) => change.apply(&mut draft.catalog.revocations)?,
+        }
+
+        let Draft { layout, catalog, .. } = draft;
+        let size = catalog.encoded_size();
+        if size > limits::CATALOG_BYTES_MAX {
+            let text = format!("the catalog would have {size} bytes, the limit is {}", limits::CATALOG_BYTES_MAX);
+            return Err(CatalogError::Limit(text));
+        }
+        Ok(Proposal { layout, catalog: Some(Arc::new(catalog)) })
+    }
+
+    /// Returns a short description for logs.
+    pub fn describe(&self) -> String {
+        match self {
+            Self::CreateNamespace { namespace, like, n, settings } => {
+                let like = like.as_ref().map(|like| format!(" like={like}")).unwrap_or_default();
+                let n = n.map(|n| format!(" n={n}")).unwrap_or_default();
+                format!("create namespace {namespace}{like}{n}{settings}")
+            }
+            Self::AlterNamespace { namespace, settings } => format!("set namespace {namespace}{settings}"),
+            Self::DropNamespace { namespace, .. } => format!("drop namespace {namespace}"),
+            Self::Revocation(change) => change.describe(),
+        }
+    }
+}
+
+/// The next layout and catalog while a change is being applied to them.
+struct Draft<'a> {
+    /// The cluster before the change.
+    cluster: &'a ClusterInfo,
+    layout: Layout,
+    catalog: Catalog,
+}
+
+impl Draft<'_> {
+    /// Returns the policy of a namespace, with the replication factor that it has after any change in progress.
+    fn policy(&self, namespace: &Namespace) -> Result<NamespacePolicy, CatalogError> {
+        let found = self.cluster.namespaces.iter().find(|(name, _)| name == namespace);
+        let (_, policy) = found.ok_or_else(|| CatalogError::Unknown(namespace.clone()))?;
+        Ok(policy.with_copies(self.layout.copies(namespace, policy.n).next))
+    }
+
+    /// Returns the policy that the settings of a new namespace are applied to.
+    fn defaults(&self, like: &Namespace, n: Option<u8>) -> Result<NamespacePolicy, CatalogError> {
+        let defaults = self.policy(like)?;
+        let Some(n) = n else { return Ok(defaults) };
+
+        if !(1..=limits::REPLICAS_MAX).contains(&usize::from(n)) {
+            let text = format!("invalid replication factor {n}: choose 1 to {}", limits::REPLICAS_MAX);
+            return Err(CatalogError::Limit(text));
+        }
+        let owners = self.layout.last_placement().roles.values().filter(|role| role.weight > 0).count();
+        if usize::from(n) > owners {
+            let text = format!("N = {n} exceeds the number of nodes that own data, which is {owners}");
+            return Err(CatalogError::Invalid(text));
+        }
+        Ok(defaults.with_copies(n))
+    }
+
+    fn create(
+        &mut self,
+        namespace: &Namespace,
+        like: &Namespace,
+        n: Option<u8>,
+        settings: &NamespaceSettings,
+    ) -> Result<(), CatalogError> {
+        let policy = settings.applied_to(&self.defaults(like, n)?)?;
+        let rate_limit = settings.applied_to_limit(self.catalog.rate_limit(like))?;
+        if let Ok(existing) = self.policy(namespace) {
+            let is_identical = existing == policy && self.catalog.rate_limit(namespace) == rate_limit;
+            return Err(CatalogError::Exists { namespace: namespace.clone(), is_identical });
+        }
+
+        // The namespace is empty, so both placements can take its replication factor without copying anything.
+        self.set_copies(namespace, Some(policy.n));
+        if self.cluster.namespaces.len() >= limits::NAMESPACES_MAX || !self.layout.is_sound() {
+            let max = limits::NAMESPACES_MAX;
+            return Err(CatalogError::Limit(format!("the cluster has reached the limit of {max} namespaces")));
+        }
+
+        let keyspace = Keyspace::created(namespace, self.catalog.version);
+        self.catalog.namespaces.insert(namespace.clone(), NamespaceEntry { keyspace, policy, rate_limit });
+        Ok(())
+    }
+
+    fn alter(&mut self, namespace: &Namespace, settings: &NamespaceSettings) -> Result<(), CatalogError> {
+        let before = self.policy(namespace)?;
+        let rate_limit = settings.applied_to_limit(self.catalog.rate_limit(namespace))?;
+        let entry = NamespaceEntry {
+            keyspace: self.catalog.keyspace(namespace),
+            policy: settings.applied_to(&before)?,
+            rate_limit,
+        };
+        let is_unchanged = entry.policy == before && rate_limit == self.catalog.rate_limit(namespace);
+        if is_unchanged && self.catalog.namespaces.contains_key(namespace) {
+            return Err(CatalogError::Nothing(format!("namespace {namespace} already has these settings")));
+        }
+
+        // A namespace that was configured after the cluster's creation takes its replication factor from the file,
+        // which no longer applies.
+        if let Some((_, configured)) = self.cluster.namespaces.iter().find(|(name, _)| name == namespace) {
+            for placement in self.layout.placements_mut() {
+                placement.copies.entry(namespace.clone()).or_insert(configured.n);
+            }
+        }
+        self.catalog.namespaces.insert(namespace.clone(), entry);
+        Ok(())
+    }
+
+    fn drop_namespace(&mut self, namespace: &Namespace, expected: Option<&Keyspace>) -> Result<(), CatalogError> {
+        if *namespace == Namespace::default() {
+            return Err(CatalogError::Invalid("the default namespace cannot be dropped".to_owned()));
+        }
+        self.policy(namespace)?;
+        let keyspace = self.catalog.keyspace(namespace);
+        if expected.is_some_and(|expected| *expected != keyspace) {
+            return Err(CatalogError::Recreated(namespace.clone()));
+        }
+
+        if self.catalog.dropped.len() >= limits::DROPPED_NAMESPACES_MAX {
+            self.forget_oldest_drop()?;
+        }
+        self.set_copies(namespace, None);
+        self.catalog.namespaces.remove(namespace);
+        self.catalog.dropped.insert(keyspace, self.catalog.version);
+        Ok(())
+    }
+
+    /// Forgets the oldest dropped keyspace that was created at run time. A configured keyspace is never forgotten,
+    /// because a file that still lists it would bring it back.
+    fn forget_oldest_drop(&mut self) -> Result<(), CatalogError> {
+        let oldest = self.catalog.dropped_after(0).into_iter().find(|(_, keyspace)| !keyspace.is_configured());
+        let oldest = oldest.map(|(_, keyspace)| keyspace.clone()).ok_or_else(|| {
+            let max = limits::DROPPED_NAMESPACES_MAX;
+            CatalogError::Limit(format!("the cluster has reached the limit of {max} dropped configured namespaces"))
+        })?;
+        self.catalog.dropped.remove(&oldest);
+        Ok(())
+    }
+
+    /// Sets or removes the replication factor of a namespace in both placements.
+    fn set_copies(&mut self, namespace: &Namespace, n: Option<u8>) {
+        for placement in self.layout.placements_mut() {
+            match n {
+                Some(n) => placement.copies.insert(namespace.clone(), n),
+                None => placement.copies.remove(namespace),
+            };
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The cluster catalog: the cluster-wide state that administrators change at run time, apart from data ownership.
+//!
+//! The catalog has no agreement protocol of its own. A [`CatalogChange`] yields a [`Proposal`] for the next layout
+//! version that also carries a new catalog, and the voters decide it like any other layout. `docs/design/catalog.md`
+//! describes the design.
+
+mod change;
+mod error;
+pub mod revocations;
+mod settings;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub use change::CatalogChange;
+pub use error::CatalogError;
+use revocations::Revocations;
+use serde::{Deserialize, Serialize};
+pub use settings::NamespaceSettings;
+
+use crate::common::limits;
+use crate::model::keyspace::{self, Keyspace};
+use crate::model::types::{Namespace, NamespacePolicy, RateLimit};
+use crate::placement::layout::Layout;
+
+/// The namespaces and revocations that a majority has agreed on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Catalog {
+    /// The layout version with which this catalog was decided, or 0 if the catalog has never changed.
+    pub version: u64,
+    /// The namespaces that were created or altered at run time. They override the configuration files.
+    pub namespaces: BTreeMap<Namespace, NamespaceEntry>,
+    /// The dropped keyspaces, each with the version that dropped it. Every replica deletes their records.
+    pub dropped: BTreeMap<Keyspace, u64>,
+    /// The certificates that the cluster no longer accepts.
+    pub revocations: Revocations,
+}
+
+/// A namespace in the catalog.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamespaceEntry {
+    /// The prefix of the namespace's stored keys.
+    pub keyspace: Keyspace,
+    /// The namespace's settings. The layout holds the replication factor; `n` applies only if the layout lacks it.
+    pub policy: NamespacePolicy,
+    /// The traffic that each node accepts for the namespace.
+    pub rate_limit: RateLimit,
+}
+
+/// The value that the voters decide for one layout version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proposal {
+    /// The next layout.
+    pub layout: Layout,
+    /// The next catalog, or `None` if the catalog stays the same.
+    pub catalog: Option<Arc<Catalog>>,
+}
+
+impl From<Layout> for Proposal {
+    fn from(layout: Layout) -> Self {
+        Self { layout, catalog: None }
+    }
+}
+
+impl Catalog {
+    /// Returns the keyspace of a namespace that exists.
+    pub fn keyspace(&self, namespace: &Namespace) -> Keyspace {
+        self.namespaces.get(namespace).map_or_else(|| Keyspace::configured(namespace), |entry| entry.keyspace.clone())
+    }
+
+    /// Returns the rate limit of a namespace.
+    pub fn rate_limit(&self, namespace: &Namespace) -> RateLimit {
+        self.namespaces.get(namespace).map(|entry| entry.rate_limit).unwrap_or_default()
+    }
+
+    /// Iterates over the namespaces that have a rate limit.
+    pub fn rate_limits(&self) -> impl Iterator<Item = (&Namespace, RateLimit)> {
+        self.namespaces.iter().map(|(name, entry)| (name, entry.rate_limit)).filter(|(_, limit)| !limit.is_unlimited())
+    }
+
+    /// Returns whether a replica may store records in a keyspace. It may not if the keyspace was dropped, or was
+    /// created by a catalog that this one predates.
+    pub fn accepts(&self, keyspace: &str) -> bool {
+        let name = keyspace::namespace_name(keyspace);
+        match self.namespaces.get(name) {
+            Some(entry) => entry.keyspace.as_str() == keyspace,
+            None => name == keyspace && !self.has_dropped(name),
+        }
+    }
+
+    /// Returns whether the catalog overrides the configuration files for this name.
+    pub fn overrides(&self, namespace: &Namespace) -> bool {
+        self.namespaces.contains_key(namespace) || self.has_dropped(namespace.as_str())
+    }
+
+    /// Returns whether any incarnation of a namespace was dropped.
+    fn has_dropped(&self, name: &str) -> bool {
+        use std::ops::Bound::{Included, Unbounded};
+        let from_name = self.dropped.range::<str, _>((Included(name), Unbounded)).map(|(keyspace, _)| keyspace);
+        from_name
+            .take_while(|keyspace| keyspace.as_str().starts_with(name))
+            .any(|keyspace| keyspace.namespace() == name)
+    }
+
+    /// Applies the catalog to a list of configured namespaces, and returns the namespaces that exist, sorted by name.
+    /// Applying the same catalog to the result changes nothing.
+    pub fn resolve(
+        &self,
+        mut namespaces: Vec<(Namespace, NamespacePolicy)>,
+        layout: &Layout,
+    ) -> Vec<(Namespace, NamespacePolicy)> {
+        if self.version == 0 {
+            return namespaces;
+        }
+
+        namespaces.retain(|(name, _)| !self.overrides(name));
+        namespaces.extend(self.namespaces.iter().map(|(name, entry)| {
+            let is_in_layout = layout.current.copies.contains_key(name);
+            let n = if is_in_layout { layout.copies(name, entry.policy.n).next } else { entry.policy.n };
+            (name.clone(), entry.policy.with_copies(n))
+        }));
+        namespaces.sort_by(|(one, _), (other, _)| one.cmp(other));
+        namespaces
+    }
+
+    /// Returns the keyspaces that were dropped after a version, each with the version that dropped it, oldest first.
+    pub fn dropped_after(&self, version: u64) -> Vec<(u64, &Keyspace)> {
+        let later = self.dropped.iter().filter(|(_, dropped_in)| **dropped_in > version);
+        let mut later: Vec<_> = later.map(|(keyspace, dropped_in)| (*dropped_in, keyspace)).collect();
+        later.sort_unstable();
+        later
+    }
+
+    /// Validates a catalog from an external source.
+    pub fn is_sound(&self) -> bool {
+        let is_valid = |(name, entry): (&Namespace, &NamespaceEntry)| {
+            entry.keyspace.namespace() == name.as_str()
+                && entry.policy.check().is_ok()
+                && !self.dropped.contains_key(&entry.keyspace)
+        };
+        self.namespaces.len() <= limits::NAMESPACES_MAX
+            && self.namespaces.iter().all(is_valid)
+            && self.dropped.len() <= limits::DROPPED_NAMESPACES_MAX
+            && self.revocations.is_sound()
+            && self.encoded_size() <= limits::CATALOG_BYTES_MAX
+    }
+
+    fn encoded_size(&self) -> usize {
+        postcard::to_stdvec(self).map_or(usize::MAX, |encoded| encoded.len())
+    }
+}
+
+#[cfg(test)]
+mod tests;

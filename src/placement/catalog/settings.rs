@@ -1,0 +1,95 @@
+//! The settings of a namespace that can change at run time.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::common::meter::quantity;
+use crate::model::types::{ConflictPolicy, Consistency, NamespacePolicy, RateLimit};
+use crate::placement::catalog::error::CatalogError;
+
+/// The settings to apply to a namespace. A setting that is `None` keeps its current value, or in a new namespace is
+/// copied from the default namespace.
+///
+/// The replication factor is not among them, because changing it moves data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NamespaceSettings {
+    /// The default number of replicas that must respond to a read.
+    pub r: Option<Consistency>,
+    /// The default number of replicas that must store a write before it is acknowledged.
+    pub w: Option<Consistency>,
+    /// The handling of concurrent writes.
+    pub conflict: Option<ConflictPolicy>,
+    /// The TTL of writes that do not set their own. [`NamespaceSettings::NO_TTL`] removes the default TTL.
+    pub ttl: Option<Duration>,
+    /// Whether a fallback node may take the place of an unresponsive owner.
+    pub sloppy: Option<bool>,
+    /// The requests per second that each node accepts. [`NamespaceSettings::UNLIMITED`] removes the limit.
+    pub requests_per_second: Option<u64>,
+    /// The bytes per second that each node accepts. [`NamespaceSettings::UNLIMITED`] removes the limit.
+    pub bytes_per_second: Option<u64>,
+}
+
+impl NamespaceSettings {
+    /// The value of `ttl` with which writes never expire by default.
+    pub const NO_TTL: Duration = Duration::MAX;
+    /// The value of a rate that is not limited.
+    pub const UNLIMITED: u64 = u64::MAX;
+
+    /// Returns `limit` with these settings applied.
+    pub(super) fn applied_to_limit(&self, limit: RateLimit) -> Result<RateLimit, CatalogError> {
+        if [self.requests_per_second, self.bytes_per_second].contains(&Some(0)) {
+            return Err(CatalogError::Invalid("a rate limit of 0 would reject every request".to_owned()));
+        }
+        let rate = |new: Option<u64>, old| new.or(old).filter(|rate| *rate != Self::UNLIMITED);
+        Ok(RateLimit {
+            requests: rate(self.requests_per_second, limit.requests),
+            bytes: rate(self.bytes_per_second, limit.bytes),
+        })
+    }
+
+    /// Returns `policy` with these settings applied.
+    pub(crate) fn applied_to(&self, policy: &NamespacePolicy) -> Result<NamespacePolicy, CatalogError> {
+        if self.ttl.is_some_and(|ttl| ttl < Duration::from_millis(1)) {
+            let text = "a TTL of 0 would expire every key immediately; use `never`, or a longer duration";
+            return Err(CatalogError::Invalid(text.to_owned()));
+        }
+
+        let n = policy.n;
+        for (letter, level) in [('R', self.r), ('W', self.w)] {
+            if let Some(level) = level.filter(|level| level.needed(n).is_err()) {
+                let text = format!("{letter} = {level} is not possible with N = {n}; use 1 to {n}, one, quorum or all");
+                return Err(CatalogError::Invalid(text));
+            }
+        }
+
+        Ok(NamespacePolicy {
+            n,
+            r: self.r.unwrap_or(policy.r),
+            w: self.w.unwrap_or(policy.w),
+            conflict: self.conflict.unwrap_or(policy.conflict),
+            ttl: self.ttl.or(policy.ttl).filter(|ttl| *ttl != Self::NO_TTL),
+            sloppy: self.sloppy.unwrap_or(policy.sloppy),
+        })
+    }
+}
+
+/// Lists the settings that are given, each as ` NAME=VALUE`.
+impl fmt::Display for NamespaceSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ttl = |ttl| if ttl == Self::NO_TTL { "never".to_owned() } else { quantity::span(ttl) };
+        let rate = |rate: u64| if rate == Self::UNLIMITED { "unlimited".to_owned() } else { rate.to_string() };
+        let values = [
+            ("r", self.r.map(|r| r.to_string())),
+            ("w", self.w.map(|w| w.to_string())),
+            ("conflict", self.conflict.map(|conflict| conflict.to_string())),
+            ("ttl", self.ttl.map(ttl)),
+            ("sloppy", self.sloppy.map(|sloppy| sloppy.to_string())),
+            ("requests_per_second", self.requests_per_second.map(rate)),
+            ("bytes_per_second", self.bytes_per_second.map(rate)),
+        ];
+        values.iter().try_for_each(|(name, value)| value.iter().try_for_each(|value| write!(f, " {name}={value}")))
+    }
+}

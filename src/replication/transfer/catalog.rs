@@ -1,0 +1,127 @@
+//! Gets a change of the catalog agreed, and waits until the members have adopted it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout_at};
+
+use crate::model::hash::ClusterHash;
+use crate::model::types::NodeName;
+use crate::placement::catalog::{CatalogChange, CatalogError};
+use crate::placement::view::ClusterView;
+use crate::replication::transfer::Rebalancer;
+use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
+use crate::replication::transfer::propose::{self, ProposeError, Rejection};
+use crate::wire::catalog::{self, CatalogOutcome};
+use crate::wire::rpc::ServeError;
+
+/// The maximum wait for a majority before anything is proposed.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Rejection for CatalogError {
+    fn may_mean_already_applied(&self) -> bool {
+        matches!(
+            self,
+            Self::Nothing(_) | Self::Exists { is_identical: true, .. } | Self::Unknown(_) | Self::Recreated(_)
+        )
+    }
+}
+
+impl Rebalancer {
+    /// Changes the catalog. On success, a majority of the voters and every other member that responded enforce the
+    /// change. The inner error is the reason why the change is not possible.
+    pub(crate) async fn change_catalog(
+        self: &Arc<Self>,
+        change: &CatalogChange,
+        deadline: Instant,
+    ) -> Result<Result<CatalogOutcome, CatalogError>, ServeError> {
+        // A stale node would reject valid changes. Failing here also leaves no proposal that could be decided later.
+        if !self.catch_up(deadline.min(Instant::now() + CATCH_UP_TIMEOUT)).await {
+            return Err(self.no_majority());
+        }
+        self.check_upgraded().await?;
+
+        let mut change = change.clone();
+        // A retry must not drop a namespace that was created again after the first attempt succeeded.
+        if let CatalogChange::DropNamespace { namespace, keyspace: keyspace @ None } = &mut change {
+            *keyspace = self.view().keyspace(namespace).cloned();
+        }
+
+        let make = |view: &ClusterView| change.apply(view.info(), view.catalog());
+        let changed = match propose::agree(self, make, deadline).await {
+            Ok(_) => true,
+            Err(ProposeError::Impossible(CatalogError::Nothing(_))) => false,
+            Err(ProposeError::Impossible(error)) => return Ok(Err(error)),
+            Err(ProposeError::Undecided(reason)) => {
+                return Err(ServeError::Unavailable(format!("{reason}; the change may still take effect")));
+            }
+        };
+        // The namespace may have been dropped concurrently, which looks like a completed proposal.
+        if let CatalogChange::AlterNamespace { namespace, .. } = &change
+            && self.view().policy(namespace).is_none()
+        {
+            return Ok(Err(CatalogError::Unknown(namespace.clone())));
+        }
+
+        let catalog = self.views.catalog();
+        let lagging = self.send_to_members(deadline).await?;
+        Ok(Ok(CatalogOutcome { catalog, changed, lagging }))
+    }
+
+    fn no_majority(&self) -> ServeError {
+        let view = self.view();
+        let is_silent = |name: &&NodeName| !self.peer(ClusterHash::node_id(name)).is_responsive();
+        let silent: Vec<&str> = view.layout().voters().filter(is_silent).map(NodeName::as_str).collect();
+        ServeError::Unavailable(format!(
+            "failed to reach a majority of the {} voting members (no response from: {}); nothing was changed",
+            view.layout().voters().count(),
+            silent.join(", ")
+        ))
+    }
+
+    /// Fails if a member runs a release without a catalog. For a member that is down, its last gossip record counts.
+    async fn check_upgraded(&self) -> Result<(), ServeError> {
+        let gossiped = self.gossip.report().await?.members;
+        let view = self.view();
+        let is_old = |name: &&NodeName| {
+            let connected = self.peer(ClusterHash::node_id(name)).protocol().map(u16::from);
+            let last_known = || gossiped.iter().find(|member| member.name == **name).map(|member| member.protocol);
+            connected.or_else(last_known).is_some_and(|protocol| protocol < catalog::PROTOCOL.into())
+        };
+
+        let members = view.layout().members().into_keys().filter(|name| !view.layout().is_dead(name));
+        let old: Vec<NodeName> = members.filter(is_old).cloned().collect();
+        if old.is_empty() { Ok(()) } else { Err(ServeError::Unavailable(catalog::upgrade_incomplete(&old))) }
+    }
+
+    /// Sends the catalog to the connected members, and returns the members that have not adopted it.
+    ///
+    /// Fails unless a majority of the voters has adopted it, because only then is a node that catches up certain to
+    /// learn it.
+    async fn send_to_members(&self, deadline: Instant) -> Result<Vec<NodeName>, ServeError> {
+        let view = self.view();
+        let layout = view.layout();
+        let deadline = deadline.min(Instant::now() + EXCHANGE_TIMEOUT);
+        let has_adopted = async |name: &NodeName| {
+            let node = ClusterHash::node_id(name);
+            if node == self.id || !self.peer(node).is_connected() {
+                return node == self.id;
+            }
+            let pushed = timeout_at(deadline, self.push(node, EXCHANGE_TIMEOUT)).await;
+            matches!(pushed, Ok(Ok(report)) if report.adopted >= layout.version)
+        };
+
+        let members: Vec<&NodeName> = layout.members().into_keys().filter(|name| !layout.is_dead(name)).collect();
+        let adopted = join_all(members.iter().map(|name| has_adopted(name))).await;
+        let lagging = members.into_iter().zip(adopted).filter(|(_, adopted)| !adopted);
+        let lagging: Vec<NodeName> = lagging.map(|(name, _)| name.clone()).collect();
+
+        if layout.voters().filter(|name| !lagging.contains(name)).count() * 2 <= layout.voters().count() {
+            let text = "the change was agreed, but no majority of the members has confirmed it yet; they will adopt it \
+                        as soon as they are reachable";
+            return Err(ServeError::Unavailable(text.to_owned()));
+        }
+        Ok(lagging)
+    }
+}

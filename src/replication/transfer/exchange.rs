@@ -1,0 +1,196 @@
+//! Exchanges decided layouts and catalogs with peers.
+//!
+//! Both values only move forward, so a node adopts whichever is newer than its own. They travel together: a node does
+//! not adopt a peer's layout while it lacks that peer's catalog. Only the parts that the receiver lacks are sent.
+//! Releases without a catalog exchange bare layouts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::common::env::wait_idle;
+use crate::common::limits;
+use crate::membership::members::peers::{PeerError, unexpected};
+use crate::model::hash::ClusterHash;
+use crate::model::types::NodeId;
+use crate::placement::layout::Report;
+use crate::replication::transfer::{Rebalancer, request_node};
+use crate::wire::layout::{LayoutReply, LayoutRequest, Update, Versions};
+use crate::wire::rpc::{Reply, ServeError};
+
+/// The timeout for one message of an exchange.
+pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay before a voter that did not respond is asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+impl Rebalancer {
+    /// Returns the parts of this node's state that a peer with these versions lacks.
+    pub(super) fn update_for(&self, peer: Versions) -> Update {
+        let view = self.view();
+        let versions = Versions { layout: view.version(), catalog: view.catalog().version };
+        Update {
+            versions,
+            layout: (versions.layout > peer.layout).then(|| Box::new(view.layout().clone())),
+            catalog: (versions.catalog > peer.catalog).then(|| view.catalog().clone()),
+        }
+    }
+
+    /// Adopts the newer parts of a peer's update.
+    pub(super) async fn apply_update(&self, update: Update) -> Result<(), ServeError> {
+        if update.catalog.is_none() && update.versions.catalog > self.views.catalog().version {
+            // The reply shows the peer that this node lacks the catalog, and the peer then sends both.
+            return Ok(());
+        }
+        self.adopt(update.layout.map(|layout| *layout), update.catalog).await
+    }
+
+    /// Adopts a peer's layout and catalog if they are newer, and returns the peer's versions.
+    pub(super) async fn pull(&self, node: NodeId) -> Result<Versions, PeerError> {
+        match self.sync(node, Versions::LATEST, EXCHANGE_TIMEOUT).await? {
+            Some((versions, _)) => Ok(versions),
+            None => self.pull_bare_layout(node).await,
+        }
+    }
+
+    /// Brings a peer up to date, and returns its report.
+    pub(super) async fn push(&self, node: NodeId, timeout: Duration) -> Result<Report, PeerError> {
+        // The catalog is large and rarely changes, so it is sent only once the peer turns out to lack it.
+        let catalog = self.views.catalog().version;
+        let synced = match self.sync(node, Versions { layout: 0, ..Versions::LATEST }, timeout).await? {
+            Some((versions, _)) if versions.catalog < catalog => self.sync(node, versions, timeout).await?,
+            synced => synced,
+        };
+        if let Some((_, report)) = synced {
+            return Ok(report);
+        }
+
+        let announce = LayoutRequest::Announce(Box::new(self.view().layout().clone()));
+        match request_node(&self.peers, node, announce, timeout).await? {
+            LayoutReply::Report(report) => Ok(report),
+            other => Err(unexpected(Reply::Layout(other))),
+        }
+    }
+
+    /// Sends what a peer with the `assumed` versions lacks, and adopts what it returns. Returns the peer's versions and
+    /// report, or `None` if the peer runs a release without a catalog.
+    async fn sync(
+        &self,
+        node: NodeId,
+        assumed: Versions,
+        timeout: Duration,
+    ) -> Result<Option<(Versions, Report)>, PeerError> {
+        match request_node(&self.peers, node, LayoutRequest::Sync(self.update_for(assumed)), timeout).await {
+            Ok(LayoutReply::Synced { update, report }) => {
+                let versions = update.versions;
+                self.apply_update(update).await?;
+                Ok(Some((versions, report)))
+            }
+            Ok(other) => Err(unexpected(Reply::Layout(other))),
+            // The protocol is known only after connecting. The request was then rejected without being sent.
+            Err(_) if self.peer(node).predates_consensus() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn pull_bare_layout(&self, node: NodeId) -> Result<Versions, PeerError> {
+        let request = |request| request_node(&self.peers, node, request, EXCHANGE_TIMEOUT);
+        // Confirming version 0 has no effect, so this only requests a report.
+        let layout = match request(LayoutRequest::Confirm(0)).await? {
+            LayoutReply::Report(report) => report.adopted,
+            other => return Err(unexpected(Reply::Layout(other))),
+        };
+        if layout > self.view().version() {
+            match request(LayoutRequest::Show).await? {
+                LayoutReply::Show(shown) => self.adopt(Some(shown.layout), None).await?,
+                other => return Err(unexpected(Reply::Layout(other))),
+            }
+        }
+        Ok(Versions { layout, catalog: 0 })
+    }
+
+    /// Learns every change that a majority of the voters has adopted. Returns whether a majority responded in time.
+    pub(crate) async fn catch_up(&self, deadline: Instant) -> bool {
+        let voters = || self.view().layout().voters().map(ClusterHash::node_id).collect::<BTreeSet<NodeId>>();
+        let pull_until_done = async |node: NodeId| {
+            while node != self.id && self.pull(node).await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
+        };
+
+        let rounds = async {
+            loop {
+                let asked = voters();
+                let mut pulls: FuturesUnordered<_> =
+                    asked.iter().map(|node| Box::pin(pull_until_done(*node))).collect();
+                let mut responded = 0;
+                // A response may reveal that other members vote by now. Only their majority counts.
+                while responded <= asked.len() / 2 && voters() == asked && pulls.next().await.is_some() {
+                    responded += 1;
+                }
+                if voters() == asked {
+                    return;
+                }
+            }
+        };
+        timeout_at(deadline, rounds).await.is_ok()
+    }
+
+    /// Learns the layout version that a peer's request is based on, and with it that peer's catalog.
+    pub(crate) async fn learn_from(&self, node: NodeId, version: u64, deadline: Instant) -> Result<(), ServeError> {
+        let learned = timeout_at(deadline, async {
+            // Many requests notice a new version at once, and one exchange is enough for all of them.
+            let _guard = self.ownership.learning.lock().await;
+            if self.view().version() < version { self.pull(node).await.map(drop) } else { Ok(()) }
+        });
+        let reason = match learned.await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.reason,
+            Err(_) => "timed out".to_owned(),
+        };
+        Err(ServeError::Unavailable(format!("failed to fetch layout version {version}: {reason}")))
+    }
+}
+
+/// Runs the loop that offers the catalog to every connected peer until that peer has it.
+///
+/// The proposer of a change sends it to the members that it can reach. This loop covers the others, such as those on
+/// the far side of a network partition that has healed, and the case that the proposer crashes.
+pub(super) async fn spread(rebalancer: Arc<Rebalancer>) {
+    let rebalancer = &rebalancer;
+    // The catalog version that each peer is known to have.
+    let mut known: BTreeMap<NodeId, u64> = BTreeMap::new();
+    loop {
+        let view = rebalancer.view();
+        let version = view.catalog().version;
+        if version == 0 {
+            wait_idle(rebalancer.views.wait_for_change(view.digest())).await;
+            continue;
+        }
+
+        rebalancer.env.idle_tick(limits::POLL_INTERVAL).await;
+        // A peer that reconnects may have lost its disk, so it is checked again.
+        let linked = rebalancer.peers.linked();
+        known.retain(|node, _| linked.contains(node));
+        let unchecked = linked.into_iter().filter(|node| known.get(node).is_none_or(|known| *known < version));
+        let offers = join_all(unchecked.map(async |node| (node, offer(rebalancer, node, version).await))).await;
+
+        for (node, outcome) in offers {
+            match outcome {
+                Ok(()) => drop(known.insert(node, version)),
+                Err(error) => tracing::debug!(%node, error = error.reason, "failed to send the catalog; will retry"),
+            }
+        }
+    }
+}
+
+async fn offer(rebalancer: &Rebalancer, node: NodeId, version: u64) -> Result<(), PeerError> {
+    if rebalancer.pull(node).await?.catalog < version {
+        rebalancer.push(node, EXCHANGE_TIMEOUT).await?;
+    }
+    Ok(())
+}

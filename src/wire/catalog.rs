@@ -1,0 +1,90 @@
+//! Messages with which clients inspect and change the catalog. Nodes agree on it with the messages in
+//! [`layout`](crate::wire::layout).
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::keyspace::Keyspace;
+use crate::model::types::{Copies, Namespace, NamespacePolicy, NodeName, RateLimit};
+use crate::placement::catalog::{Catalog, CatalogChange, CatalogError};
+
+/// The first protocol version with a catalog.
+pub const PROTOCOL: u8 = 3;
+
+/// A request concerning the catalog.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum CatalogRequest {
+    /// Any caller: list the namespaces.
+    Namespaces,
+    /// Administrators only: return the node's catalog.
+    Show,
+    /// Administrators only: change the catalog.
+    Change(CatalogChange),
+}
+
+/// The reply to a catalog request.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum CatalogReply {
+    /// The namespaces.
+    Namespaces(NamespacesReport),
+    /// The node's catalog.
+    Show(Arc<Catalog>),
+    /// The change is in effect.
+    Changed(CatalogOutcome),
+    /// The reason why the change is not possible.
+    Impossible(CatalogError),
+}
+
+/// The result of changing the catalog.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CatalogOutcome {
+    /// A catalog that includes the change.
+    #[doc(hidden)]
+    pub catalog: Arc<Catalog>,
+    /// Whether the request changed anything. It is `false` if the catalog already had the requested state.
+    pub changed: bool,
+    /// The members that have not confirmed the change, usually because they are down. They adopt it when they return.
+    pub lagging: Vec<NodeName>,
+}
+
+/// The namespaces as one node knows them.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NamespacesReport {
+    /// The node that supplied the report.
+    pub node: NodeName,
+    /// The version of the node's catalog.
+    pub version: u64,
+    /// The namespaces, sorted by name.
+    pub namespaces: Vec<NamespaceInfo>,
+    /// The names of the dropped namespaces whose data the node has not finished deleting.
+    pub deleting: Vec<String>,
+}
+
+/// The description of one namespace.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NamespaceInfo {
+    /// The namespace's name.
+    pub name: Namespace,
+    /// The namespace's settings, with the replication factor that it has after any change in progress.
+    pub policy: NamespacePolicy,
+    /// The current and the next replication factor.
+    pub copies: Copies,
+    /// The traffic that each node accepts for the namespace.
+    pub rate_limit: RateLimit,
+    /// Whether the settings come from the catalog, and not from the node's configuration.
+    pub is_in_catalog: bool,
+    /// The incarnation of the namespace.
+    #[doc(hidden)]
+    pub keyspace: Keyspace,
+}
+
+/// Returns the error message for a catalog request while these members run a release without a catalog.
+pub fn upgrade_incomplete(members: &[NodeName]) -> String {
+    let names: Vec<&str> = members.iter().map(NodeName::as_str).collect();
+    let verb = if names.len() == 1 { "runs" } else { "run" };
+    format!("this command requires an upgraded cluster, but {} still {verb} an older release", names.join(", "))
+}
