@@ -25,20 +25,12 @@ pub struct RedisListener {
     pub ordered_pipelines: bool,
 }
 
-/// Builds the listener configuration if `listen.redis` is set. Reports references to unknown namespaces.
+/// Builds the listener configuration if `listen.redis` is set. The namespaces that it names may be created
+/// later, at run time.
 pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
     let address: SocketAddr = merged.parsed("listen.redis")?;
     let databases = databases(merged.text("redis.databases")?).ok()?;
     let prefixes = merged.text("redis.prefixes").map(prefixes).transpose().ok()?.unwrap_or_default();
-
-    let named = databases.iter().map(|name| ("redis.databases", name));
-    let named = named.chain(prefixes.iter().map(|(_, name)| ("redis.prefixes", name)));
-    let unknown: Vec<_> =
-        named.filter(|(_, name)| !merged.namespaces.iter().any(|known| known == name.as_str())).collect();
-    for (key, name) in unknown {
-        let fix = format!("add a [namespaces.{name}] table, or use an existing namespace");
-        merged.report(key, format!("namespace {name} is not declared"), fix);
-    }
 
     let wants_tls = merged.get("redis.tls").is_some_and(|found| found.value == Value::Bool(true));
     let tls = wants_tls || !address.ip().is_loopback();

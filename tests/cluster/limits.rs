@@ -162,7 +162,7 @@ async fn unknown_namespace_error_lists_existing_ones() {
     let cluster = Cluster::start(Setup::default()).await;
     let client = cluster.client().await.in_namespace(namespace("nowhere"));
     let text =
-        "there is no namespace nowhere: this cluster has default; to add one, list it in every node's configuration";
+        "there is no namespace nowhere: this cluster has default; to add it, run `dynamomini namespace create nowhere`";
     assert_eq!(client.put("k", "v", PutOptions::default()).await.unwrap_err().to_string(), text);
     assert_eq!(client.get("k").await.unwrap_err().to_string(), text);
     assert_eq!(client.scan("", ScanOptions::default()).next().await.unwrap_err().to_string(), text);

@@ -99,6 +99,7 @@ async fn rolling_upgrade(release: &Release) {
         for node in 0..3 {
             workload.without(node, upgrade(&mut cluster, node)).await;
         }
+        run(PROGRAM, &config, &["namespace", "create", "later"]).await;
         workload.await_increments().await;
         workload.stop();
         end.send(()).unwrap();
@@ -117,6 +118,12 @@ async fn rolling_upgrade(release: &Release) {
     for number in 0..released {
         let found = client.get(format!("released/{number}")).await.unwrap();
         assert_eq!(found.single().map(|value| &value[..]), Some(number.to_string().as_bytes()));
+    }
+
+    // A released client can use a namespace that was created at run time.
+    run(old, &config, &["put", "key", "value", "--namespace", "later"]).await;
+    for program in [old, PROGRAM] {
+        assert_eq!(run(program, &config, &["get", "key", "--namespace", "later"]).await, "value");
     }
 
     // Conditional writes from a released client also work on the upgraded cluster.
@@ -143,6 +150,24 @@ async fn nodes_report_their_protocols(release: &Release) {
         })
         .await;
         client.close().await;
+    }
+    assert_catalog_is_rejected(&cluster, &[0, 1], 1).await;
+
+    // An older member blocks the catalog even while it is down.
+    upgrade(&mut cluster, 1).await;
+    cluster.stop(2).await;
+    assert_catalog_is_rejected(&cluster, &[0, 1], 2).await;
+}
+
+/// Checks that a namespace cannot be created through any of the nodes, and that the error names an older member.
+async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usize) {
+    for node in nodes {
+        let (node, config) = (cluster.name(*node), cluster.client_config());
+        let arguments = ["namespace", "create", "early", "--node", node.as_str(), "--config", &config];
+        let result = output(command(PROGRAM, &arguments)).await;
+        let error = stderr(&result);
+        let (_, members) = error.split_once("requires an upgraded cluster").unwrap_or_else(|| panic!("{error}"));
+        assert!(result.status.code() == Some(1) && members.contains(cluster.name(old).as_str()), "{error}");
     }
 }
 

@@ -5,6 +5,7 @@
 //! identical data, and no other node may have any. `history` generates and checks the load; `checks` verifies the final
 //! state.
 
+mod catalog;
 mod checks;
 mod copies;
 mod history;

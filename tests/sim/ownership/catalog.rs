@@ -1,0 +1,369 @@
+//! Namespaces are created, changed and dropped at run time, under load and faults.
+//!
+//! An acknowledged change is never lost, all nodes end with the same catalog, a namespace never shows the data of an
+//! earlier incarnation, and the data of a dropped namespace is deleted everywhere.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dynamomini::client::{Client, ClientError, PutOptions, ScanOptions};
+use dynamomini::cluster::NamespaceSettings;
+use dynamomini::model::record;
+use dynamomini::placement::layout::Change;
+use dynamomini::types::{Bucket, Consistency, Namespace};
+use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, ReadRequest};
+use dynamomini::wire::blob::Blob;
+use dynamomini::wire::rpc::{Fetched, GetRequest, Reply, Request};
+use rand::RngExt;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, Setup, second_namespace};
+use crate::ownership::checks::wait_until_stable;
+use crate::ownership::history::History;
+use crate::ownership::{commit_change, durable_setup, node, start_cluster, start_cluster_with};
+use crate::replicas::records;
+use crate::world::{Simulation, for_each_seed, seeds, simulate};
+
+/// The number of keys that are written to each incarnation of a namespace.
+const KEYS: usize = 12;
+/// The time within which a change must reach a node that is reachable again.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which an operation must succeed once its faults have healed.
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+fn namespace(name: &str) -> Namespace {
+    Namespace::new(name).unwrap()
+}
+
+fn ttl(hours: u64) -> NamespaceSettings {
+    let mut settings = NamespaceSettings::default();
+    settings.ttl = Some(Duration::from_secs(hours * 3_600));
+    settings
+}
+
+/// Repeats an attempt until it succeeds, and panics with its last error after `timeout`.
+async fn retry<T, E: std::fmt::Debug>(timeout: Duration, attempt: impl AsyncFn() -> Result<T, E>) -> T {
+    let start = Instant::now();
+    loop {
+        match attempt().await {
+            Ok(value) => return value,
+            Err(error) => assert!(start.elapsed() < timeout, "still failing after {timeout:?}: {error:?}"),
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn fill(client: &Client, value: &str) {
+    for key in 0..KEYS {
+        retry(TIMEOUT, async || client.set(format!("key{key}"), value.to_owned()).await).await;
+    }
+}
+
+/// Returns all values in the client's namespace.
+async fn values(client: &Client) -> Vec<String> {
+    let scan_all = async || {
+        let (mut scan, mut values) = (client.scan("", ScanOptions::default()), Vec::new());
+        while let Some((_, found)) = scan.next().await? {
+            values.extend(found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()));
+        }
+        Ok::<_, ClientError>(values)
+    };
+    retry(TIMEOUT, scan_all).await
+}
+
+/// Reads all keys through a node, on a new connection and from one replica, and returns the values.
+async fn read_through(cluster: &Cluster, number: usize, name: &Namespace) -> Result<Vec<String>, String> {
+    let keys = (0..KEYS).map(|key| Blob::copy(format!("key{key}").as_bytes())).collect();
+    let get = GetRequest { namespace: name.clone(), keys, r: Some(Consistency::One), strict: false };
+    match cluster.request_as("admin/reader", number, Request::Get(get)).await? {
+        Reply::Get(outcomes) => {
+            let siblings = outcomes.into_iter().flatten().flat_map(|found| found.siblings);
+            Ok(siblings.map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect())
+        }
+        other => Err(format!("{other:?}")),
+    }
+}
+
+/// Returns the keyspaces in which the running nodes store records.
+async fn stored_keyspaces(cluster: &Cluster) -> BTreeSet<String> {
+    let mut keyspaces = BTreeSet::new();
+    for engine in cluster.engines().values() {
+        let stored = records(engine, cluster.info.partitions.buckets()).await;
+        keyspaces.extend(stored.keys().map(|(_, key)| record::keyspace_of(key).unwrap().to_owned()));
+    }
+    keyspaces
+}
+
+/// Returns the number of hints and garbage collection frontiers that mention a keyspace.
+async fn system_entries(cluster: &Cluster, keyspace: &str) -> usize {
+    let mut count = 0;
+    for engine in cluster.engines().values() {
+        let stored = records(engine, [Bucket::SYSTEM].into_iter()).await;
+        count += stored.keys().filter(|(_, key)| String::from_utf8_lossy(key).contains(keyspace)).count();
+    }
+    count
+}
+
+/// Waits until all running nodes have the same namespaces and store nothing of any other keyspace.
+async fn settle(cluster: &Cluster, admin: &Client) {
+    retry(TIMEOUT, async || {
+        let mut reports = Vec::new();
+        for number in cluster.running() {
+            reports.push(admin.namespaces_on(&node(number)).await.map_err(|error| error.to_string())?);
+        }
+        let first = &reports[0];
+        let live: BTreeSet<String> = first.namespaces.iter().map(|info| info.keyspace.to_string()).collect();
+        let stored = stored_keyspaces(cluster).await;
+        let agree = reports.iter().all(|report| report.namespaces == first.namespaces && report.deleting.is_empty());
+        if agree && stored.is_subset(&live) { Ok(()) } else { Err(format!("{stored:?}, {reports:?}")) }
+    })
+    .await;
+}
+
+/// While n5 is down or paused, one namespace is created, one changed, one dropped and one recreated. Clients of the
+/// default namespace see no error, and n5 enforces all four changes from its first request on.
+async fn node_misses_changes(simulation: Simulation, is_paused: bool) {
+    let mut cluster = start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(3), ..durable_setup(true) }).await;
+    let (admin, one, two) = (cluster.pinned(1, 1).await, cluster.client(2).await, cluster.client(3).await);
+    let (orders, fresh) = (namespace("orders"), namespace("fresh"));
+    admin.create_namespace(orders.clone(), Some(5), ttl(1)).await.unwrap();
+    fill(&admin.in_namespace(orders.clone()), "old").await;
+    fill(&admin.in_namespace(second_namespace()), "old").await;
+    if is_paused {
+        cluster.pause(5)
+    } else {
+        cluster.crash(5)
+    };
+    sleep(Duration::from_secs(20)).await;
+
+    let history = History::sloppy(true);
+    let changes = async {
+        fill(&admin.in_namespace(orders.clone()), "hinted").await;
+        retry(TIMEOUT, async || (system_entries(&cluster, "orders.1").await > 0).then_some(()).ok_or("no hints")).await;
+        assert_eq!(admin.create_namespace(fresh.clone(), None, ttl(1)).await.unwrap().lagging, [node(5)]);
+        admin.alter_namespace(Namespace::default(), ttl(100)).await.unwrap();
+        admin.drop_namespace(second_namespace()).await.unwrap();
+        admin.drop_namespace(orders.clone()).await.unwrap();
+        admin.create_namespace(orders.clone(), Some(5), ttl(2)).await.unwrap();
+        assert_eq!(values(&admin.in_namespace(orders.clone())).await, [""; 0]);
+        sleep(Duration::from_secs(5)).await;
+        history.stop();
+    };
+    tokio::join!(history.load(&simulation, (&one, &two), 0..KEYS, 5..30), changes);
+    assert!(matches!(history.counts(), (100.., 0)), "successes and failures: {:?}", history.counts());
+    assert_eq!(system_entries(&cluster, "orders.1").await, 0, "the hints were kept");
+
+    if !is_paused {
+        cluster.restart_node(5).await;
+    }
+    // The requests are already waiting in the paused node's socket when it resumes.
+    let resume = async {
+        sleep(Duration::from_millis(if is_paused { 300 } else { 0 })).await;
+        cluster.resume(5);
+    };
+    let second = second_namespace();
+    let read = |name| read_through(&cluster, 5, name);
+    let (recreated, created, dropped, ()) = tokio::join!(read(&orders), read(&fresh), read(&second), resume);
+    assert_eq!((recreated, created), (Ok(Vec::new()), Ok(Vec::new())));
+    assert!(dropped.unwrap_err().contains("there is no namespace second"));
+
+    settle(&cluster, &two).await;
+    assert_eq!(admin.status(&node(1)).await.unwrap().layout.version, cluster.layout_of(5).layout.version);
+    history.verify(&one).await;
+}
+
+#[test]
+fn restarted_node_enforces_missed_changes_before_serving() {
+    simulate(1, 0.0, |simulation| node_misses_changes(simulation, false));
+}
+
+#[test]
+fn paused_node_enforces_missed_changes_before_serving() {
+    simulate(2, 0.0, |simulation| node_misses_changes(simulation, true));
+}
+
+/// An isolated node cannot change the catalog, and serves with the one that it has saved until the partition heals.
+#[test]
+fn isolated_node_serves_with_its_saved_catalog() {
+    simulate(3, 0.0, |simulation| async move {
+        let mut cluster = start_cluster(&simulation, 3, false).await;
+        let (admin, orders) = (cluster.pinned(1, 1).await, namespace("orders"));
+        admin.create_namespace(orders.clone(), None, ttl(1)).await.unwrap();
+        fill(&admin.in_namespace(orders.clone()), "old").await;
+        sleep(Duration::from_secs(1)).await;
+
+        cluster.isolate(3, true);
+        cluster.crash(3);
+        cluster.restart_node(3).await;
+        assert_eq!(read_through(&cluster, 3, &orders).await.unwrap(), ["old"; KEYS]);
+        let minority = cluster.pinned(2, 3).await;
+        let error = minority.create_namespace(namespace("x"), None, ttl(1)).await.unwrap_err().to_string();
+        assert!(error.contains("majority") && error.contains("nothing was changed"), "{error}");
+
+        admin.drop_namespace(orders.clone()).await.unwrap();
+        // Long enough for the nodes to become idle, so that only their slowest polling is left.
+        sleep(Duration::from_secs(90)).await;
+        cluster.isolate(3, false);
+        let is_linked = async || cluster.is_ready(3).then_some(()).ok_or("n3 has not reconnected");
+        retry(TIMEOUT, is_linked).await;
+        let has_learned = async || (cluster.layout_of(3).layout.version == 2).then_some(()).ok_or("n3 is outdated");
+        retry(SPREAD_TIMEOUT, has_learned).await;
+        settle(&cluster, &cluster.client(3).await).await;
+    });
+}
+
+/// The catalog survives the restart of all nodes, and reaches a node that lost its directory and a node that joins.
+#[test]
+fn catalog_survives_restarts_and_reaches_new_nodes() {
+    simulate(4, 0.0, |simulation| async move {
+        let mut cluster = start_cluster(&simulation, 3, false).await;
+        let (admin, orders) = (cluster.client(1).await, namespace("orders"));
+        admin.create_namespace(orders.clone(), Some(2), ttl(1)).await.unwrap();
+        fill(&admin.in_namespace(orders.clone()), "kept").await;
+
+        (1..=3).for_each(|number| cluster.crash(number));
+        cluster.lose_directory(2);
+        for number in 1..=3 {
+            cluster.restart_node(number).await;
+        }
+        cluster.start_joining(4).await;
+        let has_joined = async || cluster.layout_of(1).layout.current.has(&node(4)).then_some(()).ok_or("not joined");
+        retry(TIMEOUT, has_joined).await;
+        commit_change(&cluster, 4, Change::Copies { namespace: orders.clone(), n: 4 }).await;
+        wait_until_stable(&cluster).await;
+
+        cluster.isolate(4, true);
+        assert_eq!(read_through(&cluster, 4, &orders).await.unwrap(), ["kept"; KEYS]);
+        cluster.isolate(4, false);
+        settle(&cluster, &admin).await;
+    });
+}
+
+/// Contexts and backups of a dropped namespace do not cover the writes to its successor, and the backup can be restored
+/// into the successor. Creating a namespace does not rebuild the hash trees.
+#[test]
+fn successor_does_not_reuse_the_dots_of_a_dropped_namespace() {
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = start_cluster(&simulation, 3, false).await;
+        let name = namespace("orders");
+        let orders = cluster.pinned(1, 1).await.in_namespace(name.clone());
+        sleep(Duration::from_secs(30)).await;
+        let built = cluster.counter(1, "trees_built").await;
+        orders.create_namespace(name.clone(), None, ttl(1)).await.unwrap();
+        let mut old = orders.put("key", "first", PutOptions::default()).await.unwrap();
+        old = orders.put("key", "old", PutOptions::after(&old.context)).await.unwrap();
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(cluster.counter(1, "trees_built").await, built);
+
+        let key = Blob::copy(b"key");
+        let read = BackupRequest::Read(ReadRequest { namespace: name.clone(), keys: vec![key.clone()], r: None });
+        let BackupReply::Read(mut backup) = orders.backup(0, &read).await.unwrap() else { panic!("wrong reply") };
+        let Some(Fetched::Record(saved)) = backup.pop() else { panic!("the backup is empty") };
+        record::check(orders.view().hash(), &record::namespaced_key(&name, &key), &saved.0).unwrap();
+
+        orders.drop_namespace(name.clone()).await.unwrap();
+        orders.create_namespace(name.clone(), None, ttl(1)).await.unwrap();
+        orders.put("key", "new", PutOptions::default()).await.unwrap();
+        let restore = MergeRequest { namespace: name, items: vec![(key, saved)], w: None, is_same_cluster: true };
+        orders.backup(0, &BackupRequest::Merge(restore)).await.unwrap();
+        let sorted = async || BTreeSet::from_iter(values(&orders).await).into_iter().collect::<Vec<_>>();
+        assert_eq!(sorted().await, ["new", "old"]);
+        orders.put("key", "newer", PutOptions::after(&old.context)).await.unwrap();
+        assert_eq!(sorted().await, ["new", "newer"]);
+    });
+}
+
+/// Creates, fills, changes and drops a namespace until `stop` is set, and returns the number of incarnations. In each
+/// round, it also competes with another administrator for a shared name, and reports the names that it has won.
+async fn administer(admin: &Client, id: u64, stop: &Cell<bool>) -> (u64, Vec<Namespace>) {
+    let name = namespace(&format!("own{id}"));
+    let client = admin.in_namespace(name.clone());
+    // A failed change may still take effect, so an error that says so counts as success on a retry.
+    let tolerating = |outcome: Result<_, ClientError>, text: &str| match outcome {
+        Err(error) if !error.to_string().contains(text) => Err(error),
+        _ => Ok(()),
+    };
+
+    let (mut round, mut won) = (0, Vec::new());
+    while !stop.get() {
+        round += 1;
+        let shared = namespace(&format!("shared{round}"));
+        won.extend(admin.create_namespace(shared.clone(), None, ttl(id)).await.is_ok().then_some(shared));
+
+        let create = async || tolerating(admin.create_namespace(name.clone(), None, ttl(1)).await, "already exists");
+        retry(TIMEOUT, create).await;
+        assert_eq!(values(&client).await, [""; 0], "incarnation {round} of {name} is not empty");
+        fill(&client, &round.to_string()).await;
+        retry(TIMEOUT, async || admin.alter_namespace(name.clone(), ttl(2)).await).await;
+        let found = BTreeSet::from_iter(values(&client).await);
+        assert_eq!(found, BTreeSet::from([round.to_string()]), "the values of {name}");
+        retry(TIMEOUT, async || tolerating(admin.drop_namespace(name.clone()).await, "does not exist")).await;
+        sleep(Duration::from_secs(2)).await;
+    }
+    (round, won)
+}
+
+/// Injects one fault at a time, and starts an ownership change halfway.
+async fn inject_faults(cluster: &mut Cluster) {
+    let mut rng = cluster.simulation.rng("faults");
+    for step in 0..6 {
+        sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
+        if step == 2 {
+            match rng.random_range(0..3) {
+                0 => cluster.start_joining(6).await,
+                1 => commit_change(cluster, 1, Change::Weight { name: node(2), weight: 40 }).await,
+                _ => commit_change(cluster, 1, Change::Copies { namespace: Namespace::default(), n: 4 }).await,
+            }
+        }
+
+        let (victim, duration) = (rng.random_range(1..=5), Duration::from_millis(rng.random_range(100..8_000)));
+        match rng.random_range(0..3) {
+            0 => {
+                cluster.crash(victim);
+                sleep(duration).await;
+                cluster.restart_node(victim).await;
+            }
+            1 => {
+                cluster.isolate(victim, true);
+                sleep(duration).await;
+                cluster.isolate(victim, false);
+            }
+            _ => {
+                cluster.pause(victim);
+                sleep(duration).await;
+                cluster.resume(victim);
+            }
+        }
+    }
+}
+
+async fn concurrent_changes(simulation: Simulation) {
+    let mut cluster = start_cluster(&simulation, 5, false).await;
+    let (one, two, client) = (cluster.client(1).await, cluster.client(2).await, cluster.client(3).await);
+    let (history, stop) = (History::default(), Cell::new(false));
+    let faults = async {
+        inject_faults(&mut cluster).await;
+        stop.set(true);
+        history.stop();
+    };
+    let load = history.load(&simulation, (&client, &client), 0..KEYS, 50..400);
+    let (first, second, (), ()) = tokio::join!(administer(&one, 1, &stop), administer(&two, 2, &stop), load, faults);
+    assert!(first.0 + second.0 > 2, "no namespace was recreated");
+
+    wait_until_stable(&cluster).await;
+    settle(&cluster, &client).await;
+    history.verify(&client).await;
+    let view = client.refresh().await.unwrap();
+    for (id, won) in [(1, first.1), (2, second.1)] {
+        for name in won {
+            assert_eq!(view.policy(&name).map(|policy| policy.ttl), Some(ttl(id).ttl), "{name} was won by {id}");
+        }
+    }
+}
+
+/// `SIM_SEEDS` sets the number of seeds.
+#[test]
+fn concurrent_changes_survive_faults() {
+    for_each_seed(seeds(4_200, 2), |seed| simulate(seed, 0.0, concurrent_changes));
+}
