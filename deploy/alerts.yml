@@ -14,6 +14,9 @@ groups:
       - alert: QuorumsNotMet
         expr: rate(dynamomini_requests_total{outcome="quorum_not_met"}[5m]) > 0
         for: 1m
+      - alert: RateLimited
+        expr: rate(dynamomini_rate_limited_total[5m]) > 0
+        for: 15m
       - alert: SlowPuts
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(dynamomini_request_duration_seconds_bucket{kind="put"}[5m]))) > 0.25
         for: 10m

@@ -13,6 +13,7 @@ use std::time::Duration;
 use dynamomini::common::env::Env;
 use dynamomini::common::limits;
 use dynamomini::membership::swim;
+use dynamomini::model::rate_limits::RateLimits;
 use dynamomini::net::endpoint::BindError;
 use dynamomini::net::tls::ring_provider;
 use dynamomini::net::{
@@ -110,6 +111,7 @@ impl BenchCluster {
             links: LINKS,
             timeouts: Timeouts { replica: TIMEOUT, hedge: TIMEOUT, ..Timeouts::default() },
             bounds: AdmissionLimits::CLIENTS,
+            rate_limits: RateLimits::default(),
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
             trees,

@@ -13,10 +13,12 @@ use crate::storage;
     after_help = "A node that finds part of its log corrupt or missing serves no reads until other replicas have \
 repaired it. If some of its data has no other replica, it waits for this command. Afterwards, overwritten values and \
 deleted keys may reappear, and recent keys may be missing. Run the command on the node's host, with the node's \
-configuration. The node may be running or stopped.
+configuration. Add --node-data-dir if the node gets its data directory from a flag or the environment, as it does \
+under the systemd unit. The node may be running or stopped.
 
-Example:
-  dynamomini accept-loss --config node.toml"
+Examples:
+  dynamomini accept-loss --config node.toml
+  dynamomini accept-loss --config /etc/dynamomini/node.toml --node-data-dir /var/lib/dynamomini"
 )]
 pub(crate) struct Args {
     /// Do not ask for confirmation.

@@ -6,6 +6,7 @@
 //!    since the sample, or as a *hedge* if it is alive but slower than usual. Both draw on a budget.
 //! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
 //!    starts after a backoff.
+//! 5. A node that reports a rate limit is healthy, so the same node is tried again after the delay that it returned.
 //!
 //! The [`Operation`] decides what to send and when the replies are sufficient, and `NodeOrder` supplies the nodes. Dropping
 //! the future cancels all attempts and discards their replies.
@@ -47,6 +48,9 @@ const OVERLOAD_PENALTY_US: u64 = 200_000;
 const BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Minimum time that must remain for an attempt after a rate limit. A write that times out has an uncertain outcome,
+/// which is worse than the rate limit error.
+const RATE_LIMIT_MARGIN: Duration = Duration::from_millis(100);
 
 /// An operation that is sent repeatedly until it has a final result.
 pub(crate) trait Operation {
@@ -170,6 +174,8 @@ struct OperationDriver<'a> {
     /// The time of the next timer. `next_timer` says what the timer means.
     wake_at: Instant,
     next_timer: Timer,
+    /// The node to try again when the timer fires, because it reported a rate limit.
+    rate_limited_by: Option<Arc<Target>>,
     round: u32,
     /// Whether a request may have reached a node since the last timer-driven attempt. If not, a retry needs no budget.
     may_have_reached_node: bool,
@@ -188,6 +194,7 @@ impl<'a> OperationDriver<'a> {
             called_at,
             wake_at: call.deadline,
             next_timer: Timer::Hedge,
+            rate_limited_by: None,
             round: 1,
             may_have_reached_node: false,
             round_counts: (0, 0),
@@ -335,10 +342,38 @@ impl<'a> OperationDriver<'a> {
 
     /// Schedules the next retry after a jittered exponential backoff.
     fn schedule_retry(&mut self, now: Instant) {
-        let backoff = BACKOFF.saturating_mul(1 << self.round.min(10)).min(BACKOFF_MAX);
-        let delay = backoff.mul_f64(self.call.calls.scope.rng("client-pause").random_range(0.0..1.0));
-        self.wake_at = (now + delay).min(self.call.deadline);
+        self.wake_at = (now + self.backoff(BACKOFF_MAX)).min(self.call.deadline);
         self.next_timer = Timer::Retry;
+    }
+
+    /// Returns a random delay whose upper bound doubles with each round, up to `max`.
+    fn backoff(&self, max: Duration) -> Duration {
+        let backoff = BACKOFF.saturating_mul(1 << self.round.min(10)).min(max);
+        backoff.mul_f64(self.call.calls.scope.rng("client-pause").random_range(0.0..1.0))
+    }
+
+    /// Schedules another attempt at a node that reported a rate limit, or gives up if the deadline is too close.
+    fn on_rate_limit(&mut self, attempt: &Attempt, error: ServeError, delay: Duration) -> Result<(), ClientError> {
+        // The rejection shows that the node is alive, but says nothing about its latency.
+        self.routes().record_response(&attempt.target, self.routes().now_us());
+        self.routes().meter.overloads.increment();
+        self.failures.record_error_reply(&attempt.target, error);
+        if !self.race.is_empty() {
+            return Ok(());
+        }
+
+        let earliest = Instant::now() + delay;
+        let margin = RATE_LIMIT_MARGIN + 4 * attempt.target.link.rtt().unwrap_or_default();
+        let slack = self.call.deadline.saturating_duration_since(earliest + margin);
+        if self.call.once || slack.is_zero() {
+            return Err(self.give_up(true));
+        }
+
+        // The node gives all waiting operations the same delay, so the backoff spreads them out.
+        self.wake_at = earliest + self.backoff(slack.min(BACKOFF_MAX));
+        self.round += 1;
+        self.rate_limited_by = Some(attempt.target.clone());
+        Ok(())
     }
 
     /// Handles a reply and returns whether the operation is complete.
@@ -348,12 +383,18 @@ impl<'a> OperationDriver<'a> {
         attempt: &Attempt,
         reply: Reply,
     ) -> Result<bool, ClientError> {
-        let latency = self.record_response(attempt);
         if !self.race.is_empty() {
             // Even if this node rejects the write, a concurrent attempt may apply it.
             self.failures.may_have_applied |= operation.on_missing_reply();
         }
         let result = operation.on_reply(&attempt.sent, reply);
+        if let Ok(Some(error)) = &result
+            && let Some(delay) = error.retry_after()
+        {
+            return self.on_rate_limit(attempt, error.clone(), delay).map(|()| false);
+        }
+
+        let latency = self.record_response(attempt);
         if matches!(&result, Ok(Some(ServeError::Overloaded(_)))) {
             // Rejections are fast. Record a penalty, so that an overloaded node does not attract more traffic.
             attempt
@@ -430,6 +471,13 @@ impl<'a> OperationDriver<'a> {
         if now >= self.call.deadline {
             self.failures.may_have_applied |= !self.race.is_empty() && operation.on_missing_reply();
             return Err(self.give_up(true));
+        }
+
+        if let Some(target) = self.rate_limited_by.take() {
+            // The node did no work for the rejected attempt, so this attempt needs no retry budget.
+            self.routes().meter.retries.increment();
+            self.start(operation, target, AttemptReason::First, now);
+            return Ok(());
         }
 
         let now_us = self.routes().now_us();
@@ -559,15 +607,17 @@ impl Failures {
         self.last_error = Some(error);
     }
 
-    /// Returns the most informative error: a quorum failure, the rejection by the only node that was tried, or
-    /// otherwise the list of nodes and their errors.
+    /// Returns the most informative error: a quorum failure, a rate limit, the rejection by the only node that was
+    /// tried, or otherwise the list of nodes and their errors.
     fn give_up(self, timed_out: bool) -> ClientError {
         match self.last_error {
             Some(ServeError::Quorum(mut error)) => {
                 error.may_appear |= self.may_have_applied;
                 ClientError::Quorum(error)
             }
-            Some(error) if !self.may_have_applied && self.tried.len() == 1 => ClientError::Rejected(error),
+            Some(error) if !self.may_have_applied && (self.tried.len() == 1 || error.retry_after().is_some()) => {
+                ClientError::Rejected(error)
+            }
             _ => {
                 let Self { may_have_applied, tried, .. } = self;
                 ClientError::Unreachable(Unreachable { timed_out, maybe: may_have_applied, tried, trace: None })

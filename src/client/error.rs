@@ -1,6 +1,7 @@
 //! Client errors, classified by how the caller can react to them.
 
 use std::fmt;
+use std::time::Duration;
 
 use crate::model::types::{Invalid, TraceId};
 use crate::net::tls::TlsError;
@@ -77,6 +78,8 @@ pub enum ErrorKind {
     Closed,
     /// The client and the node are incompatible, or one of them has a bug.
     Protocol,
+    /// The client or the namespace has exceeded its rate limit. [`ClientError::retry_after`] returns the time to wait.
+    RateLimited,
 }
 
 /// Details of an operation that no node served.
@@ -145,6 +148,14 @@ impl ClientError {
         }
     }
 
+    /// Returns the time to wait before a retry if the operation exceeded a rate limit, and `None` for any other error.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Rejected(error) => error.retry_after(),
+            _ => None,
+        }
+    }
+
     /// Returns whether a write that failed with this error may be visible now or become visible later.
     pub fn may_have_applied(&self) -> bool {
         match self {
@@ -202,6 +213,7 @@ fn kind(error: &ServeError) -> ErrorKind {
         ServeError::Internal(_) => ErrorKind::Protocol,
         ServeError::Uncertain(_) => ErrorKind::Uncertain,
         ServeError::Condition(_) => ErrorKind::Condition,
+        ServeError::Overloaded(_) if error.retry_after().is_some() => ErrorKind::RateLimited,
         ServeError::Overloaded(_) => ErrorKind::Overloaded,
     }
 }

@@ -116,7 +116,7 @@ pub struct ClientMetrics {
     pub retries: u64,
     /// Retries and failovers that were delayed because the retry budget was exhausted.
     pub retries_denied: u64,
-    /// Requests that a node rejected because it was overloaded.
+    /// Requests that a node rejected because it was overloaded, or because of a rate limit.
     pub overloads: u64,
     /// Times the client marked a node as suspect after it failed to respond.
     #[deprecated(note = "use `ClientMetrics::suspicions`")]

@@ -282,6 +282,12 @@ pub const CLIENT_WORK_WAITING_MAX: usize = 16 * 1024;
 pub const NODE_WORK_MAX: usize = 64 * 1024;
 /// Total size of the admitted and waiting requests. Nodes and clients each have a budget of this size.
 pub const WORK_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Capacity of a rate limit's token bucket, as time at the full rate.
+pub const RATE_BURST: Duration = Duration::from_secs(1);
+/// Longest time for which earlier traffic can exhaust a rate limit. Any further debt is forgiven.
+pub const RATE_DEBT_MAX: Duration = Duration::from_secs(60);
+/// Number of recently active clients that have their own token buckets on a node. Further clients share one bucket.
+pub const RATE_LIMITED_NAMES_MAX: usize = 16 * 1024;
 /// Length of the replica's queue, beyond which callers wait.
 pub const REPLICA_QUEUE_MAX: usize = 4 * 1024;
 

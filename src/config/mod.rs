@@ -26,6 +26,8 @@ pub mod merge;
 #[cfg(feature = "cli")]
 pub mod node;
 #[cfg(feature = "cli")]
+mod rate_limits;
+#[cfg(feature = "cli")]
 pub mod redis;
 #[cfg(feature = "cli")]
 pub mod show;

@@ -13,7 +13,8 @@ use crate::config::merge::{MergedSettings, SourcedValue};
 use crate::config::problem::Source;
 use crate::config::redis::RedisConfig;
 use crate::config::value::{HostPort, Value};
-use crate::config::{Problem, listener, redis};
+use crate::config::{Problem, listener, rate_limits, redis};
+use crate::model::rate_limits::RateLimits;
 use crate::model::types::{
     ClusterName, ConflictPolicy, Namespace, NamespacePolicy, NodeName, Partitions, Zone, parse_duration,
 };
@@ -43,6 +44,8 @@ pub struct NodeConfig {
     pub namespaces: BTreeMap<Namespace, NamespacePolicy>,
     /// The Redis protocol listener, or `None` if it is disabled.
     pub redis: Option<RedisListener>,
+    /// The rate limits for clients and namespaces.
+    pub rate_limits: RateLimits,
     /// The node's TLS files.
     pub tls: TlsFiles,
     /// The file of certificate revocation lists, if any.
@@ -211,9 +214,13 @@ pub struct MemberConfig {
 /// Builds the configuration. Returns `None` if a required value is missing, which is recorded as a problem. The caller
 /// must also check `merged.problems` before using the result.
 pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
-    let members = members(merged);
+    let mut members = members(merged);
     let own_name = merged.parsed::<NodeName>("node.name");
     if let Some(own_name) = &own_name {
+        // A node that is not a founding member joins through its seeds, so all nodes can share one configuration.
+        if merged.get("cluster.seeds").is_some() && members.iter().all(|(_, member)| member.name != *own_name) {
+            members.clear();
+        }
         adopt_from_members(merged, own_name, &members);
     }
     warn_if_few_partitions(merged, members.len());
@@ -258,6 +265,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         storage: storage?,
         namespaces,
         redis,
+        rate_limits: rate_limits::build(merged),
         tls: tls?,
         crl: merged.path("tls.crl"),
         timeouts,
@@ -369,7 +377,7 @@ fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members:
     let Some((index, _)) = members.iter().find(|(_, member)| member.name == *own_name) else {
         let names: Vec<&str> = members.iter().map(|(_, member)| member.name.as_str()).collect();
         let message = format!("{own_name} is not among the members ({})", names.join(", "));
-        merged.report("node.name", message, "add a [[members]] table for it, or correct the name");
+        merged.report("node.name", message, "add a [[members]] table for it, correct the name, or set cluster.seeds to join");
         return;
     };
 

@@ -119,6 +119,10 @@ impl Host for ThisProcess {
         admin::disk(self.data_dir.as_deref()?)
     }
 
+    fn data_dir(&self) -> Option<PathBuf> {
+        std::path::absolute(self.data_dir.as_deref()?).ok()
+    }
+
     fn log_filters(&self) -> Result<String, String> {
         let filters = self.filter.with_current(ToString::to_string).map_err(|error| error.to_string())?;
         Ok(filters.split(',').filter(|filter| *filter != audit_directive()).collect::<Vec<_>>().join(","))

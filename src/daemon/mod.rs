@@ -301,6 +301,7 @@ fn assemble(
         links: LinkSettings { lanes, ..LinkSettings::default() },
         timeouts: parts::timeouts(config),
         bounds: AdmissionLimits::CLIENTS,
+        rate_limits: config.rate_limits.clone(),
         hints_max: config.hints_max,
         clock_drift: CLOCK_DRIFT_MAX,
         ownership: parts::ownership(config, &gossip),

@@ -24,6 +24,8 @@ impl Severity {
 /// The category of a finding. Findings of equal severity are reported in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
+    /// Some partitions have no majority of their replicas.
+    NoQuorum,
     /// A member is down or was stopped.
     MemberDown,
     /// A member repeatedly goes down and recovers.
@@ -62,7 +64,8 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
+        Self::NoQuorum,
         Self::MemberDown,
         Self::MemberFlaps,
         Self::AddressUnreachable,
@@ -86,6 +89,7 @@ impl Kind {
     /// Returns the machine-readable name.
     pub fn as_str(self) -> &'static str {
         match self {
+            Self::NoQuorum => "no_quorum",
             Self::MemberDown => "member_down",
             Self::MemberFlaps => "member_flaps",
             Self::AddressUnreachable => "address_silent",

@@ -1,7 +1,7 @@
 //! Detects members that are down, flapping, unreachable or not ready.
 
 use crate::doctor::format::{duration, names, verb};
-use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
+use crate::doctor::{Finding, Kind, ProcessState, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
@@ -66,7 +66,13 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     let connect_failures = observations.connect_failures();
     // Require a strict majority: if only half of the others see a failure, they may be the partitioned side.
     if query.report.is_err() && 2 * down_or_left.len() > observations.others {
-        return Some(down(node, &down_or_left, &connect_failures));
+        return Some(down(node, query.process, &down_or_left, &connect_failures));
+    }
+    // A member that responds is cut off only if a majority of all members says so, and it has not just restarted.
+    let has_run_long = query.report.as_ref().is_ok_and(|report| report.uptime_s >= UNREACHABLE_MS / 1_000);
+    let lasting = down_or_left.iter().filter(|(_, peer)| peer.state == MemberState::Failed && peer.since_ms >= UNREACHABLE_MS);
+    if has_run_long && 2 * lasting.count() > queries.len() {
+        return Some(down(node, Some(ProcessState::Running), &down_or_left, &connect_failures));
     }
     // If only two nodes responded, either of them could be the one that is cut off.
     if observations.is_cut_off() && (observations.others > 1 || query.report.is_err()) {
@@ -92,6 +98,7 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
 
 fn down(
     node: &NodeName,
+    process: Option<ProcessState>,
     down_or_left: &[(&NodeName, &PeerReport)],
     connect_failures: &[(&NodeName, &ConnectFailure)],
 ) -> Finding {
@@ -102,19 +109,44 @@ fn down(
         true => format!("it notified {observers} of its shutdown {since} ago"),
         false => format!("{observers} {} considered it down for {since}", verb(down_or_left.len(), "has", "have")),
     };
-    if let Some((_, unreached)) = connect_failures.first() {
-        evidence.push_str(&format!("; connections to its address {} fail ({})", unreached.address, unreached.error));
+    if let Some((_, ConnectFailure { address, error, .. })) = connect_failures.first() {
+        evidence += &if error.contains(address) {
+            format!("; {error}")
+        } else {
+            format!("; connections to its address {address} fail ({error})")
+        };
     }
+    let replace = format!("If its disk or host is lost, run `dynamomini cluster replace {node} NEW`");
+    let (summary, observed, remedy) = match process {
+        _ if graceful => ("was stopped", "", format!("start it again. {replace}")),
+        Some(ProcessState::Exited) => (
+            "is down",
+            "; its admin port refuses connections, so the process has exited",
+            format!("check its log for the cause, and restart it. {replace}"),
+        ),
+        Some(ProcessState::Frozen) => (
+            "is frozen",
+            "; its admin port accepts connections but does not respond",
+            "resume the process with `kill -CONT PID` if a signal stopped it; otherwise, restart it".to_owned(),
+        ),
+        Some(ProcessState::Running) => (
+            "is running, but cut off from the other members",
+            "; its process responds to this check",
+            "open its QUIC and gossip UDP ports in both directions, in all firewalls between the members".to_owned(),
+        ),
+        None => (
+            "is down",
+            "",
+            format!("check whether its process has exited, is frozen or is behind a firewall, and restore it. {replace}"),
+        ),
+    };
     Finding {
         kind: Kind::MemberDown,
         severity: Severity::Critical,
         nodes: vec![node.clone()],
-        summary: if graceful { format!("{node} was stopped") } else { format!("{node} is down") },
-        evidence,
-        remedy: format!(
-            "check its log for the cause, and restart it. If its disk or host is lost, run `dynamomini cluster \
-             replace {node} NEW`"
-        ),
+        summary: format!("{node} {summary}"),
+        evidence: evidence + observed,
+        remedy,
     }
 }
 

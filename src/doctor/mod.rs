@@ -3,6 +3,7 @@
 //! This module does no I/O. The command line and the nodes pass in the reports that they collected, so they all apply
 //! the same rules.
 
+mod availability;
 mod certificates;
 mod clocks;
 mod finding;
@@ -15,11 +16,13 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
+pub use availability::Availability;
 pub use certificates::renewal_deadline;
 pub use clocks::describe_clock_skew;
 pub use finding::{Finding, Kind, Severity};
 
 use crate::model::types::NodeName;
+use crate::placement::view::ClusterView;
 use crate::wire::examine::NodeReport;
 
 /// The result of requesting a health report from one node.
@@ -33,10 +36,41 @@ pub struct QueryResult {
     pub at_ms: u64,
     /// The uncertainty of `at_ms`, in milliseconds.
     pub uncertainty_ms: u64,
+    /// The state of the node's process, if the request failed and the caller found out by other means.
+    pub process: Option<ProcessState>,
 }
 
-/// Returns all findings, worst first. `queries` must hold exactly one entry per member.
-pub fn examine(queries: &[QueryResult]) -> Vec<Finding> {
+/// The state of a node's process, as its admin listener shows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProcessState {
+    /// The port refuses connections.
+    Exited,
+    /// The port accepts connections, but nothing responds.
+    Frozen,
+    /// The process responds.
+    Running,
+}
+
+/// The problems of a cluster, and their effect on its partitions.
+#[derive(Debug, Default)]
+pub struct Diagnosis {
+    /// The findings, worst first.
+    pub findings: Vec<Finding>,
+    /// The state of the partitions, for each replication factor.
+    pub availability: Vec<Availability>,
+}
+
+/// Diagnoses the cluster. `queries` must hold exactly one entry per member of the view.
+pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
+    let findings = examine(queries);
+    let unavailable = availability::unavailable_members(queries, &findings);
+    let availability = availability::count(view, &unavailable);
+    let findings = availability::no_quorum(&availability, &unavailable).into_iter().chain(findings).collect();
+    Diagnosis { findings, availability }
+}
+
+/// Returns the findings about nodes, worst first.
+fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     let mut findings = members::find(queries);
     let diagnosed: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::flapping(queries, &diagnosed));

@@ -1,7 +1,10 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
-use crate::doctor::{Finding, Kind, QueryResult, Severity, examine};
-use crate::model::types::NodeName;
+use crate::doctor::{Diagnosis, Finding, Kind, ProcessState, QueryResult, Severity, diagnose, examine};
+use crate::model::types::{Namespace, NamespacePolicy, NodeName, Partitions};
+use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
+use crate::placement::layout::Layout;
+use crate::placement::view::ClusterView;
 use crate::wire::examine::{
     CertificateExpiry, ConnectFailure, DiskSpace, NodeReport, OpenFiles, PeerReport, RepairState, SiblingWarning,
     StorageState,
@@ -44,7 +47,7 @@ fn healthy(node: &str) -> QueryResult {
         tasks: Vec::new(),
         gc: GcReport::default(),
     };
-    QueryResult { node: name(node), report: Ok(report), at_ms: NOW_MS, uncertainty_ms: 3 }
+    QueryResult { node: name(node), report: Ok(report), at_ms: NOW_MS, uncertainty_ms: 3, process: None }
 }
 
 /// Examines a healthy three-node cluster after applying `change` to its reports.
@@ -114,6 +117,75 @@ fn down_member() {
     }));
     let fragments = ["n1 and n2 have considered it down for 1m 0s", "n3:7400 fail (timed out)", "cluster replace n3"];
     assert_finding(&finding, Kind::MemberDown, Severity::Critical, &["n3"], &fragments);
+}
+
+#[test]
+fn remedy_depends_on_the_state_of_the_process() {
+    let finding = |change: &dyn Fn(&mut QueryResult)| {
+        examine_with(|queries| {
+            change(&mut queries[2]);
+            (0..2).for_each(|index| report(&mut queries[index]).peers.push(unreached("n3", MemberState::Failed)));
+        })
+    };
+    for (process, fragments) in [
+        (ProcessState::Exited, ["has exited", "restart it"]),
+        (ProcessState::Frozen, ["n3 is frozen", "kill -CONT"]),
+        (ProcessState::Running, ["n3 is running, but cut off", "firewalls"]),
+    ] {
+        let found = finding(&|query| (query.report, query.process) = (Err("no response".to_owned()), Some(process)));
+        assert_finding(&only(found), Kind::MemberDown, Severity::Critical, &["n3"], &fragments);
+    }
+
+    // Only the caller reaches the node. Just after a restart, that is normal.
+    assert_finding(&only(finding(&|_| {})), Kind::MemberDown, Severity::Critical, &["n3"], &["cut off"]);
+    assert_eq!(finding(&|query| report(query).uptime_s = 1), []);
+}
+
+/// Diagnoses five nodes with 60% of the partitions each, of which the first `down` are down.
+fn diagnose_outage(down: usize) -> Diagnosis {
+    let nodes = ["n1", "n2", "n3", "n4", "n5"];
+    let member = |node| MemberInfo { name: name(node), quic: String::new(), zone: "z".parse().unwrap(), weight: 100 };
+    let namespace = |(name, n)| (Namespace::new(name).unwrap(), NamespacePolicy { n, ..NamespacePolicy::default() });
+    let info = ClusterInfo {
+        cluster: "shop".parse().unwrap(),
+        partitions: Partitions::new(1_024).unwrap(),
+        members: nodes.map(member).into(),
+        namespaces: [("carts", 3), ("default", 3), ("orders", 5)].map(namespace).into(),
+        node: name("n5"),
+        layout: Layout::default(),
+    };
+
+    let mut queries = nodes.map(healthy);
+    queries[..down].iter_mut().for_each(|query| query.report = Err("no response".to_owned()));
+    for query in &mut queries[down..] {
+        report(query).peers.extend(nodes[..down].iter().map(|node| unreached(node, MemberState::Failed)));
+    }
+    diagnose(&ClusterView::new(info.with_initial_layout()).unwrap(), &queries)
+}
+
+#[test]
+fn outage_is_counted_in_partitions() {
+    let counts = |down, index: usize| {
+        let entry = diagnose_outage(down).availability.remove(index);
+        assert_eq!(entry.partitions(), 1_024);
+        [entry.all_replicas, entry.quorum, entry.minority, entry.no_replica]
+    };
+    assert_eq!(counts(0, 0), [1_024, 0, 0, 0]);
+    assert!(matches!(counts(1, 0), [_, 614 | 615, 0, 0]), "{:?}", counts(1, 0));
+    assert!(matches!(counts(2, 0), [1..=1_024, 1..=1_024, 1..=1_024, 0]), "{:?}", counts(2, 0));
+    assert!(matches!(counts(4, 0), [0, 0, 614 | 615, _]), "{:?}", counts(4, 0));
+    assert_eq!([counts(2, 1), counts(3, 1)], [[0, 1_024, 0, 0], [0, 0, 1_024, 0]]);
+}
+
+#[test]
+fn lost_quorum_is_the_first_finding() {
+    assert_eq!(only(diagnose_outage(1).findings).kind, Kind::MemberDown);
+    let Diagnosis { findings, availability } = diagnose_outage(2);
+    let summary = format!("{} of 1024 partitions have no quorum", availability[0].minority);
+    let fragments = [&*summary, "n1 and n2 are unavailable", "in namespaces carts and default;"];
+    assert_finding(&findings[0], Kind::NoQuorum, Severity::Critical, &["n1", "n2"], &fragments);
+    let expected = "namespace orders: 0 of 1024 partitions have all replicas, 1024 only a quorum, and 0 no quorum";
+    assert_eq!(availability[1].to_string(), expected);
 }
 
 #[test]

@@ -7,6 +7,8 @@ pub mod collection;
 pub mod hash;
 pub mod keyspace;
 #[cfg(feature = "server")]
+pub mod rate_limits;
+#[cfg(feature = "server")]
 pub mod record;
 pub mod types;
 pub mod version;

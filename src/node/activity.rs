@@ -25,14 +25,16 @@ pub(crate) struct ActivityHistory(Mutex<HistoryState>);
 struct HistoryState {
     /// The intervals, each with its end time and the number of corrupt records found before it started.
     intervals: VecDeque<(Instant, u64, TrafficInterval)>,
-    /// The totals at the end of the last interval, which ended at `sampled_at`.
+    /// The totals at the end of the last interval.
     totals: Totals,
-    sampled_at: Instant,
+    /// The totals at the start of the last interval.
+    earlier_totals: Totals,
 }
 
 /// The totals since the node started.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 struct Totals {
+    at: Instant,
     puts: u64,
     gets: u64,
     scans: u64,
@@ -45,6 +47,7 @@ struct Totals {
 impl Totals {
     fn read(meters: &Meters) -> Self {
         Self {
+            at: Instant::now(),
             puts: meters.puts.get(),
             gets: meters.gets.get(),
             scans: meters.scans.get(),
@@ -54,15 +57,26 @@ impl Totals {
             get: meters.requests(RequestKind::Get).read(),
         }
     }
+
+    fn since(&self, before: &Self) -> TrafficInterval {
+        TrafficInterval {
+            ago_ms: 0,
+            length_ms: millis(self.at - before.at),
+            puts: self.puts - before.puts,
+            gets: self.gets - before.gets,
+            scans: self.scans - before.scans,
+            failures: self.failures - before.failures,
+            put: self.put.since(&before.put),
+            get: self.get.since(&before.get),
+        }
+    }
 }
 
 impl ActivityHistory {
-    pub(crate) fn new() -> Self {
-        Self(Mutex::new(HistoryState {
-            intervals: VecDeque::new(),
-            totals: Totals::default(),
-            sampled_at: Instant::now(),
-        }))
+    pub(crate) fn new(meters: &Meters) -> Self {
+        // Corrupt records that were found during startup belong to the first interval.
+        let totals = Totals { corrupt_records: 0, ..Totals::read(meters) };
+        Self(Mutex::new(HistoryState { intervals: VecDeque::new(), earlier_totals: totals.clone(), totals }))
     }
 
     fn state(&self) -> MutexGuard<'_, HistoryState> {
@@ -70,27 +84,19 @@ impl ActivityHistory {
     }
 
     pub(super) fn end_interval(&self, meters: &Meters) {
-        let now = Instant::now();
         let totals = Totals::read(meters);
-        let mut state = self.state();
-        let before = std::mem::replace(&mut state.totals, totals.clone());
-        let began = std::mem::replace(&mut state.sampled_at, now);
-
-        let interval = TrafficInterval {
-            ago_ms: 0,
-            length_ms: millis(now - began),
-            puts: totals.puts - before.puts,
-            gets: totals.gets - before.gets,
-            scans: totals.scans - before.scans,
-            failures: totals.failures - before.failures,
-            put: totals.put.since(&before.put),
-            get: totals.get.since(&before.get),
-        };
-
-        state.intervals.push_back((now, before.corrupt_records, interval));
+        let state = &mut *self.state();
+        state.intervals.push_back((totals.at, state.totals.corrupt_records, totals.since(&state.totals)));
         if state.intervals.len() > INTERVALS_KEPT {
             state.intervals.pop_front();
         }
+        state.earlier_totals = std::mem::replace(&mut state.totals, totals);
+    }
+
+    /// Returns the activity from the start of the last complete interval until now.
+    pub(crate) fn recent(&self, meters: &Meters) -> TrafficInterval {
+        let state = self.state();
+        Totals::read(meters).since(&state.earlier_totals)
     }
 
     /// Returns all intervals, oldest first.
@@ -117,8 +123,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn keeps_one_hour_of_intervals() {
-        let history = ActivityHistory::new();
         let meters = Meters::default();
+        let history = ActivityHistory::new(&meters);
         meters.records_corrupt.increment();
         for number in 0..INTERVALS_KEPT {
             meters.puts.count(number);
@@ -131,6 +137,11 @@ mod tests {
         assert_eq!((intervals.len(), last.puts, last.put.count(), last.ago_ms), (INTERVALS_KEPT, 119, 1, 0));
         assert_eq!((last.length_ms, intervals[0].ago_ms), (30_000, 119 * 30_000));
         assert_eq!(history.corrupt_records(&meters), 1);
+
+        meters.puts.increment();
+        tokio::time::advance(INTERVAL / 2).await;
+        let recent = history.recent(&meters);
+        assert_eq!((recent.puts, recent.length_ms), (120, 45_000));
         history.end_interval(&meters);
         assert_eq!((history.intervals().len(), history.corrupt_records(&meters)), (INTERVALS_KEPT, 0));
     }

@@ -14,6 +14,7 @@ use crate::node::exclusion::ExclusionState;
 use crate::node::process_host::ProcessHost;
 use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
+use crate::node::rate_limit::RateLimiter;
 use crate::node::report_cache::ReportCache;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
@@ -39,6 +40,7 @@ pub(crate) struct Core {
     /// Rejects client requests once this node is removed or revoked.
     pub(crate) exclusion: Arc<ExclusionState>,
     pub(crate) audit: AuditLog,
+    pub(crate) rate_limiter: Arc<RateLimiter>,
     /// Admission control for client requests.
     pub(crate) client_admission: Arc<Admission>,
     /// Admission control for requests from other nodes.

@@ -19,6 +19,7 @@ use crate::node::core::Core;
 use crate::node::exclusion::Exclusion;
 use crate::node::pubsub::Relay;
 use crate::node::redis_meters::RedisMeters;
+use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
 use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
@@ -27,6 +28,7 @@ use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue};
 use crate::wire::consensus::Applied;
+use crate::wire::properties::PAGE_COST;
 use crate::wire::rpc::{
     GetRequest, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced,
     WriteMode,
@@ -81,6 +83,33 @@ impl Local {
     pub fn next_request(&self) -> RequestId {
         let sequence = self.0.sequence.fetch_add(1, Ordering::Relaxed);
         RequestId { client: self.0.session, sequence }
+    }
+
+    /// Returns whether the node has any rate limit. If not, commands need no [`Local::admit`].
+    pub fn has_rate_limits(&self) -> bool {
+        self.core().rate_limiter.is_enabled()
+    }
+
+    /// Checks a command against the rate limits, and charges it one request for each item of `namespaces`. Its size is
+    /// charged to the first namespace. The requests of an admitted command are never rejected because of a rate limit,
+    /// so a rejection means that no part of the command was applied.
+    ///
+    /// # Errors
+    /// Fails if the client or one of the namespaces has exceeded its limit.
+    pub fn admit(
+        &self,
+        principal: &Principal,
+        namespaces: &[&Namespace],
+        mut bytes: usize,
+    ) -> Result<Receipt, ServeError> {
+        let mut demands: Vec<(&Namespace, Usage)> = Vec::new();
+        for &namespace in namespaces {
+            match demands.iter_mut().find(|(known, _)| *known == namespace) {
+                Some((_, usage)) => usage.requests += 1,
+                None => demands.push((namespace, Usage { requests: 1, bytes: std::mem::take(&mut bytes) })),
+            }
+        }
+        self.core().rate_limiter.admit(&principal.identity, &demands)
     }
 
     /// Reads keys, and returns one outcome per key, in order. If a key has siblings, only the newest is returned.
@@ -204,7 +233,7 @@ impl Local {
         }
     }
 
-    /// Reads a page of a namespace.
+    /// Reads a page of a namespace, and charges it to the rate limits: [`Local::admit`] cannot foresee the pages.
     ///
     /// # Errors
     /// As [`Local::get`].
@@ -214,6 +243,8 @@ impl Local {
         request: ScanRequest,
         deadline: Instant,
     ) -> Result<ScanReply, ServeError> {
+        let usage = Usage { requests: PAGE_COST, bytes: 0 };
+        self.core().rate_limiter.charge(&principal.identity, &request.namespace, usage);
         match self.serve(principal, Request::Scan(request), 0, deadline).await {
             Reply::Scan(page) => Ok(page),
             other => Err(into_error(other)),

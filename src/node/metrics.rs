@@ -18,6 +18,7 @@ use crate::net::trust::Distrust;
 use crate::node::admission::Overload;
 use crate::node::audit::AuditOutcome;
 use crate::node::core::Core;
+use crate::node::rate_limit::{RateLimiter, Resource, Scope};
 use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
 use crate::replication::base::Base;
@@ -40,6 +41,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     );
     families.extend(storage(core).await);
     families.extend(queues(core));
+    families.push(rate_limited(&core.rate_limiter));
     families.extend(jobs(&core.env));
     families.extend(layout(core));
     families.extend(tombstones(core));
@@ -88,7 +90,7 @@ fn node_info(core: &Core) -> Vec<Family> {
 
 /// Returns the number of health findings by kind.
 async fn findings(core: &Arc<Core>) -> Family {
-    let findings = &examine::cached_examination(core).await.findings;
+    let findings = &examine::cached_examination(core).await.diagnosis.findings;
     let help = "Findings of `doctor`, by kind.";
     FindingKind::ALL.into_iter().fold(Family::new("dynamomini_findings", help), |family, kind| {
         let count = findings.iter().filter(|finding| finding.kind == kind).count();
@@ -280,6 +282,19 @@ fn queues(core: &Core) -> Vec<Family> {
         Family::new("dynamomini_hints_oldest_seconds", "Age of the oldest hint on this node, or 0 if there is none.")
             .with([], Value::Gauge(oldest as f64 / 1e3)),
     ]
+}
+
+/// Returns the number of requests that exceeded each kind of rate limit.
+fn rate_limited(limiter: &RateLimiter) -> Family {
+    let help = "Requests and Redis commands rejected because of a rate limit, by the kind of limit.";
+    let mut family = Family::new("dynamomini_rate_limited_total", help);
+    for scope in Scope::ALL {
+        for resource in Resource::ALL {
+            let labels = [("scope", scope.label()), ("resource", resource.label())];
+            family = family.with(labels, Value::Counter(limiter.rejected(scope, resource) as f64));
+        }
+    }
+    family
 }
 
 /// Returns the metrics of garbage collection.

@@ -1,9 +1,9 @@
 //! A running node. It wires together the store, the network, membership and replication, and starts and stops them in
 //! order.
 //!
-//! Start with [`Node::start`]. `serve` is the entry point for requests, which it passes through `rights` and
-//! `admission` to [`crate::replication`]. `status`, `metrics` and `examine` report on the node, and `admin` serves
-//! those reports over HTTP. This module reads no configuration files and prints nothing.
+//! Start with [`Node::start`]. `serve` is the entry point for requests, which it passes through `rights`,
+//! `rate_limit` and `admission` to [`crate::replication`]. `status`, `metrics` and `examine` report on the node, and
+//! `admin` serves those reports over HTTP. This module reads no configuration files and prints nothing.
 
 mod activity;
 #[cfg(feature = "cli")]
@@ -23,6 +23,7 @@ mod observer;
 mod own_state;
 mod process_host;
 mod pubsub;
+mod rate_limit;
 mod readiness;
 mod redis_meters;
 mod report_cache;
@@ -47,6 +48,7 @@ pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
 pub use pubsub::{Coverage, Interest, Relay, Subscribers};
 pub use redis_meters::{DisconnectReason, RedisMeters};
+pub use rate_limit::Receipt;
 pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
 
@@ -57,6 +59,7 @@ use crate::membership::members::gossip::{self, DriverCommand, Gossip, GossipErro
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::{Views, override_warnings};
 use crate::model::hash::ClusterHash;
+use crate::model::rate_limits::RateLimits;
 use crate::model::types::{ClusterName, NodeName};
 use crate::net::link::LinkSettings;
 use crate::net::tls::TlsError;
@@ -66,6 +69,7 @@ use crate::node::admission::Admission;
 use crate::node::audit::AuditLog;
 use crate::node::client_gate::ClientGate;
 use crate::node::core::Core;
+use crate::node::rate_limit::RateLimiter;
 use crate::node::report_cache::ReportCache;
 use crate::node::serve::Serve;
 use crate::node::timeouts::TimeBudget;
@@ -110,6 +114,8 @@ pub struct Parts {
     pub timeouts: Timeouts,
     /// The admission limits for client requests.
     pub bounds: AdmissionLimits,
+    /// The rate limits for clients and namespaces.
+    pub rate_limits: RateLimits,
     /// The maximum number of individual hints per node, at most [`limits::HINTS_PER_TARGET_MAX`]. Further hints
     /// collapse into one per bucket.
     pub hints_max: u64,
@@ -288,21 +294,24 @@ impl Node {
             repairer,
             pubsub: Relay::new(&base),
             client_gate: ClientGate::new(base.gossip.pauses.clone()),
+            activity: ActivityHistory::new(&base.meters),
             base,
             exclusion: Arc::default(),
             audit: AuditLog::default(),
+            rate_limiter: RateLimiter::new(parts.rate_limits),
             client_admission: Admission::new(bounds),
             node_admission: Admission::new(AdmissionLimits::NODES),
             process: oversight,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters: Arc::default(),
-            activity: ActivityHistory::new(),
             reports: ReportCache::default(),
             timeouts,
             started: tokio::time::Instant::now(),
             watchers: Watchers::default(),
         });
 
+        let rate_limiter = core.rate_limiter.clone();
+        core.views.on_catalog(move |catalog| rate_limiter.set_catalog_limits(catalog.rate_limits()));
         let gate_core = core.clone();
         core.env.spawn("gate", async move { gate_core.client_gate.run(&gate_core.rebalancer).await });
         core.exclusion.refresh(&core.rebalancer);

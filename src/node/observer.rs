@@ -1,12 +1,14 @@
 //! A read-only handle to a running node, for the admin listener.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::meter::Family;
-use crate::model::types::NodeName;
+use crate::model::types::{Namespace, NamespacePolicy, NodeName, RateLimit};
 use crate::node::core::Core;
 use crate::node::report_cache::{Activity, Examination};
 use crate::node::{examine, metrics, readiness, status};
+use crate::wire::examine::NodeLoad;
 use crate::wire::gossip::MembersReport;
 use crate::wire::status::NodeStatus;
 
@@ -29,6 +31,10 @@ pub struct Overview {
     pub examination: Arc<Examination>,
     /// The client activity of the last hour.
     pub activity: Arc<Activity>,
+    /// The recent load of each member that responded.
+    pub loads: Arc<BTreeMap<NodeName, NodeLoad>>,
+    /// The namespaces, each with its policy and its rate limit on this node.
+    pub namespaces: Vec<(Namespace, NamespacePolicy, RateLimit)>,
 }
 
 /// A member's share of the data.
@@ -73,8 +79,8 @@ impl Observer {
     /// Returns an error message if the member list is unavailable.
     pub async fn overview(&self) -> Result<Overview, String> {
         let core = &self.0;
-        let (examination, activity, members) =
-            tokio::join!(examine::examination(core), examine::activity(core), status::members(core));
+        let (examination, activity, loads, members) =
+            tokio::join!(examine::examination(core), examine::activity(core), examine::loads(core), status::members(core));
 
         let view = core.view();
         // If namespaces have different replica counts, the ring with the most replicas is the most informative.
@@ -84,6 +90,8 @@ impl Observer {
             partitions: load.owned,
             ratio: load.ratio,
         });
+        let namespaces =
+            view.namespaces().map(|(name, policy)| (name.clone(), policy.clone(), core.rate_limiter.namespace_limit(name)));
 
         Ok(Overview {
             cluster: view.info().cluster.to_string(),
@@ -92,6 +100,8 @@ impl Observer {
             shares: shares.collect(),
             examination,
             activity,
+            loads,
+            namespaces: namespaces.collect(),
         })
     }
 

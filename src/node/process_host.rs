@@ -1,5 +1,6 @@
 //! The hooks through which a node reads resource usage from its process and controls its log.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,11 @@ pub trait Host: Send + Sync + 'static {
 
     /// Returns the space on the disk that holds the data directory, if it is available.
     fn disk(&self) -> Option<DiskSpace> {
+        None
+    }
+
+    /// Returns the absolute path of the data directory, if the node has one.
+    fn data_dir(&self) -> Option<PathBuf> {
         None
     }
 

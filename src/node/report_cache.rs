@@ -1,21 +1,23 @@
 //! Caches the reports collected from all members. Concurrent callers share one round of requests.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::doctor::{Finding, QueryResult};
-use crate::wire::examine::TrafficInterval;
+use crate::doctor::{Diagnosis, QueryResult};
+use crate::model::types::NodeName;
+use crate::wire::examine::{NodeLoad, TrafficInterval};
 
 /// The health reports of all members, and the findings derived from them.
 #[derive(Debug, Default)]
 pub struct Examination {
     /// One report per member.
     pub reports: Vec<QueryResult>,
-    /// The findings, most severe first.
-    pub findings: Vec<Finding>,
+    /// The findings and their effect on the partitions.
+    pub diagnosis: Diagnosis,
 }
 
 /// The client activity of all members in the last hour.
@@ -30,6 +32,7 @@ pub struct Activity {
 pub(crate) struct ReportCache {
     pub(super) examined: Cached<Examination>,
     pub(super) activity: Cached<Activity>,
+    pub(super) loads: Cached<BTreeMap<NodeName, NodeLoad>>,
 }
 
 /// A cached value that one caller at a time refreshes.

@@ -16,6 +16,7 @@ use crate::node::admission::Admitted;
 use crate::node::audit::Action;
 use crate::node::core::Core;
 use crate::node::examine::{self, ExplainGuard};
+use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, catalog, merge, rights, status, tasks};
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
@@ -76,14 +77,24 @@ impl Serve {
         let (tracker, scope) = RequestTracker::begin(&self.0, &caller, Some(&traced));
         let _entered = caller.span(&traced).entered();
 
+        let (receipt, rejection) = match self.check_rate_limits(&caller, &traced.request) {
+            Ok(receipt) => (receipt, None),
+            Err(error) => (None, Some(error)),
+        };
         let resolves_duplicates = caller.resolves_duplicates();
         let peer = incoming.peer;
         let respond = move |reply: Result<Reply, ServeError>, stages: &StageTimings| {
             drop(admitted);
             let reply = reply.unwrap_or_else(Reply::Error);
+            if let Some(receipt) = receipt {
+                receipt.charge_reply(&reply);
+            }
             tracker.end(peer.label(), &reply, stages);
             responder.send_with(estimated_size(&reply), |frame| encode(&reply, frame));
         };
+        if let Some(error) = rejection {
+            return respond(Err(error), &scope.stages);
+        }
 
         match traced.request.normalize() {
             Normalized::Write(ClientWrite { put: request, mode, age }) => {
@@ -172,7 +183,7 @@ impl Serve {
         Ok(())
     }
 
-    /// Waits for admission, checks the caller's permissions and serves the request.
+    /// Checks the rate limits, waits for admission, checks the caller's permissions and serves the request.
     async fn admit(&self, caller: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
         let properties = request.properties();
@@ -184,6 +195,8 @@ impl Serve {
             }
         };
 
+        // A request above its rate must not take a place in the queue.
+        let receipt = self.check_rate_limits(&caller, &request)?;
         let _admitted = match properties.cost {
             0 => None,
             work => Some(admission.enter(work, caller.bytes, scope.deadline).await?),
@@ -197,6 +210,9 @@ impl Serve {
         if let Some(action) = action {
             core.audit.record_reply(caller.identity, caller.label, action, &reply);
         }
+        if let (Some(receipt), Ok(reply)) = (receipt, &reply) {
+            receipt.charge_reply(reply);
+        }
         reply
     }
 
@@ -209,6 +225,23 @@ impl Serve {
             Request::Submit(submission) if caller.peer.is_none() => rights::check_command(caller.identity, submission),
             request => rights::check(&self.0, caller.identity, request),
         }
+    }
+
+    /// Charges a QUIC client's request for keys to the rate limits. A request from a node was charged by the node that
+    /// forwarded it, and other listeners charge whole commands through [`Local::admit`](crate::node::Local::admit).
+    fn check_rate_limits(&self, caller: &Caller<'_>, request: &Request) -> Result<Option<Receipt>, ServeError> {
+        let limiter = &self.0.rate_limiter;
+        if !limiter.is_enabled() || caller.peer.is_none() || matches!(caller.identity, Identity::Node(_)) {
+            return Ok(None);
+        }
+
+        let properties = request.properties();
+        let usage = Usage { requests: properties.cost.max(1), bytes: caller.bytes };
+        // Unknown namespaces are skipped, so that made-up names cannot fill the table of buckets.
+        let namespace = request
+            .namespace()
+            .filter(|namespace| properties.callers == Callers::Granted && self.0.view().policy(namespace).is_some());
+        namespace.map(|namespace| limiter.admit(caller.identity, &[(namespace, usage)])).transpose()
     }
 
     /// Dispatches a request. Rare branches are boxed, because a future is as large as its largest branch.

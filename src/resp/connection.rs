@@ -21,6 +21,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::common::limits;
 use crate::node::DisconnectReason;
+use crate::node::Receipt;
+use crate::resp::rate_limit;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::input::{Input, ReadMode};
 use crate::resp::order::Claim;
@@ -404,7 +406,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
             }
             Run::Keyless(run) => self.queue_reply(run(&args, self.session.server.env.wall_ms()).into()),
-            _ => self.submit(claim, |scope| dispatch::run(command, scope, args)),
+            _ => match rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes) {
+                Ok(receipt) => self.submit(claim, receipt, |scope| dispatch::run(command, scope, args)),
+                Err(error) => self.queue_reply(Reply::Error(error)),
+            },
         }
     }
 
@@ -412,6 +417,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn submit<F: Future<Output = CommandResult> + Send + 'static>(
         &mut self,
         claim: Claim,
+        receipt: Option<Receipt>,
         run: impl FnOnce(CommandScope) -> F,
     ) {
         let server = self.session.server.clone();
@@ -426,6 +432,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let result = run(CommandScope { server, state, deadline, budget: budget.clone(), sequence });
         let completed = result.map(move |result| {
             let (reply, bytes) = Reply::from(result).enforce_size_limit();
+            if let Some(receipt) = receipt {
+                receipt.charge_bytes(bytes);
+            }
             budget.add(bytes);
             CompletedReply { reply, bytes, resp3, wants_reply }
         });

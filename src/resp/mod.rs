@@ -22,6 +22,7 @@ mod order;
 mod output;
 mod parse;
 mod pubsub;
+mod rate_limit;
 mod reply;
 mod scope;
 mod server;

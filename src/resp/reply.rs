@@ -72,6 +72,7 @@ impl CommandError {
     pub(super) fn from_read(error: &ServeError) -> Self {
         let prefix = match error {
             ServeError::Forbidden(_) => "NOPERM",
+            error if error.retry_after().is_some() => "RATELIMITED",
             error if error.is_retryable() => "UNAVAILABLE",
             _ => "ERR",
         };

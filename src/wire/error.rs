@@ -1,9 +1,17 @@
 //! Errors that nodes return, and validation of key and value sizes.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
 use crate::model::types::{NodeName, TraceId};
+
+/// The start of the message of a [`ServeError::Overloaded`] that reports a rate limit. Released clients can neither
+/// decode nor compile against a new variant, so the message carries the distinction and the delay.
+const RATE_LIMITED: &str = "rate limit exceeded: ";
+/// The text before the delay in such a message.
+const RETRY_AFTER: &str = "; retry after ";
 
 /// The error of a request, or of one key in a request. The variants differ in how the client can react.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
@@ -35,8 +43,9 @@ pub enum ServeError {
     /// The condition of a write did not hold, and nothing was written.
     #[error("{0}")]
     Condition(String),
-    /// The node is overloaded and did not execute the request. Retry later or on another node.
-    #[error("overloaded: {0}; try another node, or later")]
+    /// The node is overloaded and did not execute the request. Retry later or on another node. If the cause is a rate
+    /// limit, [`ServeError::retry_after`] returns a delay.
+    #[error("{}", describe_overload(.0))]
     Overloaded(String),
     /// The sender uses a layout older than the given version, so the request was not executed.
     #[error("the coordinator's layout is older than version {0}; retry the request")]
@@ -44,6 +53,21 @@ pub enum ServeError {
 }
 
 impl ServeError {
+    /// Creates the error for a request that exceeds the rate limit that `limit` describes.
+    #[cfg(feature = "server")]
+    pub(crate) fn rate_limited(limit: &str, retry_after: Duration) -> Self {
+        let delay_ms = retry_after.as_nanos().div_ceil(1_000_000);
+        Self::Overloaded(format!("{RATE_LIMITED}{limit}{RETRY_AFTER}{delay_ms} ms"))
+    }
+
+    /// Returns the time to wait before a retry if the request exceeded a rate limit, and `None` for any other error.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let Self::Overloaded(message) = self else { return None };
+        let (_, delay) = message.strip_prefix(RATE_LIMITED)?.rsplit_once(RETRY_AFTER)?;
+        let (delay_ms, _) = delay.split_once(" ms")?;
+        delay_ms.parse::<u32>().ok().map(|delay_ms| Duration::from_millis(delay_ms.into()))
+    }
+
     /// Returns whether the same request may succeed later or on another node.
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -55,6 +79,14 @@ impl ServeError {
             | Self::OldLayout(_) => true,
             Self::Invalid(_) | Self::Limit(_) | Self::Forbidden(_) | Self::Internal(_) | Self::Condition(_) => false,
         }
+    }
+}
+
+fn describe_overload(message: &str) -> String {
+    if message.starts_with(RATE_LIMITED) {
+        message.to_owned()
+    } else {
+        format!("overloaded: {message}; try another node, or later")
     }
 }
 
@@ -140,6 +172,17 @@ impl std::fmt::Display for QuorumError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rate_limit_is_an_overload_with_a_delay() {
+        let error = ServeError::rate_limited("the limit", Duration::from_micros(1_001));
+        // Clients parse this text, so it is part of the protocol.
+        assert_eq!(error, ServeError::Overloaded("rate limit exceeded: the limit; retry after 2 ms".to_owned()));
+        assert_eq!(error.retry_after(), Some(Duration::from_millis(2)));
+        for other in ["busy; retry after 2 ms", "rate limit exceeded: ; retry after 99999999999999999999 ms"] {
+            assert_eq!(ServeError::Overloaded(other.to_owned()).retry_after(), None);
+        }
+    }
 
     #[test]
     fn quorum_error_lists_every_node() {

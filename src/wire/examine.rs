@@ -33,6 +33,8 @@ pub enum ExamineRequest {
     Explain(ExplainableRequest),
     /// Protocol 3: report the node's tombstones.
     Tombstones,
+    /// Protocol 3: report the node's memory use and recent client traffic.
+    Load,
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
@@ -61,6 +63,18 @@ pub enum ExamineReply {
     /// The outcome and explanation of the request.
     Explained(Box<Explained>),
     Tombstones(GcReport),
+    Load(NodeLoad),
+}
+
+/// A node's memory use and recent client traffic.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLoad {
+    /// The memory that the process uses, in bytes, if the operating system reports it.
+    pub memory: Option<u64>,
+    /// The memory limit in bytes, if the storage engine enforces one.
+    pub memory_limit: Option<u64>,
+    /// The traffic of the last 30 to 60 seconds.
+    pub traffic: TrafficInterval,
 }
 
 /// A node's state and its view of its peers.

@@ -11,7 +11,7 @@ use crate::wire::rpc::{ExpiringPutRequest, Reply, Request, ServeError, Traced};
 use crate::wire::tasks::TaskOrder;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
-const PAGE_COST: usize = 32;
+pub const PAGE_COST: usize = 32;
 
 labels! {
     /// The request type, as it is labelled in metrics, logs and traces.
@@ -107,7 +107,7 @@ impl Request {
             Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
             Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
             Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
-            Self::Examine(ExamineRequest::Tombstones) => (3, RequestKind::Status, GarbageCollection, Admins, 0),
+            Self::Examine(ExamineRequest::Tombstones | ExamineRequest::Load) => (3, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),
             Self::Keys(_) => (1, RequestKind::Keys, GarbageCollection, Admins, 0),

@@ -129,7 +129,9 @@ async fn only_copy_serves_no_reads_until_loss_is_accepted() {
             client.status(&cluster.name(0)).await.is_ok_and(|status| status.health.contains("accept-loss"))
         })
         .await;
-        assert!(doctor(&cluster).await.iter().any(|finding| finding["finding"] == "records_lost"));
+        let findings = doctor(&cluster).await;
+        let finding = findings.iter().find(|finding| finding["finding"] == "records_lost").unwrap();
+        assert!(finding["remedy"].as_str().unwrap().contains("--node-data-dir /"), "{finding}");
         let options = GetOptions { timeout: Some(Duration::from_secs(2)), ..GetOptions::default() };
         let read = client.get_with("deleted", options).await;
         assert!(read.is_err(), "{read:?}");

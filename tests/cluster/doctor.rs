@@ -45,6 +45,8 @@ async fn check_status_page(address: &str) {
     .await;
     assert_eq!((&page_data["node"], &page_data["tasks"], findings(&page_data)), (&json!("n1"), &json!([]), vec![]));
     assert!(page_data["hour"].is_array());
+    assert_eq!(page_data["availability"][0]["all_replicas"], page_data["partitions"]);
+    assert_eq!(page_data["namespaces"][0]["name"], "default");
     for member in page_data["members"].as_array().unwrap() {
         assert_eq!(
             (&member["state"], &member["health"], &member["ready"]),
@@ -55,6 +57,7 @@ async fn check_status_page(address: &str) {
         {
             assert!(member[number].is_number(), "{number}: {member}");
         }
+        assert!(member["memory_bytes"].is_u64() && member["traffic"]["gets_per_s"].is_number(), "{member}");
         for text in ["id", "zone", "version", "quic"] {
             assert!(member[text].as_str().is_some_and(|text| !text.is_empty()), "{text}: {member}");
         }
@@ -87,9 +90,12 @@ async fn healthy_cluster_has_no_findings_and_problems_are_reported() {
     cluster.kill(2).await;
     let is_reported = |found: &[Value]| found.first().is_some_and(|worst| is_about(worst, "member_down", "n3"));
     eventually("the down member is the first finding", async || is_reported(&doctor(&cluster).await)).await;
-    eventually("/health reports the same finding", async || {
+    let evidence = doctor(&cluster).await.remove(0)["evidence"].to_string();
+    assert!(evidence.contains("the process has exited"), "{evidence}");
+    eventually("/health reports the same finding, and that every partition has only a quorum", async || {
         let health: Value = serde_json::from_str(&get(&address, "/health").await.1).unwrap();
-        is_reported(&findings(&health))
+        let availability = &health["availability"][0];
+        is_reported(&findings(&health)) && availability["quorum"] == availability["partitions"]
     })
     .await;
     let metric = &metrics(&address).await["dynamomini_findings"].samples;

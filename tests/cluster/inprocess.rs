@@ -15,6 +15,7 @@ use dynamomini::client::{Client, ClientBuilder};
 use dynamomini::common::env::Env;
 use dynamomini::common::limits;
 use dynamomini::membership::swim;
+use dynamomini::model::rate_limits::RateLimits;
 use dynamomini::net::{
     BindConfig, Endpoint, EndpointKeys, Expect, Link, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
     tls,
@@ -244,6 +245,7 @@ impl Cluster {
             links: link_settings(),
             timeouts: Timeouts { reap_after: self.reap_after, replica: self.replica_timeout, ..Timeouts::default() },
             bounds: AdmissionLimits::CLIENTS,
+            rate_limits: RateLimits::default(),
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
             ownership: OwnershipParts::default(),

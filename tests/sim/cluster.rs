@@ -14,6 +14,7 @@ use dynamomini::common::limits;
 use dynamomini::common::meter::Value;
 use dynamomini::membership::members::gossip::GossipParts;
 use dynamomini::membership::swim::Config;
+use dynamomini::model::rate_limits::RateLimits;
 use dynamomini::net::link::{Link, LinkSettings};
 use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings};
 use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
@@ -60,6 +61,8 @@ pub(crate) struct Setup {
     pub(crate) admission_limits: Option<AdmissionLimits>,
     /// Overrides the admission limits of individual nodes.
     pub(crate) node_admission_limits: BTreeMap<usize, AdmissionLimits>,
+    /// The rate limits of all nodes.
+    pub(crate) rate_limits: RateLimits,
     /// Overrides the maximum number of individual hints per target node.
     pub(crate) hints_max: Option<u64>,
     /// Whether a node's memory engine, layout and votes survive a crash.
@@ -300,6 +303,7 @@ impl Cluster {
                 .copied()
                 .or(self.setup.admission_limits)
                 .unwrap_or(AdmissionLimits::CLIENTS),
+            rate_limits: self.setup.rate_limits.clone(),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
             clock_drift: Duration::from_secs(60),
             oversight: ProcessHost::default(),
@@ -549,6 +553,17 @@ impl Cluster {
             Some(Value::Gauge(value) | Value::Counter(value)) => *value,
             other => panic!("{name} is {other:?}"),
         }
+    }
+
+    /// Like [`Self::metric`], but adds up the samples of all labels.
+    pub(crate) async fn metric_sum(&self, number: usize, name: &str) -> f64 {
+        let families = self.running[&number].node.observer().metrics().await;
+        let family = families.iter().find(|family| family.name == name).unwrap_or_else(|| panic!("no {name}"));
+        let value = |value: &Value| match value {
+            Value::Gauge(value) | Value::Counter(value) => *value,
+            other => panic!("{name} is {other:?}"),
+        };
+        family.samples.iter().map(|sample| value(&sample.value)).sum()
     }
 
     /// Blocks or unblocks the links between a node and all other nodes.

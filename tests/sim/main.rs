@@ -43,6 +43,7 @@ mod overload;
 mod overwrite;
 mod ownership;
 mod quorum;
+mod rate_limits;
 mod recovery;
 mod redis_errors;
 mod refill;

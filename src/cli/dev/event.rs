@@ -96,7 +96,7 @@ fn write_ready(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry]) -> fmt::Result {
         let pid = pid.unwrap_or_default();
         writeln!(f, "  {:4} pid {pid:<8} {quic}  http://{admin}/metrics{redis}", id.as_str())?;
     }
-    Ok(())
+    nodes.first().map_or(Ok(()), |first| writeln!(f, "\nStatus page: http://{}/", first.admin))
 }
 
 fn write_next_steps(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry], config: &str, redis_cli: &str) -> fmt::Result {

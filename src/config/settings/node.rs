@@ -5,7 +5,9 @@ use crate::config::settings::DefaultValue::{Absent, Required, Value};
 use crate::config::settings::{
     CLUSTER, Catalogue, ENV_PREFIX, Kind, Setting, ZONE, any_text, validate, validation_result,
 };
-use crate::model::types::{Invalid, Namespace, NodeName};
+use crate::model::rate_limits::Rates;
+use crate::model::types::{Invalid, Namespace, NodeName, RateLimit};
+use crate::net::{Grants, Identity};
 
 /// The settings of a node.
 pub static NODE: Catalogue =
@@ -59,6 +61,10 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. If this file is not set and the listener does not use TLS, anyone who can connect has full access."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
     Setting::new("redis.pipelines", Kind::Choice(&["concurrent", "ordered"]), Value("concurrent"), "Whether pipelined commands on different keys run concurrently, or one at a time in the order in which they were sent."),
+    Setting::new("rate_limits.client_requests", Kind::Text(|text| validation_result(client_requests(text)), "NAME=COUNT, separated by commas"), Absent, "Requests per second that this node accepts from each client, such as *=1000, shop=5000. Each key of a batch counts as one request. Unlimited by default."),
+    Setting::new("rate_limits.client_bytes", Kind::Text(|text| validation_result(client_bytes(text)), "NAME=SIZE, separated by commas"), Absent, "Bytes per second that this node exchanges with each client, such as *=10MiB, shop=unlimited. Unlimited by default."),
+    Setting::new("rate_limits.namespace_requests", Kind::Text(|text| validation_result(namespace_requests(text)), "NAME=COUNT, separated by commas"), Absent, "Requests per second that this node accepts for each namespace, from all clients together. A limit from `namespace set` takes precedence."),
+    Setting::new("rate_limits.namespace_bytes", Kind::Text(|text| validation_result(namespace_bytes(text)), "NAME=SIZE, separated by commas"), Absent, "Bytes per second that this node exchanges for each namespace, with all clients together. A limit from `namespace set` takes precedence."),
     Setting::new("tls.ca", Kind::Path, Required, "CA certificate (PEM) used to verify the certificates of other nodes and of clients."),
     Setting::new("tls.cert", Kind::Path, Required, "This node's certificate (PEM)."),
     Setting::new("tls.key", Kind::Path, Required, "Private key for tls.cert (PEM, unencrypted). Must be readable only by its owner."),
@@ -119,6 +125,30 @@ pub(crate) fn prefixes(text: &str) -> Result<Vec<(String, Namespace)>, Invalid> 
         Ok((prefix.to_owned(), Namespace::new(namespace)?))
     };
     text.split(',').map(pair).collect()
+}
+
+pub(crate) fn client_requests(text: &str) -> Result<Rates, Invalid> {
+    Rates::parse(text, check_client, RateLimit::parse_requests)
+}
+
+pub(crate) fn client_bytes(text: &str) -> Result<Rates, Invalid> {
+    Rates::parse(text, check_client, RateLimit::parse_bytes)
+}
+
+pub(crate) fn namespace_requests(text: &str) -> Result<Rates, Invalid> {
+    Rates::parse(text, check_namespace, RateLimit::parse_requests)
+}
+
+pub(crate) fn namespace_bytes(text: &str) -> Result<Rates, Invalid> {
+    Rates::parse(text, check_namespace, RateLimit::parse_bytes)
+}
+
+fn check_client(name: &str) -> Result<(), Invalid> {
+    Identity::client(name, Grants::default()).map(drop)
+}
+
+fn check_namespace(name: &str) -> Result<(), Invalid> {
+    Namespace::new(name).map(drop)
 }
 
 /// Validates a log filter. A bare word must be a level, because a misspelled level would be parsed as a target.

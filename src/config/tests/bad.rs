@@ -188,7 +188,7 @@ fn conflicting_values_are_reported() {
         (
             "f5",
             "[[members]]\nname = \"n2\"\nquic = \"h:1\"\n",
-            "D/f5.toml:4: node.name: n1 is not among the members (n2); add a [[members]] table for it, or correct the name",
+            "D/f5.toml:4: node.name: n1 is not among the members (n2); add a [[members]] table for it, correct the name, or set cluster.seeds to join",
         ),
         (
             "f6",

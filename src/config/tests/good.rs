@@ -7,7 +7,7 @@ use crate::config::node::{Durability, EngineConfig, Preset};
 use crate::config::redis::{RedisEndpoint, Secret};
 use crate::config::tests::{NODE, NOW_MS, file, fixture_dir, mask_fixture_dir};
 use crate::config::{ClientConfig, HostChecks, load_client, load_node, show};
-use crate::model::types::{ConflictPolicy, Consistency, Namespace};
+use crate::model::types::{ConflictPolicy, Consistency, Namespace, RateLimit};
 
 const RICH: &str = r#"
 [storage]
@@ -33,6 +33,25 @@ quic = "10.0.0.1:7400"
 zone = "east"
 weight = 250
 "#;
+
+#[test]
+fn node_outside_the_member_list_joins_through_seeds() {
+    let mut inputs = file("joining", &format!("{NODE}[[members]]\nname = \"n2\"\nquic = \"10.0.0.2:7400\"\n"));
+    inputs.flags.push(("cluster.seeds".to_owned(), "10.0.0.2:7400".to_owned()));
+    let config = load_node(&inputs, HostChecks::All, NOW_MS).into_result().unwrap();
+    assert_eq!((config.members.len(), config.seeds.len()), (0, 1));
+}
+
+#[test]
+fn rate_limits_are_read_by_name() {
+    let limits = "[rate_limits]\nclient_requests = '*=10, web@shop=20'\nclient_bytes = 'web@shop=1KiB'\n\
+                  namespace_requests = 'carts=30'\nnamespace_bytes = '*=2MiB'\n";
+    let config = load_node(&file("rates", &format!("{NODE}{limits}")), HostChecks::All, NOW_MS).into_result().unwrap();
+    let rates = |limit: RateLimit| (limit.requests, limit.bytes);
+    assert_eq!(rates(config.rate_limits.clients.get("web@shop")), (Some(20), Some(1 << 10)));
+    assert_eq!(rates(config.rate_limits.clients.get("other")), (Some(10), None));
+    assert_eq!(rates(config.rate_limits.namespaces.get("carts")), (Some(30), Some(2 << 20)));
+}
 
 #[test]
 fn layer_precedence() {

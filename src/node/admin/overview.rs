@@ -4,36 +4,54 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use crate::common::env::millis;
 use crate::doctor::QueryResult;
+use crate::model::types::{Namespace, NamespacePolicy, RateLimit};
 use crate::node::admin::report;
 use crate::node::{Overview, Share};
-use crate::wire::examine::{NodeReport, TrafficInterval};
+use crate::wire::examine::{NodeLoad, NodeReport, TrafficInterval};
 use crate::wire::gossip::MemberStatus;
 use crate::wire::tasks::{Task, TaskKind};
 
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
-    let Overview { cluster, partitions, members, shares, examination, activity } = overview;
+    let Overview { cluster, partitions, members, shares, examination, activity, loads, namespaces } = overview;
     let reports: BTreeMap<&str, &QueryResult> =
         examination.reports.iter().map(|node_report| (node_report.node.as_str(), node_report)).collect();
     let shares_by_node: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
     let member = |member: &MemberStatus| {
         let name = member.name.as_str();
-        self::member(member, reports.get(name).copied(), shares_by_node.get(name).copied())
+        self::member(member, reports.get(name).copied(), shares_by_node.get(name).copied(), loads.get(&member.name))
     };
+    let health = report::health(&examination.diagnosis);
     json!({
         "cluster": cluster,
         "node": members.node.as_str(),
         "partitions": partitions,
         "gossip": members.gossip,
-        "findings": report::findings(&examination.findings),
+        "findings": health["findings"],
+        "availability": health["availability"],
+        "namespaces": namespaces.iter().map(namespace).collect::<Vec<_>>(),
         "members": members.members.iter().map(member).collect::<Vec<_>>(),
         "tasks": tasks(&examination.reports),
         "hour": activity.intervals.iter().map(interval).collect::<Vec<_>>(),
     })
 }
 
-fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Option<&Share>) -> Value {
+fn namespace((name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit)) -> Value {
+    json!({
+        "name": name,
+        "n": policy.n,
+        "r": policy.r.to_string(),
+        "w": policy.w.to_string(),
+        "conflict": policy.conflict.to_string(),
+        "ttl_ms": policy.ttl.map(millis),
+        "requests_per_s": rate_limit.requests,
+        "bytes_per_s": rate_limit.bytes,
+    })
+}
+
+fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Option<&Share>, load: Option<&NodeLoad>) -> Value {
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),
@@ -47,6 +65,9 @@ fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Optio
         "quic": member.quic,
         "partitions": share.map(|share| share.partitions),
         "share": share.map(|share| share.ratio),
+        "memory_bytes": load.and_then(|load| load.memory),
+        "memory_limit_bytes": load.and_then(|load| load.memory_limit),
+        "traffic": load.map(|load| interval(&load.traffic)),
     });
     let health_report = node_report.and_then(|node_report| node_report.report.as_ref().ok());
     if let (Some(report), Some(fields)) = (health_report, object.as_object_mut()) {

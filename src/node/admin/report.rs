@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use crate::common::meter::Distribution;
-use crate::doctor::Finding;
+use crate::doctor::{Availability, Diagnosis, Finding};
 use crate::wire::hints::HintsFor;
 use crate::wire::status::{LayoutStatus, NodeStatus};
 use crate::wire::sync::SyncStatus;
@@ -55,8 +55,23 @@ pub fn report(status: &NodeStatus) -> Value {
     })
 }
 
-/// Converts findings to a JSON array, preserving their order.
-pub fn findings(findings: &[Finding]) -> Value {
+/// Converts a diagnosis to a JSON object, shared by `/health`, `/cluster` and `dynamomini doctor --json`.
+pub fn health(diagnosis: &Diagnosis) -> Value {
+    let availability = |entry: &Availability| {
+        json!({
+            "namespaces": entry.namespaces, "replicas": entry.replicas, "partitions": entry.partitions(),
+            "all_replicas": entry.all_replicas, "quorum": entry.quorum, "no_quorum": entry.no_quorum(),
+            "no_replica": entry.no_replica,
+        })
+    };
+    json!({
+        "healthy": diagnosis.findings.is_empty(),
+        "findings": findings(&diagnosis.findings),
+        "availability": diagnosis.availability.iter().map(availability).collect::<Vec<_>>(),
+    })
+}
+
+fn findings(findings: &[Finding]) -> Value {
     let object = |finding: &Finding| {
         json!({
             "finding": finding.kind.as_str(),

@@ -5,7 +5,7 @@ use hyper::{HeaderMap, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::node::Observer;
-use crate::node::admin::report::{findings, report};
+use crate::node::admin::report::{health, report};
 use crate::node::admin::state::AdminState;
 use crate::node::admin::{overview, render};
 
@@ -62,10 +62,7 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
             Ok(cluster) => json_response(StatusCode::OK, &overview::object(&cluster)),
             Err(reason) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
         },
-        ("/health", Some(node)) => {
-            let found = &node.examination().await.findings;
-            json_response(StatusCode::OK, &json!({"healthy": found.is_empty(), "findings": findings(found)}))
-        }
+        ("/health", Some(node)) => json_response(StatusCode::OK, &health(&node.examination().await.diagnosis)),
         ("/status", Some(node)) => json_response(StatusCode::OK, &report(&node.status().await)),
         ("/log", Some(node)) => match node.log_filters() {
             Ok(filters) => response(StatusCode::OK, TEXT, format!("{filters}\n")),

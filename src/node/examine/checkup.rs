@@ -15,7 +15,7 @@ use crate::replication::base::Base;
 use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
 use crate::storage::{MemoryPressure, MemoryReport};
-use crate::wire::examine::{CertificateExpiry, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState};
+use crate::wire::examine::{CertificateExpiry, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState};
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
@@ -56,6 +56,17 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
     }
 }
 
+/// Returns this node's memory use and recent client traffic.
+pub(super) fn load(core: &Core) -> NodeLoad {
+    // The limit applies to the anonymous memory, so that figure is preferred to the resident size.
+    let usage = core.replica.memory_report().and_then(|report| report.usage);
+    NodeLoad {
+        memory: usage.map(|usage| usage.used).or_else(|| Some(core.process.host.usage()?.resident)),
+        memory_limit: usage.map(|usage| usage.limit),
+        traffic: core.activity.recent(&core.meters),
+    }
+}
+
 async fn storage(core: &Core) -> StorageState {
     let size = core.replica.size(&core.env).await.unwrap_or_default();
     let health = status::health(core);
@@ -74,9 +85,9 @@ async fn storage(core: &Core) -> StorageState {
 }
 
 /// Returns the description and remedy of each [`StorageAlert`] that applies.
-fn storage_alerts(base: &Base) -> Vec<(String, String)> {
+fn storage_alerts(core: &Core) -> Vec<(String, String)> {
     let mut alerts = Vec::new();
-    if let Some(MemoryReport { usage: Some(usage), pressure, index_bytes, .. }) = base.replica.memory_report()
+    if let Some(MemoryReport { usage: Some(usage), pressure, index_bytes, .. }) = core.replica.memory_report()
         && pressure != MemoryPressure::Normal
     {
         let alert = if pressure == MemoryPressure::High { StorageAlert::MemoryLow } else { StorageAlert::OutOfMemory };
@@ -86,11 +97,15 @@ fn storage_alerts(base: &Base) -> Vec<(String, String)> {
             "raise the memory limit (the cgroup limit and storage.memory_limit_mib), add nodes, or delete keys";
         alerts.push((alert.encode(&evidence), remedy.to_owned()));
     }
-    if base.replica.has_lost_records() {
+    if core.replica.has_lost_records() {
         let evidence = "part of its log is corrupt or missing, so any of its values may be stale";
-        let remedy = "the node repairs itself from other replicas; if some data has no other replica, restore a backup \
-                      or run `dynamomini accept-loss` on the node's host; also check the disk";
-        alerts.push((StorageAlert::RecordsLost.encode(evidence), remedy.to_owned()));
+        // The systemd unit and the image set the data directory outside the configuration file.
+        let data_dir = core.process.host.data_dir().map_or_else(|| "DIR".to_owned(), |dir| dir.display().to_string());
+        let remedy = format!(
+            "the node repairs itself from other replicas; if some data has no other replica, restore a backup or run \
+             `dynamomini accept-loss --config FILE --node-data-dir {data_dir}` on the node's host; also check the disk"
+        );
+        alerts.push((StorageAlert::RecordsLost.encode(evidence), remedy));
     }
     alerts
 }

@@ -14,10 +14,10 @@ use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
 use crate::node::examine::checkup;
 use crate::node::report_cache::{Activity, Examination};
-use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport, TrafficInterval};
+use crate::wire::examine::{ExamineReply, ExamineRequest, NodeLoad, NodeReport, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
 
-/// How long health reports are cached.
+/// How long health and load reports are cached.
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
 /// How long activity reports are cached. They change only every 30 seconds.
 const ACTIVITY_MAX_AGE: Duration = Duration::from_secs(15);
@@ -69,6 +69,7 @@ async fn examine(core: &Core) -> Examination {
             report: result,
             at_ms: sent_ms.saturating_add(half_rtt_ms),
             uncertainty_ms: half_rtt_ms,
+            process: None,
         }
     });
 
@@ -77,11 +78,11 @@ async fn examine(core: &Core) -> Examination {
         node: local_report.node.clone(),
         at_ms: local_report.wall_ms,
         uncertainty_ms: 0,
+        process: None,
         report: Ok(local_report),
     });
     reports.sort_by(|one, other| one.node.cmp(&other.node));
-    let findings = doctor::examine(&reports);
-    Examination { reports, findings }
+    Examination { diagnosis: doctor::diagnose(&view, &reports), reports }
 }
 
 /// Sends a request to a member. A timeout does not mark the member as unresponsive.
@@ -91,6 +92,23 @@ async fn query_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> R
         Ok((other, _)) => Err(unexpected(other).reason),
         Err(error) => Err(error.reason),
     }
+}
+
+/// Returns the recent load of each member that responds. A member of an older release cannot report its load.
+pub(crate) async fn loads(core: &Core) -> Arc<BTreeMap<NodeName, NodeLoad>> {
+    core.reports.loads.get_or_refresh(HEALTH_MAX_AGE, Box::pin(collect_loads(core))).await
+}
+
+async fn collect_loads(core: &Core) -> BTreeMap<NodeName, NodeLoad> {
+    let view = core.view();
+    let others: Vec<(NodeId, NodeName)> = view.others().map(|node| (node, view.name_of(node))).collect();
+    let requests = others.into_iter().map(|(node, name)| async move {
+        match query_member(&core.peers, node, ExamineRequest::Load).await {
+            Ok(ExamineReply::Load(load)) => Some((name, load)),
+            _ => None,
+        }
+    });
+    join_all(requests).await.into_iter().flatten().chain([(core.own_name(), checkup::load(core))]).collect()
 }
 
 /// Returns the combined activity of the last hour, from the members that respond.

@@ -9,7 +9,7 @@ mod key;
 
 use std::sync::Arc;
 
-pub(crate) use collect::{activity, cached_examination, examination};
+pub(crate) use collect::{activity, cached_examination, examination, loads};
 pub(crate) use explain::{ExplainGuard, unwrap_explain};
 
 use crate::node::activity;
@@ -23,6 +23,7 @@ pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<E
     match request {
         ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(checkup::build_report(core).await))),
         ExamineRequest::Tombstones => Ok(ExamineReply::Tombstones(gc::status(&core.repairer).into())),
+        ExamineRequest::Load => Ok(ExamineReply::Load(checkup::load(core))),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
         // An administrator's request is unwrapped on arrival, so that it is admitted as the request that it wraps.

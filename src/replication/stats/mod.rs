@@ -22,6 +22,7 @@ labels! {
         Invalid => "invalid",
         Limit => "limit",
         Overloaded => "overloaded",
+        RateLimited => "rate_limited",
         Error => "error",
     }
 }
@@ -64,6 +65,7 @@ impl RequestOutcome {
             Some(ServeError::Forbidden(_)) => Self::Refused,
             Some(ServeError::Invalid(_)) => Self::Invalid,
             Some(ServeError::Limit(_)) => Self::Limit,
+            Some(error) if error.retry_after().is_some() => Self::RateLimited,
             Some(ServeError::Overloaded(_)) => Self::Overloaded,
             Some(ServeError::Internal(_)) => Self::Error,
         }

@@ -177,6 +177,7 @@ fn limit_tables() {
             ("QUIC connections per node", count(limits::CONNECTIONS_MAX)),
             ("Redis connections per node", count(limits::REDIS_CONNECTIONS_MAX)),
             ("Commands in flight per Redis connection; further ones wait", count(limits::REDIS_IN_FLIGHT_MAX)),
+            ("Active clients with their own rate limit per node", count(limits::RATE_LIMITED_NAMES_MAX)),
             ("Watches per node", count(limits::KEY_WATCHERS_MAX)),
         ],
     );

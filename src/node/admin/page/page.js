@@ -3,11 +3,15 @@
 
 const POLL_INTERVAL_MS = 5000;
 const SVG = "http://www.w3.org/2000/svg";
-const CHART = { width: 420, height: 150, left: 44, bottom: 20, top: 8 };
+const CHART = { width: 420, height: 150, left: 44, right: 6, bottom: 20, top: 8 };
+// The length of one sample. A chart with at most DOTS_MAX samples marks each of them with a dot.
+const SAMPLE_S = 30;
+const DOTS_MAX = 20;
 
 const find = (id) => document.getElementById(id);
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const collator = new Intl.Collator("en", { numeric: true });
+const isMissing = (value) => value === null || value === undefined;
 
 function make(tag, classes, ...children) {
   const element = document.createElement(tag);
@@ -23,38 +27,44 @@ function draw(tag, attributes, ...children) {
   return element;
 }
 
-function duration(ms) {
-  if (ms === null || ms === undefined) return "–";
+// Formats a duration. Seconds after the first minute are shown only if `exact` is set.
+function duration(ms, exact = false) {
+  if (isMissing(ms)) return "–";
   const seconds = Math.floor(ms / 1000);
-  const units = [["d", 86400], ["h", 3600], ["m", 60], ["s", 1]];
+  const units = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]];
   const first = Math.max(0, units.findIndex(([, size]) => seconds >= size));
   if (seconds < 1) return "0 s";
   const [name, size] = units[first];
   const next = units[first + 1];
   const rest = next ? Math.floor((seconds % size) / next[1]) : 0;
   const head = `${Math.floor(seconds / size)} ${name}`;
-  return rest && first < 2 && seconds < 10 * 86400 ? `${head} ${rest} ${next[0]}` : head;
+  return rest && seconds < 10 * size && (exact || first < 2) ? `${head} ${rest} ${next[0]}` : head;
 }
 
 function bytes(count) {
-  if (count === null || count === undefined) return "–";
+  if (isMissing(count)) return "–";
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
   const unit = count < 1024 ? 0 : Math.min(units.length - 1, Math.floor(Math.log2(count) / 10));
   return `${(count / 2 ** (10 * unit)).toFixed(unit ? 1 : 0)} ${units[unit]}`;
 }
 
 function short(value) {
-  if (value === null || value === undefined) return "–";
+  if (isMissing(value)) return "–";
   if (value >= 1e6) return `${(value / 1e6).toFixed(1)} M`;
   if (value >= 1e4) return `${(value / 1e3).toFixed(value >= 1e5 ? 0 : 1)} k`;
   return value >= 10 || Number.isInteger(value) ? number.format(value) : value.toFixed(value >= 1 ? 1 : 2);
 }
 
-const millis = (us) => (us === null || us === undefined ? null : us / 1000);
+const millis = (us) => (isMissing(us) ? null : us / 1000);
+const percent = (fraction) => (isMissing(fraction) ? "–" : `${Math.round(100 * fraction)}%`);
+const total = (values) => values.reduce((sum, value) => sum + (value || 0), 0);
+
+// Renders text in which backticks delimit commands.
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? make("code", "", part) : part));
 
 // Each chart has a title, a unit and its lines. Each line has a name, a colour, a dotted flag and a value accessor.
 const CHARTS = [
-  ["Operations per second", "", [
+  ["Operations/s", "", [
     ["reads", "blue", false, (part) => part.gets_per_s],
     ["writes", "orange", false, (part) => part.puts_per_s],
     ["scans", "purple", false, (part) => part.scans_per_s],
@@ -74,13 +84,14 @@ function ceiling(values) {
   const max = Math.max(...values.filter((value) => value !== null), 0);
   if (max <= 0) return 1;
   const step = 10 ** Math.floor(Math.log10(max));
-  return [1, 2, 5, 10].map((factor) => factor * step).find((top) => top >= max);
+  return [1, 1.2, 1.6, 2, 3, 4, 5, 6, 8, 10].map((factor) => factor * step).find((top) => top >= max);
 }
 
 function chart([title, unit, lines], hour) {
-  const { width, height, left, bottom, top } = CHART;
+  const { width, height, left, right, bottom, top } = CHART;
   const max = ceiling(lines.flatMap(([, , , read]) => hour.map(read)));
-  const x = (ago) => left + (1 - Math.min(ago, 3600) / 3600) * (width - left - 4);
+  const span = Math.max(hour[0].ago_s, SAMPLE_S);
+  const x = (ago) => left + (1 - ago / span) * (width - left - right);
   const y = (value) => height - bottom - (value / max) * (height - bottom - top);
   const svg = draw("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": title });
   for (const part of [0, 0.5, 1]) {
@@ -89,7 +100,8 @@ function chart([title, unit, lines], hour) {
       draw("text", { x: left - 6, y: y(part * max) + 4, "text-anchor": "end" }, short(part * max)),
     );
   }
-  for (const [ago, text, anchor] of [[3600, "1 h ago", "start"], [1800, "30 m", "middle"], [0, "now", "end"]]) {
+  for (const [ago, anchor] of [[span, "start"], [span / 2, "middle"], [0, "end"]]) {
+    const text = ago ? `${duration(1000 * ago, true)} ago` : "now";
     svg.append(draw("text", { x: x(ago), y: height - 4, "text-anchor": anchor }, text));
   }
   const legend = make("span", "legend");
@@ -107,11 +119,12 @@ function chart([title, unit, lines], hour) {
         pen = "M";
         continue;
       }
-      path += `${pen}${x(part.ago_s).toFixed(1)} ${y(value).toFixed(1)}`;
+      // A segment starts with a line of length zero, so that an isolated sample is visible.
+      path += `${pen}${x(part.ago_s).toFixed(1)} ${y(value).toFixed(1)}${pen === "M" ? "h0" : ""}`;
       pen = "L";
+      if (hour.length <= DOTS_MAX) svg.append(draw("circle", { class: colour, cx: x(part.ago_s), cy: y(value), r: faint ? 1.8 : 2.5 }));
     }
-    // A line with a single point would be invisible.
-    if (path) svg.append(draw("path", { class: `${colour}${faint ? " faint" : ""}`, d: path.includes("L") ? path : `${path}h2` }));
+    if (path) svg.append(draw("path", { class: `${colour}${faint ? " faint" : ""}`, d: path }));
   }
   const cursor = draw("line", { class: "cursor", y1: top, y2: height - bottom, visibility: "hidden" });
   svg.append(cursor);
@@ -135,7 +148,7 @@ function chart([title, unit, lines], hour) {
 
 function finding({ severity, what, evidence, remedy }) {
   const head = make("p", "", make("strong", "", what), make("span", "grade", severity));
-  return make("li", severity, head, make("p", "dim", evidence), make("p", "", `→ ${remedy}`));
+  return make("li", severity, head, make("p", "dim", ...withCode(evidence)), make("p", "", "→ ", ...withCode(remedy)));
 }
 
 function task({ id, state, what, done, total, waits_for: waits }) {
@@ -148,105 +161,169 @@ function task({ id, state, what, done, total, waits_for: waits }) {
   return make("li", "", make("strong", "", what), bar, make("p", "dim", `${id}, ${state}: ${progress}${more}`));
 }
 
-function share(member) {
-  if (member.share === null) return "no data";
-  const width = 100 * Math.min(member.share / 2, 1);
-  const bar = draw("svg", { class: "share", viewBox: "0 0 100 8", preserveAspectRatio: "none", "aria-hidden": "true" },
-    draw("rect", { class: "rest", width: 100, height: 8 }), draw("rect", { width, height: 8 }));
-  const text = make("span", "", `${Math.round(100 * member.share)} %`, bar);
-  text.title = `${member.partitions} partitions; 100 % is the fair share for its weight`;
-  return text;
+// The states of a partition, each with its class, its description and a function that counts it.
+const PARTITION_STATES = [
+  ["complete", "with all replicas", (entry) => entry.all_replicas],
+  ["degraded", "with only a quorum", (entry) => entry.quorum],
+  ["minority", "without a quorum", (entry) => entry.no_quorum - entry.no_replica],
+  ["lost", "without any replica", (entry) => entry.no_replica],
+];
+
+function availability(entry) {
+  const { namespaces, replicas, partitions } = entry;
+  const bar = draw("svg", { class: "stack", viewBox: `0 0 ${partitions} 1`, preserveAspectRatio: "none", "aria-hidden": "true" });
+  const legend = make("span", "swatches");
+  let x = 0;
+  for (const [state, description, count] of PARTITION_STATES) {
+    const width = count(entry);
+    if (!width && state === "lost") continue;
+    bar.append(draw("rect", { class: state, x, width, height: 1 }));
+    legend.append(make("span", `${state}${width ? "" : " dim"}`, make(width ? "strong" : "span", "", number.format(width)), ` ${description}`));
+    x += width;
+  }
+  const names = namespaces.length > 4 ? `${namespaces.length} namespaces` : namespaces.join(", ");
+  const title = make("span", "", make("strong", "", names), make("span", "dim", ` · ${replicas} ${replicas === 1 ? "replica" : "replicas"}`));
+  return make("figure", "", make("figcaption", "", title, legend), bar);
 }
 
-function certificate(member, now) {
-  if (!member.certificate_expires_s) return "–";
-  const left = member.certificate_expires_s * 1000 - now;
-  return left < 0 ? `expired ${duration(-left)} ago` : `expires in ${duration(left)}`;
+function certificate({ certificate_expires_s: expires }) {
+  if (!expires) return "–";
+  const left = expires * 1000 - Date.now();
+  return left < 0 ? "expired" : `${duration(left)} left`;
 }
 
 function condition(member) {
   if (member.state !== "alive") return `${member.state === "failed" ? "down" : member.state} for ${duration(member.since_ms)}`;
-  if (member.health !== "ok") return `alive, storage ${member.health}`;
-  return member.ready === false ? "alive, not ready" : "alive";
+  if (member.health !== "ok") return `storage ${member.health}`;
+  return member.ready === false ? "not ready" : "alive";
 }
 
-// Each column has a heading and a function that renders a member's cell.
-const COLUMNS = [
-  ["Member", (member) => member.id],
-  ["State", condition],
-  ["Zone", (member) => member.zone || "–"],
-  ["Version", (member) => member.version || "–"],
-  ["Uptime", (member) => duration(member.uptime_s === undefined ? null : member.uptime_s * 1000)],
-  ["Clock offset", (member) => (member.clock_offset_ms === null ? "–" : `${member.clock_offset_ms > 0 ? "+" : ""}${number.format(member.clock_offset_ms)} ms`)],
-  ["Certificate", certificate],
-  ["Keys", (member) => short(member.keys)],
-  ["Size", (member) => bytes(member.bytes)],
-  ["Disk free", (member) => (typeof member.disk_free === "number" ? `${Math.round(100 * member.disk_free)} %` : "–")],
-  ["Share", share],
-  ["Hints", (member) => short(member.hints)],
-  ["Last anti-entropy", (member) => (member.verified_ms === null || member.verified_ms === undefined ? "–" : `${duration(member.verified_ms)} ago`)],
+function conditionSeverity(member) {
+  if (member.state === "failed" || member.ready === false) return "critical";
+  return condition(member) === "alive" ? "good" : "warning";
+}
+
+function memory({ memory_bytes: used, memory_limit_bytes: limit }) {
+  return limit ? `${bytes(used)} (${percent(used / limit)})` : bytes(used);
+}
+
+function clockOffset({ state, clock_offset_ms: offset }) {
+  return state !== "alive" || isMissing(offset) ? "–" : `${offset > 0 ? "+" : ""}${number.format(offset)} ms`;
+}
+
+// A cell takes the colour of the member's finding of the kind `finding`, so the page has no thresholds of its own.
+const MEMBER_COLUMNS = [
+  { label: "Member", show: (member) => member.id },
+  { label: "State", show: (member) => make("span", conditionSeverity(member), condition(member)) },
+  { label: "Zone", show: (member) => member.zone || "–" },
+  { label: "Version", show: (member) => member.version || "–" },
+  { label: "Uptime", numeric: true, finding: "member_flaps", show: (member) => duration(isMissing(member.uptime_s) ? null : member.uptime_s * 1000) },
+  { label: "Reads/s", numeric: true, help: "Keys read through this node, in the last minute or less", show: (member) => short(member.traffic?.gets_per_s) },
+  { label: "Writes/s", numeric: true, help: "Keys written through this node, in the last minute or less", show: (member) => short(member.traffic?.puts_per_s) },
+  { label: "Memory", numeric: true, finding: "memory_low", help: "The memory in use, and its share of the limit", show: memory },
+  { label: "Records", numeric: true, help: "Keys and tombstones on this node", show: (member) => short(member.keys) },
+  { label: "Size", numeric: true, show: (member) => bytes(member.bytes) },
+  { label: "Disk free", numeric: true, finding: "disk_fills", show: (member) => percent(member.disk_free) },
+  { label: "Share", numeric: true, help: "Partitions owned; 100% is the fair share for the node's weight", show: (member) => percent(member.share) },
+  { label: "Hints", numeric: true, help: "Writes that this node keeps for nodes that missed them", show: (member) => make("span", member.hints ? "warning" : "", short(member.hints)) },
+  { label: "Clock", numeric: true, finding: "clock_wrong", help: "The offset from the clock of the reporting node", show: clockOffset },
+  { label: "Certificate", numeric: true, finding: "certificate_ends", show: certificate },
 ];
 
-function row(member, severities, now) {
-  const cells = COLUMNS.map(([label, show]) => {
-    const cell = make("td", "", show(member, now));
-    cell.dataset.label = label;
-    return cell;
-  });
-  return make("tr", severities.get(member.id) || "", ...cells);
+const NAMESPACE_COLUMNS = [
+  { label: "Namespace", show: (namespace) => namespace.name },
+  { label: "Replicas", show: (namespace) => namespace.n },
+  { label: "Read level", show: (namespace) => namespace.r },
+  { label: "Write level", show: (namespace) => namespace.w },
+  { label: "Conflicts", show: (namespace) => namespace.conflict },
+  { label: "Default TTL", show: (namespace) => (namespace.ttl_ms ? duration(namespace.ttl_ms, true) : "none") },
+  { label: "Rate limit per node", show: rateLimit },
+];
+
+function rateLimit({ requests_per_s: requests, bytes_per_s: size }) {
+  return [requests && `${number.format(requests)} requests/s`, size && `${bytes(size)}/s`].filter(Boolean).join(", ") || "none";
+}
+
+// Fills a table. `findingsOf` returns the findings about an item, worst first.
+function table(id, columns, items, findingsOf = () => []) {
+  const heading = ({ label, numeric, help }) => Object.assign(make("th", numeric && "number", label), help && { title: help });
+  const row = (item) => {
+    const findings = findingsOf(item);
+    const cells = columns.map(({ label, numeric, finding: kind, show: content }) => {
+      const severity = findings.find((found) => found.finding === kind)?.severity;
+      const cell = make("td", numeric && "number", severity ? make("span", severity, content(item)) : content(item));
+      cell.dataset.label = label;
+      cell.classList.toggle("empty", cell.textContent === "–");
+      return cell;
+    });
+    return make("tr", findings[0]?.severity, ...cells);
+  };
+  find(id).replaceChildren(make("thead", "", make("tr", "", ...columns.map(heading))), make("tbody", "", ...items.map(row)));
 }
 
 let shown = null;
 
 function members() {
   if (!shown) return;
-  const severities = new Map();
-  for (const { severity, nodes } of [...shown.findings].reverse()) {
-    for (const node of nodes) severities.set(node, severity);
-  }
-  const rank = (member) => ["critical", "warning", undefined].indexOf(severities.get(member.id));
+  const findingsOf = (member) => shown.findings.filter(({ nodes }) => nodes.includes(member.id));
+  const rank = (member) => ["critical", "warning", undefined].indexOf(findingsOf(member)[0]?.severity);
   const filter = find("filter").value.trim().toLowerCase();
   const matches = (member) => [member.id, member.zone, condition(member)].some((text) => text.toLowerCase().includes(filter));
   const list = shown.members.filter(matches).sort((a, b) => rank(a) - rank(b) || collator.compare(a.id, b.id));
-  find("members").replaceChildren(...list.map((member) => row(member, severities, Date.now())));
+  table("members", MEMBER_COLUMNS, list, findingsOf);
   find("none").hidden = list.length > 0;
 }
 
-function totals({ members: all, hour }) {
-  const sum = (name) => all.reduce((total, member) => total + (member[name] || 0), 0);
-  const shares = all.map((member) => member.share).filter((value) => typeof value === "number");
-  const ages = all.filter((member) => member.share !== null && member.verified_ms !== undefined).map((member) => member.verified_ms);
-  const last = hour[hour.length - 1];
-  const failures = last ? last.failures_per_s : 0;
-  const alive = all.filter((member) => member.state === "alive").length;
-  const facts = [
-    ["Members alive", `${alive} of ${all.length}`],
-    ["Records (all replicas)", short(sum("keys"))],
-    ["Size", bytes(sum("bytes"))],
-    ["Quorum failures per second", short(failures)],
-    ["Largest share", shares.length ? `${Math.round(100 * Math.max(...shares))} %` : "–"],
-    ["Pending hints", short(sum("hints"))],
-    ["Oldest anti-entropy run", ages.length && !ages.includes(null) ? `${duration(Math.max(...ages))} ago` : "incomplete"],
+function totals({ members: all, availability: entries }) {
+  // A member that has left and owns nothing is not missed.
+  const expected = all.filter((member) => member.state !== "left" || member.share !== null);
+  const alive = expected.filter((member) => member.state === "alive").length;
+  const reporting = all.filter((member) => !isMissing(member.keys));
+  const sum = (read) => total(reporting.map(read));
+  const scope = reporting.length < expected.length ? `on ${reporting.length} of ${expected.length} nodes` : "all replicas";
+  const failures = sum((member) => member.traffic?.failures_per_s);
+  const hints = sum((member) => member.hints);
+  const ages = reporting.filter((member) => member.share !== null).map((member) => member.verified_ms);
+  const compared = ages.length && !ages.includes(null) ? `${duration(Math.max(...ages))} ago` : "not yet";
+  const outage = entries.some((entry) => entry.no_quorum) ? "critical" : "warning";
+
+  // Each tile has a title, a value, a note and a severity.
+  const tiles = [
+    ["Members alive", `${alive} of ${expected.length}`, "according to gossip", alive < expected.length ? outage : "good"],
+    ["Operations", `${short(sum(({ traffic }) => traffic && traffic.gets_per_s + traffic.puts_per_s))}/s`, "keys read or written"],
+    ["Quorum failures", `${short(failures)}/s`, "too few replicas replied", failures > 0 && "critical"],
+    ["Records", short(sum((member) => member.keys)), `${bytes(sum((member) => member.bytes))}, ${scope}`],
+    ["Pending hints", short(hints), "missed writes to deliver", hints > 0 && "warning"],
+    ["Replicas compared", compared, "oldest anti-entropy run"],
   ];
-  find("totals").replaceChildren(...facts.map(([name, value]) => make("div", "", make("dt", "", name), make("dd", "", value))));
+  const tile = ([name, value, note, severity]) => make("div", "", make("dt", "", name), make("dd", severity, value), make("dd", "dim", note));
+  find("totals").replaceChildren(...tiles.map(tile));
+}
+
+// Summarizes the effect of the findings on clients.
+function verdict({ findings, availability: entries }) {
+  if (entries.some((entry) => entry.no_quorum)) return ["critical", "Some keys have no quorum"];
+  if (entries.some((entry) => entry.quorum)) return ["warning", "Degraded: all keys have a quorum"];
+  if (findings.length) return [findings[0].severity, `${findings.length} ${findings.length === 1 ? "finding" : "findings"}`];
+  return ["good", "Healthy"];
 }
 
 function show(cluster) {
   shown = cluster;
   const { findings, tasks, hour } = cluster;
-  const worst = findings.length ? findings[0].severity : "good";
-  const verdict = findings.length ? `${findings.length} ${findings.length === 1 ? "finding" : "findings"}` : "Healthy";
+  const [severity, summary] = verdict(cluster);
   document.title = `${findings.length ? `(${findings.length}) ` : ""}${cluster.cluster} – DynamoMini`;
   find("cluster").textContent = cluster.cluster;
   find("seen").textContent = `reported by node ${cluster.node} at ${new Date().toLocaleTimeString()}`;
-  find("verdict").className = `chip ${worst}`;
-  find("verdict").textContent = verdict;
+  find("verdict").className = `chip ${severity}`;
+  find("verdict").textContent = summary;
   find("verdict").hidden = false;
   find("findings").hidden = !findings.length;
   find("finding-list").replaceChildren(...findings.map(finding));
   find("tasks").hidden = !tasks.length;
   find("task-list").replaceChildren(...tasks.map(task));
   totals(cluster);
+  find("availability").replaceChildren(...cluster.availability.map(availability));
   find("young").hidden = hour.length > 0;
   find("charts").hidden = !hour.length;
   // Do not redraw the charts while the pointer is over them.
@@ -254,6 +331,7 @@ function show(cluster) {
     find("charts").replaceChildren(...CHARTS.map((one) => chart(one, hour)));
   }
   members();
+  table("namespaces", NAMESPACE_COLUMNS, cluster.namespaces);
 }
 
 function showNotice(text) {
@@ -284,7 +362,6 @@ async function poll() {
   }
 }
 
-find("columns").append(...COLUMNS.map(([label]) => make("th", "", label)));
 find("filter").addEventListener("input", members);
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 poll();

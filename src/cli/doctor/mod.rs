@@ -1,5 +1,7 @@
 //! `dynamomini doctor`: diagnoses problems in the cluster and suggests remedies.
 
+mod probe;
+
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -10,17 +12,21 @@ use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError};
 use crate::doctor;
-use crate::doctor::{Finding, QueryResult};
+use crate::doctor::{Diagnosis, Finding, QueryResult};
 use crate::model::types::NodeName;
 use crate::node::admin;
+use crate::placement::view::ClusterView;
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport};
 use crate::wire::rpc::ServeError;
+
+/// The timeout of each step of probing a process.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `doctor`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Queries all nodes in parallel, waiting up to --timeout for each. Findings are listed by severity, each with its \
-evidence and a remedy. The exit status is 0 if there are no findings, and 1 if there are any or no node responds. Requires an \
+evidence and a remedy, and followed by the number of partitions that have all replicas, only a quorum, or no quorum. The exit status is 0 if there are no findings, and 1 if there are any or no node responds. Requires an \
 administrator certificate. Nodes also run these checks themselves, and report them at /health, in the metric \
 dynamomini_findings and on the status page.
 
@@ -35,25 +41,28 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let reports = self
-            .connect
-            .run(context, async |client, config| Ok(examine_all(context, client, config.timeout).await?))?;
-        let findings = doctor::examine(&reports);
-        context.output.print(&object(&reports, &findings), |_| text(&reports, &findings))?;
-        if findings.is_empty() { Ok(()) } else { Err(AlreadyReported.into()) }
+        let (reports, diagnosis) = self.connect.run(context, async |client, config| {
+            // Discover new members. If that fails, query the last known ones.
+            if let Ok(Err(error)) = timeout(config.timeout, client.refresh()).await {
+                tracing::debug!(%error, "failed to refresh the cluster view");
+            }
+            let view = client.view();
+            let mut reports = examine_all(context, client, &view, config.timeout).await?;
+            probe_processes(client, &mut reports).await;
+            let diagnosis = doctor::diagnose(&view, &reports);
+            Ok((reports, diagnosis))
+        })?;
+        context.output.print(&object(&reports, &diagnosis), |_| text(&reports, &diagnosis))?;
+        if diagnosis.findings.is_empty() { Ok(()) } else { Err(AlreadyReported.into()) }
     }
 }
 
 async fn examine_all(
     context: &Context,
     client: &Client,
+    view: &ClusterView,
     node_timeout: Duration,
 ) -> Result<Vec<QueryResult>, ClientError> {
-    // Discover new members. If that fails, query the last known ones.
-    if let Ok(Err(error)) = timeout(node_timeout, client.refresh()).await {
-        tracing::debug!(%error, "failed to refresh the cluster view");
-    }
-    let view = client.view();
     let requests = view.info().members.iter().map(async |member| {
         let started = Instant::now();
         let sent_ms = context.env.wall_ms();
@@ -76,6 +85,7 @@ async fn examine_all(
             report: result,
             at_ms: sent_ms.saturating_add(half_rtt_ms),
             uncertainty_ms: half_rtt_ms,
+            process: None,
         })
     });
     join_all(requests).await.into_iter().collect()
@@ -88,29 +98,40 @@ async fn examine_node(client: &Client, node: &NodeName) -> Result<NodeReport, Cl
     }
 }
 
-fn object(reports: &[QueryResult], findings: &[Finding]) -> Value {
-    let node = |query: &QueryResult| json!({"id": query.node.as_str(), "error": query.report.as_ref().err()});
-    json!({
-        "healthy": findings.is_empty(),
-        "findings": admin::findings(findings),
-        "nodes": reports.iter().map(node).collect::<Vec<_>>(),
-    })
+/// Probes the processes of the nodes that sent no report, if they advertise their admin listeners.
+async fn probe_processes(client: &Client, reports: &mut [QueryResult]) {
+    if reports.iter().all(|query| query.report.is_ok()) {
+        return;
+    }
+    let members = match client.members().await {
+        Ok(report) => report.members,
+        Err(error) => return tracing::debug!(%error, "failed to get the addresses of the admin listeners"),
+    };
+
+    let probes = reports.iter_mut().filter(|query| query.report.is_err()).map(async |query| {
+        let member = members.iter().find(|member| member.name == query.node);
+        if let Some(address) = member.and_then(|member| member.admin.as_deref()) {
+            query.process = probe::process_state(address, PROBE_TIMEOUT).await;
+        }
+    });
+    join_all(probes).await;
 }
 
-fn text(reports: &[QueryResult], findings: &[Finding]) -> String {
-    let checked = match reports.len() {
-        1 => "1 node checked".to_owned(),
-        count => format!("{count} nodes checked"),
-    };
+fn object(reports: &[QueryResult], diagnosis: &Diagnosis) -> Value {
+    let node = |query: &QueryResult| json!({"id": query.node.as_str(), "error": query.report.as_ref().err()});
+    let mut object = admin::health(diagnosis);
+    object["nodes"] = reports.iter().map(node).collect();
+    object
+}
+
+fn text(reports: &[QueryResult], Diagnosis { findings, availability }: &Diagnosis) -> String {
     if findings.is_empty() {
-        return format!("no problems found ({checked})\n");
+        let noun = if reports.len() == 1 { "node" } else { "nodes" };
+        return format!("no problems found ({} {noun} checked)\n", reports.len());
     }
-    findings.iter().fold(String::new(), |text, finding| {
-        let Finding { severity, summary, evidence, remedy, .. } = finding;
-        let gap = if text.is_empty() { "" } else { "\n" };
-        format!(
-            "{text}{gap}{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n",
-            severity.as_str().to_uppercase()
-        )
-    })
+
+    let finding = |Finding { severity, summary, evidence, remedy, .. }: &Finding| {
+        format!("{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n\n", severity.as_str().to_uppercase())
+    };
+    findings.iter().map(finding).chain(availability.iter().map(|entry| format!("{entry}\n"))).collect()
 }

@@ -1,0 +1,23 @@
+//! The `[rate_limits]` settings.
+
+use crate::config::merge::MergedSettings;
+use crate::config::settings::{client_bytes, client_requests, namespace_bytes, namespace_requests};
+use crate::model::rate_limits::{RateLimits, RateTable, Rates};
+use crate::model::types::Invalid;
+
+/// Builds the rate limits. An invalid setting has already been reported, and counts as unset.
+pub(super) fn build(merged: &MergedSettings) -> RateLimits {
+    let rates = |key, parse: fn(&str) -> Result<Rates, Invalid>| {
+        merged.text(key).and_then(|text| parse(text).ok()).unwrap_or_default()
+    };
+    RateLimits {
+        clients: RateTable {
+            requests: rates("rate_limits.client_requests", client_requests),
+            bytes: rates("rate_limits.client_bytes", client_bytes),
+        },
+        namespaces: RateTable {
+            requests: rates("rate_limits.namespace_requests", namespace_requests),
+            bytes: rates("rate_limits.namespace_bytes", namespace_bytes),
+        },
+    }
+}

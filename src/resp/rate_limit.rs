@@ -1,0 +1,24 @@
+//! Charges whole commands to the node's rate limits, so that a command is never rejected halfway through.
+
+use bytes::Bytes;
+
+use crate::node::Receipt;
+use crate::resp::reply::CommandError;
+use crate::resp::server::Server;
+use crate::resp::state::ConnectionState;
+
+/// Admits a command with these keys, whose arguments have a size of `bytes`. A command without keys counts as one
+/// request in the selected database.
+pub(super) fn admit<'a>(
+    server: &Server,
+    state: &ConnectionState,
+    keys: impl Iterator<Item = &'a Bytes>,
+    bytes: usize,
+) -> Result<Option<Receipt>, CommandError> {
+    let Some(principal) = state.principal.as_ref().filter(|_| server.local.has_rate_limits()) else { return Ok(None) };
+    let mut namespaces: Vec<_> = keys.map(|key| server.namespace(state.database, key)).collect();
+    if namespaces.is_empty() {
+        namespaces.push(server.namespace(state.database, b""));
+    }
+    server.local.admit(principal, &namespaces, bytes).map(Some).map_err(|error| CommandError::from_read(&error))
+}
