@@ -377,7 +377,11 @@ fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members:
     let Some((index, _)) = members.iter().find(|(_, member)| member.name == *own_name) else {
         let names: Vec<&str> = members.iter().map(|(_, member)| member.name.as_str()).collect();
         let message = format!("{own_name} is not among the members ({})", names.join(", "));
-        merged.report("node.name", message, "add a [[members]] table for it, correct the name, or set cluster.seeds to join");
+        merged.report(
+            "node.name",
+            message,
+            "add a [[members]] table for it, correct the name, or set cluster.seeds to join",
+        );
         return;
     };
 

@@ -70,9 +70,15 @@ impl fmt::Display for Availability {
 
 /// Returns the members that serve no reads: those that are down or unreachable, or whose storage is unusable.
 pub(super) fn unavailable_members(queries: &[QueryResult], findings: &[Finding]) -> BTreeSet<NodeName> {
-    let unreachable = findings.iter().filter(|finding| matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable));
-    let without_storage = responders(queries).filter(|(_, report)| matches!(&*report.storage.health, "down" | "catching-up"));
-    unreachable.flat_map(|finding| &finding.nodes).chain(without_storage.map(|(query, _)| &query.node)).cloned().collect()
+    let unreachable =
+        findings.iter().filter(|finding| matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable));
+    let without_storage =
+        responders(queries).filter(|(_, report)| matches!(&*report.storage.health, "down" | "catching-up"));
+    unreachable
+        .flat_map(|finding| &finding.nodes)
+        .chain(without_storage.map(|(query, _)| &query.node))
+        .cloned()
+        .collect()
 }
 
 /// Returns one entry for each replication factor, in ascending order.
@@ -81,7 +87,8 @@ pub(super) fn count(view: &ClusterView, unavailable: &BTreeSet<NodeName>) -> Vec
     let mut by_factor: BTreeMap<u8, Availability> = BTreeMap::new();
     for (namespace, policy) in view.namespaces() {
         if let Some(ring) = view.copies(namespace).and_then(|copies| view.ring(copies)) {
-            let entry = by_factor.entry(policy.n).or_insert_with(|| Availability::of_ring(ring, policy.n, &unavailable));
+            let entry =
+                by_factor.entry(policy.n).or_insert_with(|| Availability::of_ring(ring, policy.n, &unavailable));
             entry.namespaces.push(namespace.clone());
         }
     }

@@ -70,7 +70,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     }
     // A member that responds is cut off only if a majority of all members says so, and it has not just restarted.
     let has_run_long = query.report.as_ref().is_ok_and(|report| report.uptime_s >= UNREACHABLE_MS / 1_000);
-    let lasting = down_or_left.iter().filter(|(_, peer)| peer.state == MemberState::Failed && peer.since_ms >= UNREACHABLE_MS);
+    let lasting =
+        down_or_left.iter().filter(|(_, peer)| peer.state == MemberState::Failed && peer.since_ms >= UNREACHABLE_MS);
     if has_run_long && 2 * lasting.count() > queries.len() {
         return Some(down(node, Some(ProcessState::Running), &down_or_left, &connect_failures));
     }
@@ -137,7 +138,9 @@ fn down(
         None => (
             "is down",
             "",
-            format!("check whether its process has exited, is frozen or is behind a firewall, and restore it. {replace}"),
+            format!(
+                "check whether its process has exited, is frozen or is behind a firewall, and restore it. {replace}"
+            ),
         ),
     };
     Finding {

@@ -79,8 +79,12 @@ impl Observer {
     /// Returns an error message if the member list is unavailable.
     pub async fn overview(&self) -> Result<Overview, String> {
         let core = &self.0;
-        let (examination, activity, loads, members) =
-            tokio::join!(examine::examination(core), examine::activity(core), examine::loads(core), status::members(core));
+        let (examination, activity, loads, members) = tokio::join!(
+            examine::examination(core),
+            examine::activity(core),
+            examine::loads(core),
+            status::members(core)
+        );
 
         let view = core.view();
         // If namespaces have different replica counts, the ring with the most replicas is the most informative.
@@ -90,8 +94,9 @@ impl Observer {
             partitions: load.owned,
             ratio: load.ratio,
         });
-        let namespaces =
-            view.namespaces().map(|(name, policy)| (name.clone(), policy.clone(), core.rate_limiter.namespace_limit(name)));
+        let namespaces = view
+            .namespaces()
+            .map(|(name, policy)| (name.clone(), policy.clone(), core.rate_limiter.namespace_limit(name)));
 
         Ok(Overview {
             cluster: view.info().cluster.to_string(),

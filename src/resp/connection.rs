@@ -20,9 +20,7 @@ use tokio::task::{unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::common::limits;
-use crate::node::DisconnectReason;
-use crate::node::Receipt;
-use crate::resp::rate_limit;
+use crate::node::{DisconnectReason, Receipt};
 use crate::resp::budget::MemoryBudget;
 use crate::resp::input::{Input, ReadMode};
 use crate::resp::order::Claim;
@@ -34,7 +32,7 @@ use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, Run};
 use crate::resp::transaction::TransactionGuard;
-use crate::resp::{dispatch, pubsub, table, unsupported};
+use crate::resp::{dispatch, pubsub, rate_limit, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -406,10 +404,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
             }
             Run::Keyless(run) => self.queue_reply(run(&args, self.session.server.env.wall_ms()).into()),
-            _ => match rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes) {
-                Ok(receipt) => self.submit(claim, receipt, |scope| dispatch::run(command, scope, args)),
-                Err(error) => self.queue_reply(Reply::Error(error)),
-            },
+            _ => {
+                match rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes)
+                {
+                    Ok(receipt) => self.submit(claim, receipt, |scope| dispatch::run(command, scope, args)),
+                    Err(error) => self.queue_reply(Reply::Error(error)),
+                }
+            }
         }
     }
 

@@ -111,7 +111,9 @@ fn batches_and_responses_are_charged() {
         assert!(by_requests.multi_set((0..200).map(|key| (key.to_string(), "value"))).await.iter().all(Result::is_ok));
         assert!(by_bytes.get("large").await.unwrap().exists());
 
-        for (client, limit) in [(&by_requests, "c1 is limited to 10 requests"), (&by_bytes, "c2 is limited to 10.0 KiB")] {
+        for (client, limit) in
+            [(&by_requests, "c1 is limited to 10 requests"), (&by_bytes, "c2 is limited to 10.0 KiB")]
+        {
             let error = client.set("rejected", "value").await.unwrap_err();
             assert!(error.kind() == ErrorKind::RateLimited && error.to_string().contains(limit), "{error}");
             assert!(error.is_retryable() && !error.may_have_applied(), "{error}");

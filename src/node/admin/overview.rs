@@ -51,7 +51,12 @@ fn namespace((name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit
     })
 }
 
-fn member(member: &MemberStatus, node_report: Option<&QueryResult>, share: Option<&Share>, load: Option<&NodeLoad>) -> Value {
+fn member(
+    member: &MemberStatus,
+    node_report: Option<&QueryResult>,
+    share: Option<&Share>,
+    load: Option<&NodeLoad>,
+) -> Value {
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),

@@ -15,7 +15,9 @@ use crate::replication::base::Base;
 use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
 use crate::storage::{MemoryPressure, MemoryReport};
-use crate::wire::examine::{CertificateExpiry, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState};
+use crate::wire::examine::{
+    CertificateExpiry, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState,
+};
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 

@@ -166,7 +166,10 @@ mod tests {
         let limit = RateLimit { requests: Some(10), bytes: Some(1_000) };
         assert_eq!(take(&mut buckets, "a", limit, Usage { requests: 20, bytes: 5_000 }, Duration::ZERO), None);
         let wait = Duration::from_millis(4_001);
-        assert_eq!(buckets.check("a", limit, Duration::ZERO), Some(Exhausted { resource: Resource::Bytes, rate: 1_000, wait }));
+        assert_eq!(
+            buckets.check("a", limit, Duration::ZERO),
+            Some(Exhausted { resource: Resource::Bytes, rate: 1_000, wait })
+        );
 
         buckets.charge("a", limit, Usage { requests: usize::MAX, bytes: usize::MAX }, Duration::ZERO);
         assert!(buckets.check("a", limit, limits::RATE_DEBT_MAX).is_some());

@@ -120,7 +120,8 @@ impl RateLimiter {
     pub(crate) fn set_catalog_limits<'a>(&self, limits: impl Iterator<Item = (&'a Namespace, RateLimit)>) {
         let limits = limits.filter(|(_, limit)| !limit.is_unlimited());
         let state = &mut *self.state.lock();
-        let previous = std::mem::replace(&mut state.catalog, limits.map(|(name, limit)| (name.clone(), limit)).collect());
+        let previous =
+            std::mem::replace(&mut state.catalog, limits.map(|(name, limit)| (name.clone(), limit)).collect());
 
         // Debt is measured in time at the old rate, so it would delay the effect of a raised limit.
         for namespace in previous.keys().chain(state.catalog.keys()) {
@@ -167,7 +168,9 @@ impl RateLimiter {
             return Err(ServeError::rate_limited(&limit, exhausted.wait));
         }
 
-        demands.iter().for_each(|(namespace, usage)| state.charge(client, chargeable(identity, namespace), *usage, now));
+        demands
+            .iter()
+            .for_each(|(namespace, usage)| state.charge(client, chargeable(identity, namespace), *usage, now));
         drop(guard);
         let namespace = demands.first().and_then(|(namespace, _)| chargeable(identity, namespace)).cloned();
         Ok(Receipt { limiter: self.clone(), client: client.into(), namespace })
@@ -214,7 +217,10 @@ mod tests {
     const ONE: Usage = Usage { requests: 1, bytes: 0 };
 
     fn requests(text: &str) -> RateTable {
-        RateTable { requests: Rates::parse(text, |_| Ok(()), RateLimit::parse_requests).unwrap(), ..RateTable::default() }
+        RateTable {
+            requests: Rates::parse(text, |_| Ok(()), RateLimit::parse_requests).unwrap(),
+            ..RateTable::default()
+        }
     }
 
     fn admitted(limiter: &Arc<RateLimiter>, client: &str, namespace: &str) -> usize {
@@ -231,7 +237,8 @@ mod tests {
         assert_eq!(Scope::ALL.map(|scope| limiter.rejected(scope, Resource::Requests)), [185, 95]);
 
         let error = limiter.admit(&Identity::admin("a").unwrap(), &[(&Namespace::default(), ONE)]).unwrap_err();
-        let expected = "rate limit exceeded: client a is limited to 10 requests per second on each node; retry after 100 ms";
+        let expected =
+            "rate limit exceeded: client a is limited to 10 requests per second on each node; retry after 100 ms";
         assert_eq!(error.to_string(), expected);
     }
 

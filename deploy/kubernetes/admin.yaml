@@ -1,0 +1,43 @@
+# A pod for the command line, which needs UDP and therefore cannot use `kubectl port-forward`:
+#
+#     kubectl exec dynamomini-admin -- dynamomini doctor
+#
+# Anyone who may run commands in this pod is an administrator of the cluster.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: dynamomini-admin
+  labels: {app.kubernetes.io/name: dynamomini-admin}
+spec:
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  # As process 1, `sleep` ignores SIGTERM.
+  terminationGracePeriodSeconds: 1
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 7400
+    runAsGroup: 7400
+    fsGroup: 7400
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: admin
+      image: registry.example.org/dynamomini:0.2.0
+      command: [sleep, infinity]
+      env:
+        - {name: DYNAMOMINI_CLIENT_CLUSTER_NAME, value: shop}
+        - {name: DYNAMOMINI_CLIENT_NODES, value: "dynamomini-0.dynamomini:7400,dynamomini-1.dynamomini:7400,dynamomini-2.dynamomini:7400"}
+        - {name: DYNAMOMINI_CLIENT_TLS_CA, value: /tls/ca.crt}
+        - {name: DYNAMOMINI_CLIENT_TLS_CERT, value: /tls/admin.crt}
+        - {name: DYNAMOMINI_CLIENT_TLS_KEY, value: /tls/admin.key}
+      resources:
+        requests: {cpu: 10m, memory: 64Mi}
+        limits: {memory: 512Mi}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  volumes:
+    - name: tls
+      secret: {secretName: dynamomini-admin, defaultMode: 0440}

@@ -1,0 +1,177 @@
+# A three-node cluster. It needs the secret dynamomini-nodes and your image; see docs/containers.md.
+
+# Gives each pod a DNS name that survives restarts, and resolves to all pods for discovery.
+apiVersion: v1
+kind: Service
+metadata:
+  name: dynamomini
+  labels: {app.kubernetes.io/name: dynamomini}
+spec:
+  clusterIP: None
+  # A node is ready only after it has reached its peers, so their names must resolve before they are ready.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: dynamomini}
+  ports:
+    - {name: quic, port: 7400, protocol: UDP}
+    - {name: gossip, port: 7401, protocol: UDP}
+    - {name: admin, port: 7402, protocol: TCP}
+---
+# Balances the connections of Redis clients over the nodes that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: dynamomini-redis
+  labels: {app.kubernetes.io/name: dynamomini}
+spec:
+  selector: {app.kubernetes.io/name: dynamomini}
+  ports:
+    - {name: redis, port: 6379, protocol: TCP}
+---
+# With three replicas of each key, the loss of any two nodes leaves some keys without a quorum.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: dynamomini
+  labels: {app.kubernetes.io/name: dynamomini}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: dynamomini}
+---
+# Settings for all nodes. Those that depend on the pod or its namespace are environment variables below.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: dynamomini
+  labels: {app.kubernetes.io/name: dynamomini}
+data:
+  node.toml: |
+    [cluster]
+    name = "shop"
+
+    [listen]
+    # The kubelet's probes cannot reach the loopback address.
+    admin = "0.0.0.0:7402"
+    redis = "0.0.0.0:6379"
+
+    [tls]
+    ca = "/tls/ca.crt"
+
+    [log]
+    format = "json"
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: dynamomini
+  labels: {app.kubernetes.io/name: dynamomini}
+spec:
+  serviceName: dynamomini
+  replicas: 3
+  # The first pod is not ready until the second one runs. Updates still restart one pod at a time.
+  podManagementPolicy: Parallel
+  # Peers and clients find a pod's new address once their cached DNS record expires, usually within 30 seconds.
+  minReadySeconds: 45
+  selector:
+    matchLabels: {app.kubernetes.io/name: dynamomini}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: dynamomini}
+    spec:
+      automountServiceAccountToken: false
+      # Service links would add variables that start with DYNAMOMINI_, like the node's settings.
+      enableServiceLinks: false
+      # The time for preStop and twice timeouts.shutdown_ms, plus a margin for closing the store.
+      terminationGracePeriodSeconds: 45
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7400
+        runAsGroup: 7400
+        fsGroup: 7400
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      # Use DoNotSchedule if you have at least as many hosts as pods.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: dynamomini}
+      containers:
+        - name: node
+          image: registry.example.org/dynamomini:0.2.0
+          args: [node, --config, /etc/dynamomini/node.toml]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - name: DOMAIN
+              value: dynamomini.$(POD_NAMESPACE).svc.cluster.local
+            - name: DYNAMOMINI_NODE_NAME
+              value: $(POD_NAME)
+            # The root of a volume is usually readable by everyone, so the node creates a private directory in it.
+            - name: DYNAMOMINI_NODE_DATA_DIR
+              value: /var/lib/dynamomini/data
+            - name: DYNAMOMINI_ADVERTISE_QUIC
+              value: $(POD_NAME).$(DOMAIN):7400
+            # A node resolves this address only at startup, when DNS may still have the address of the previous pod.
+            - name: DYNAMOMINI_ADVERTISE_GOSSIP
+              value: $(POD_IP):7401
+            # The founding members. Do not change this list when you scale: further pods join through the seeds.
+            - name: DYNAMOMINI_MEMBERS
+              value: >-
+                name=dynamomini-0,quic=dynamomini-0.$(DOMAIN):7400;
+                name=dynamomini-1,quic=dynamomini-1.$(DOMAIN):7400;
+                name=dynamomini-2,quic=dynamomini-2.$(DOMAIN):7400
+            - name: DYNAMOMINI_CLUSTER_SEEDS
+              value: $(DOMAIN):7400
+            - name: DYNAMOMINI_TLS_CERT
+              value: /tls/$(POD_NAME).crt
+            - name: DYNAMOMINI_TLS_KEY
+              value: /tls/$(POD_NAME).key
+          ports:
+            - {name: quic, containerPort: 7400, protocol: UDP}
+            - {name: gossip, containerPort: 7401, protocol: UDP}
+            - {name: admin, containerPort: 7402, protocol: TCP}
+            - {name: redis, containerPort: 6379, protocol: TCP}
+          # This endpoint also responds while a large store is being opened, so no startup probe is needed.
+          livenessProbe:
+            httpGet: {path: /health/live, port: admin}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /health/ready, port: admin}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 2
+          # Keeps serving until the Redis service has stopped sending new connections to this pod.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 5}
+          # The node reads the limit from its cgroup, and rejects new keys before it would be killed.
+          resources:
+            requests: {cpu: "1", memory: 2Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/dynamomini}
+            - {name: config, mountPath: /etc/dynamomini, readOnly: true}
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        - name: config
+          configMap: {name: dynamomini}
+        - name: tls
+          secret: {secretName: dynamomini-nodes, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi}

@@ -1,0 +1,225 @@
+"""Runs deploy/kubernetes as the StatefulSet controller and the kubelet would, with the commands in docs/containers.md."""
+
+import os
+import re
+import shutil
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import yaml
+from runtime import PROGRAM, REPOSITORY, WORK, Container, Image, Mount, Network
+from runtime import check_keys, check_memory_limit, eventually, host, is_healthy, ok, publish, redis_get, shell
+
+NAMESPACE = "default"
+DOMAIN = f"{NAMESPACE}.svc.cluster.local"
+OBJECTS = {
+    (document["kind"], document["metadata"]["name"]): document
+    for path in (REPOSITORY / "deploy/kubernetes").glob("*.yaml")
+    for document in yaml.safe_load_all(path.read_text())
+}
+STATEFUL_SET = OBJECTS["StatefulSet", "dynamomini"]["spec"]
+POD = STATEFUL_SET["template"]["spec"]
+(NODE,) = POD["containers"]
+PORTS = {port["name"]: port["containerPort"] for port in NODE["ports"]}
+HEADLESS = OBJECTS["Service", STATEFUL_SET["serviceName"]]["spec"]
+MANUAL = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/containers.md").read_text(), re.DOTALL)
+
+# Stores secrets as directories, and records the other requests for the test to carry out.
+KUBECTL = f"""
+kubectl() {{
+    case $1 in
+    create) mkdir -p {WORK}/secrets/$4 && cp "${{5#--from-file=}}"/* {WORK}/secrets/$4/ ;;
+    replace) cat ;;
+    *) echo "$*" >>{WORK}/requests ;;
+    esac
+}}
+dynamomini() {{ {PROGRAM} "$@" >/dev/null; }}
+"""
+
+pods = {}
+
+
+def follow_manual(fragment):
+    """Runs the block of the manual that contains `fragment`, and returns its kubectl commands other than secrets."""
+    (block,) = [block for block in MANUAL if fragment in block]
+    (WORK / "requests").write_text("")
+    subprocess.run(["bash", "-ec", KUBECTL + block], cwd=WORK, check=True)
+    return [line.split() for line in (WORK / "requests").read_text().splitlines()]
+
+
+def project(volume, pod_name, group):
+    """Writes a ConfigMap or a secret to a directory, with the owner and modes that the kubelet gives it."""
+    directory = WORK / "volumes" / pod_name / volume["name"]
+    directory.mkdir(parents=True, exist_ok=True)
+    if "secret" in volume:
+        source = volume["secret"]
+        files = {path.name: path.read_text() for path in (WORK / "secrets" / source["secretName"]).iterdir()}
+    else:
+        source = volume["configMap"]
+        files = OBJECTS["ConfigMap", source["name"]]["data"]
+    for name, text in files.items():
+        (directory / name).write_text(text)
+        os.chown(directory / name, 0, group)
+        (directory / name).chmod(source.get("defaultMode", 0o644) | 0o440)
+    return directory
+
+
+def claim(template, pod_name, group):
+    """Returns a pod's persistent volume, with the ownership that fsGroup and OnRootMismatch give it."""
+    directory = WORK / "claims" / f"{template['metadata']['name']}-{pod_name}"
+    if not directory.exists():
+        (directory / "lost+found").mkdir(parents=True)
+        shell(f"chgrp -R {group} {directory}; chmod -R g+rwxs {directory}")
+    return directory
+
+
+def expand(text, env):
+    return re.sub(r"\$\((\w+)\)", lambda reference: env[reference[1]], text)
+
+
+def create(name, spec, claims=()):
+    check_keys(spec, "containers volumes securityContext terminationGracePeriodSeconds automountServiceAccountToken enableServiceLinks topologySpreadConstraints")
+    (container,) = spec["containers"]
+    check_keys(container, "name image command args env ports livenessProbe readinessProbe resources securityContext volumeMounts lifecycle")
+    security = spec["securityContext"]
+    assert security["runAsUser"] != 0 and security["fsGroup"] == security["runAsGroup"]
+
+    network = Network()
+    fields = {"metadata.name": name, "metadata.namespace": NAMESPACE, "status.podIP": network.address}
+    env = {}
+    for variable in container["env"]:
+        reference = variable.get("valueFrom")
+        env[variable["name"]] = fields[reference["fieldRef"]["fieldPath"]] if reference else expand(variable["value"], env)
+
+    volumes = {volume["name"]: project(volume, name, security["fsGroup"]) for volume in spec["volumes"]}
+    volumes |= {template["metadata"]["name"]: claim(template, name, security["fsGroup"]) for template in claims}
+    mounts = [Mount(volumes[item["name"]], item["mountPath"], item.get("readOnly", False)) for item in container["volumeMounts"]]
+    amount, unit = re.fullmatch(r"(\d+)([MG])i", container["resources"]["limits"]["memory"]).groups()
+    memory_limit = int(amount) << {"M": 20, "G": 30}[unit]
+    return Container(name, network, env, f"{security['runAsUser']}:{security['runAsGroup']}", mounts, memory_limit)
+
+
+def start(name):
+    pod = pods[name] = create(name, POD, STATEFUL_SET["volumeClaimTemplates"])
+    pod.start(NODE.get("command", Image.entrypoint) + [expand(argument, pod.env) for argument in NODE["args"]])
+    return pod
+
+
+def delete(name):
+    pods.pop(name).stop(POD["terminationGracePeriodSeconds"] - NODE["lifecycle"]["preStop"]["sleep"]["seconds"])
+
+
+def passes(pod, probe):
+    request = NODE[probe]["httpGet"]
+    return pod.get(PORTS[request["port"]], request["path"])[0] == 200
+
+
+def is_ready(pod):
+    return passes(pod, "readinessProbe")
+
+
+def update_dns():
+    """Publishes the records of the headless service, including the short names that the search domains resolve."""
+    service = STATEFUL_SET["serviceName"]
+    listed = [pod for pod in pods.values() if HEADLESS.get("publishNotReadyAddresses") or is_ready(pod)]
+    publish({pod.address: [f"{pod.name}.{service}.{DOMAIN}", f"{pod.name}.{service}", f"{service}.{DOMAIN}"] for pod in listed})
+
+
+def scale(replicas):
+    names = [f"dynamomini-{ordinal}" for ordinal in range(replicas)]
+    for name in sorted(set(pods) - set(names)):
+        delete(name)
+    for name in [name for name in names if name not in pods]:
+        pod = start(name)
+        if STATEFUL_SET.get("podManagementPolicy") != "Parallel":
+            update_dns()
+            eventually(f"{name} is ready", lambda: is_ready(pod))
+    eventually(f"{replicas} pods are live before DNS knows them", lambda: all(passes(pod, "livenessProbe") for pod in pods.values()))
+    update_dns()
+    eventually(f"{replicas} pods are ready", lambda: all(map(is_ready, pods.values())))
+
+
+def carry_out(requests, admin):
+    for request in requests:
+        match request:
+            case ["exec", admin.name, "--", *command]:
+                admin.output(command)
+            case ["scale", "statefulset/dynamomini", replicas]:
+                scale(int(replicas.removeprefix("--replicas=")))
+            case ["delete", "pvc", name]:
+                shutil.rmtree(WORK / "claims" / name)
+            case _:
+                raise AssertionError(f"the test does not know kubectl {request}")
+
+
+def check_references():
+    """Checks the references between objects, which the schemas do not cover."""
+    labels = STATEFUL_SET["template"]["metadata"]["labels"]
+    budget = OBJECTS["PodDisruptionBudget", "dynamomini"]["spec"]
+    assert STATEFUL_SET["selector"]["matchLabels"] == budget["selector"]["matchLabels"] == labels
+    assert HEADLESS["clusterIP"] == "None"
+    exposed = {(port["name"], port["containerPort"], port["protocol"]) for port in NODE["ports"]}
+    for service in [document["spec"] for (kind, _), document in OBJECTS.items() if kind == "Service"]:
+        assert service["selector"] == labels
+        assert {(port["name"], port["port"], port["protocol"]) for port in service["ports"]} <= exposed
+
+
+def write_until(admin, done):
+    """Writes keys until `done` is set, and returns their number. Fails if a write fails."""
+    count = 0
+    while not done.wait(0.1):
+        admin.output(["dynamomini", "set", f"rolling/{count}", "value", "--timeout", "30s"])
+        count += 1
+    return count
+
+
+def rolling_restart(admin):
+    for name in sorted(pods, reverse=True):
+        delete(name)
+        pod = start(name)
+        eventually(f"{name} is ready while DNS still has its old address", lambda: is_ready(pod))
+        update_dns()
+        # This stands in for minReadySeconds.
+        eventually(f"all nodes reach {name}", lambda: is_healthy(admin, len(pods)))
+
+
+def has_keys(admin, count):
+    return len(admin.run(["dynamomini", "scan", "rolling/", "-r", "all"]).stdout.splitlines()) == count
+
+
+with host():
+    check_references()
+    follow_manual("init --name")
+    scale(STATEFUL_SET["replicas"])
+    admin = create("dynamomini-admin", OBJECTS["Pod", "dynamomini-admin"]["spec"])
+    eventually("doctor finds no problems", lambda: is_healthy(admin, 3))
+    check_memory_limit(pods["dynamomini-0"], PORTS["admin"])
+
+    admin.output(["dynamomini", "set", "cart:7", "apples"])
+    tls = [WORK / "admin" / file for file in ["ca.crt", "admin.crt", "admin.key"]]
+    assert redis_get(pods["dynamomini-1"].address, PORTS["redis"], f"dynamomini-redis.{DOMAIN}", *tls, "cart:7") == "apples"
+    ok("a Redis client reads the key under the service's name")
+
+    with ThreadPoolExecutor() as executor:
+        done = threading.Event()
+        writer = executor.submit(write_until, admin, done)
+        try:
+            rolling_restart(admin)
+        finally:
+            done.set()
+    written = writer.result()
+    assert written > 0
+    ok(f"all {written} writes succeeded during the rolling restart")
+
+    carry_out(follow_manual("--replicas=4"), admin)
+    eventually("the new node is a member", lambda: is_healthy(admin, 4))
+
+    for name in sorted(pods):
+        delete(name)
+    scale(4)
+    eventually("the data survives a restart of all pods", lambda: has_keys(admin, written))
+    eventually("the cluster is healthy again", lambda: is_healthy(admin, 4))
+
+    carry_out(follow_manual("cluster leave"), admin)
+    eventually("three nodes have all keys after scaling down", lambda: is_healthy(admin, 3) and has_keys(admin, written))
