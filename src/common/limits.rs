@@ -459,6 +459,18 @@ pub const REDIS_BUFFERS_MAX: usize = 256 * 1024 * 1024;
 pub const REDIS_FLUSH_BYTES: usize = 64 * 1024;
 /// Maximum size of a reply.
 pub const REDIS_REPLY_MAX: usize = 64 * 1024 * 1024;
+/// Maximum number of commands in a transaction.
+pub const REDIS_TRANSACTION_COMMANDS_MAX: usize = 100_000;
+/// Maximum size of the commands in a transaction. Each argument counts for 32 bytes more than its length.
+pub const REDIS_TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum size of the replies to the commands in a transaction.
+pub const REDIS_TRANSACTION_REPLY_MAX: usize = 32 * 1024 * 1024;
+/// Maximum number of bytes that a transaction scans or copies for one key. A command counts for the size of the value.
+pub const REDIS_TRANSACTION_WORK_MAX: u64 = 2 * 1024 * 1024 * 1024;
+/// How long a `WATCH` of a key without a record stays valid.
+pub const REDIS_WATCH_ABSENT_MAX: Duration = Duration::from_secs(120);
+/// The longest time for which an `EXEC` continues after its `WATCH` has ceased to be valid.
+pub const REDIS_WATCH_COMMIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of keys in a reply.
 pub const REDIS_LISTED_MAX: usize = 1_000_000;
 
@@ -632,6 +644,11 @@ const _: () = assert!(BATCH_KEYS_MAX <= CLIENT_WORK_MAX && BATCH_KEYS_MAX <= NOD
 const _: () =
     assert!(CLIENT_WORK_MAX < NODE_WORK_MAX, "a request that one node admitted must not be rejected by the next");
 const _: () = assert!(2 * CATALOG_BYTES_MAX <= FRAME_MAX, "a catalog with a layout must fit a frame");
+const _: () = assert!(REDIS_TRANSACTION_BYTES_MAX <= FRAME_MAX / 2 && REDIS_TRANSACTION_REPLY_MAX <= FRAME_MAX / 2);
+const _: () = assert!(
+    REDIS_WATCH_ABSENT_MAX.as_secs() + REDIS_WATCH_COMMIT_MAX.as_secs() <= GC_GRACE.as_secs() / 2,
+    "a tombstone that is written after a WATCH must still exist at its EXEC"
+);
 const _: () = assert!(VALUE_MAX <= SIBLINGS_BYTES_MAX, "one value must fit among the siblings");
 const _: () = assert!(RECORD_MAX + KEY_MAX + 1024 <= FRAME_MAX, "a record with its key must fit a frame");
 const _: () = assert!(BATCH_BYTES_MAX + BATCH_KEYS_MAX * 64 <= FRAME_MAX, "a batch must fit a frame");

@@ -17,6 +17,8 @@ pub struct RedisListener {
     pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database.
     pub prefixes: Vec<(String, Namespace)>,
+    /// Whether a transaction on several keys is split by key instead of being rejected.
+    pub splits_transactions: bool,
     /// The file of users who may authenticate with a password.
     pub users: Option<PathBuf>,
     /// Whether connections use TLS. Always true unless the address is a loopback address.
@@ -35,5 +37,7 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
     let wants_tls = merged.get("redis.tls").is_some_and(|found| found.value == Value::Bool(true));
     let tls = wants_tls || !address.ip().is_loopback();
     let ordered_pipelines = merged.text("redis.pipelines") == Some("ordered");
-    Some(RedisListener { address, databases, prefixes, users: merged.path("redis.users"), tls, ordered_pipelines })
+    let splits_transactions = merged.text("redis.transactions") == Some("per-key");
+    let users = merged.path("redis.users");
+    Some(RedisListener { address, databases, prefixes, splits_transactions, users, tls, ordered_pipelines })
 }

@@ -1,7 +1,7 @@
 //! The node's listener for Redis clients.
 
 use crate::config::NodeConfig;
-use crate::resp::{Redis, Settings, Users};
+use crate::resp::{Redis, Settings, TransactionMode, Users};
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// nothing can fail after the node has joined the cluster.
@@ -11,6 +11,11 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, S
         databases: listener_config.databases.clone(),
         prefixes: listener_config.prefixes.clone(),
         users: listener_config.users.as_deref().map(Users::load).transpose()?,
+        transactions: if listener_config.splits_transactions {
+            TransactionMode::PerKey
+        } else {
+            TransactionMode::SingleKey
+        },
         timeout: config.timeouts.request,
         ordered_pipelines: listener_config.ordered_pipelines,
     };

@@ -189,7 +189,11 @@ impl Local {
         request: CommandRequest,
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
-        let CommandRequest { namespace, key, command, w } = request;
+        let CommandRequest { namespace, key, command, watch, w } = request;
+        if watch.is_some() {
+            let text = "WATCH is unavailable until the rolling upgrade has reached a majority of the key's owners";
+            return Err(ServeError::Invalid(text.to_owned()));
+        }
         let missing = || ServeError::Internal("the response has no outcome".to_owned());
         let contended = || ServeError::Overloaded("other clients keep changing this key".to_owned());
         let interpret = self.core().coordinator.queues.interpreter.get();

@@ -31,7 +31,7 @@ use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, Run};
-use crate::resp::transaction::TransactionGuard;
+use crate::resp::transaction::{Action, Transaction};
 use crate::resp::{dispatch, pubsub, rate_limit, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
@@ -96,7 +96,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         // The TLS handshake has used part of the time for the login.
         timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
         session,
-        transaction: TransactionGuard::default(),
+        transaction: Transaction::default(),
         input: Input::default(),
         output: Output::default(),
         in_flight: FuturesOrdered::new(),
@@ -121,7 +121,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
 struct Connection<S> {
     stream: S,
     session: Session,
-    transaction: TransactionGuard,
+    transaction: Transaction,
     input: Input,
     output: Output,
     in_flight: FuturesOrdered<BoxFuture<'static, CompletedReply>>,
@@ -374,20 +374,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return self.queue_reply(reply);
             }
         }
-        if let Some(reply) = self.transaction.intercept(&args) {
-            return self.queue_reply(reply);
-        }
 
-        let name = &args[0];
-        let Some(command) = table::find(name) else { return self.queue_reply(Reply::Error(unknown_command(&args))) };
-        if !command.accepts_arity(args.len()) {
-            let message = format!("wrong number of arguments for '{}' command", command.name);
-            return self.queue_reply(Reply::Error(CommandError::err(message)));
-        }
+        let command = match table::find(&args[0]) {
+            Some(command) if command.accepts_arity(args.len()) => command,
+            found => {
+                let error = found.map_or_else(|| unknown_command(&args), |found| CommandError::wrong_arity(found.name));
+                let error = self.transaction.reject(&args[0], error);
+                return self.queue_reply(Reply::Error(error));
+            }
+        };
 
         let allowed_without_auth = ["auth", "hello", "quit", "reset"].contains(&command.name);
         if !self.is_authenticated() && !allowed_without_auth {
-            return self.queue_reply(Reply::Error(CommandError::from_static("NOAUTH Authentication required.")));
+            let error = self.transaction.reject(&args[0], CommandError::from_static("NOAUTH Authentication required."));
+            return self.queue_reply(Reply::Error(error));
         }
 
         let claim = Claim::for_command(command, &args);
@@ -395,6 +395,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn start(&mut self, command: &'static Command, args: Args, claim: Claim) {
+        let args = match self.transaction.intercept(&mut self.session, &self.budget, command, args) {
+            Action::Run(args) => args,
+            Action::Reply(reply) => return self.queue_reply(reply),
+            Action::Submit(task) => return self.submit(claim, task),
+        };
         match command.run {
             Run::Immediate(run) => {
                 let result = run(&mut self.session, &args);

@@ -3,6 +3,8 @@
 //! Nodes of different versions exchange this format, so it must not change. A command is the postcard encoding of a
 //! [`Header`], followed by each argument as a postcard byte string. Its reply is the RESP encoding of the response in the
 //! client's protocol version, which the listener passes on without parsing it.
+//!
+//! A transaction is a [`Header`] followed by the list of its commands, and its reply is a [`TransactionReply`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,6 +20,9 @@ pub(super) const PUT_DENIED: CommandError = CommandError::from_static("NOPERM pu
 /// The reply to a command that would delete its key although [`Caller::may_delete`] is false.
 pub(super) const DELETE_DENIED: CommandError = CommandError::from_static("NOPERM delete");
 
+/// Upper bound for the size of the header and of a length prefix.
+const OVERHEAD: usize = 4;
+
 /// The properties of the client that affect the outcome of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Caller {
@@ -32,13 +37,34 @@ pub(super) struct Caller {
 #[derive(Debug, Serialize, Deserialize)]
 enum Header {
     V1(Caller),
+    Transaction(Caller),
+}
+
+/// The decoded contents of an envelope.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Payload {
+    Command(Args),
+    /// Commands on one key that run atomically.
+    Transaction(Vec<Args>),
+}
+
+/// The outcome of a transaction.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum TransactionReply {
+    /// The RESP encoding of each command's reply.
+    Committed(Vec<Blob>),
+    /// The error that prevented the transaction from changing anything.
+    Aborted(String),
+}
+
+/// Returns the error for a transaction whose replies exceed their limit.
+pub(super) fn replies_too_large() -> CommandError {
+    let limit = limits::REDIS_TRANSACTION_REPLY_MAX;
+    CommandError::err(format!("the replies of the transaction exceed the limit of {limit} bytes; request less data"))
 }
 
 /// Encodes a command.
 pub(super) fn encode(caller: Caller, args: &[Bytes]) -> Result<Bytes, postcard::Error> {
-    /// Upper bound for the size of the header and of an argument's length prefix.
-    const OVERHEAD: usize = 4;
-
     let size: usize = args.iter().map(|argument| OVERHEAD + argument.len()).sum();
     let mut encoded = postcard::to_extend(&Header::V1(caller), Vec::with_capacity(OVERHEAD + size))?;
     for argument in args {
@@ -47,9 +73,26 @@ pub(super) fn encode(caller: Caller, args: &[Bytes]) -> Result<Bytes, postcard::
     Ok(encoded.into())
 }
 
-/// Decodes a command. Returns `None` if it is malformed or has an unknown format.
-pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Args)> {
-    let (Header::V1(caller), mut rest) = blob::decode_prefix(encoded).ok()?;
+/// Encodes a transaction.
+pub(super) fn encode_transaction(caller: Caller, commands: &[Args]) -> Result<Bytes, postcard::Error> {
+    let size: usize = commands.iter().flatten().map(|argument| OVERHEAD + argument.len()).sum();
+    let buffer = Vec::with_capacity(2 * OVERHEAD + size);
+    Ok(postcard::to_extend(&(Header::Transaction(caller), commands), buffer)?.into())
+}
+
+/// Decodes a command or a transaction. Returns `None` if it is malformed or has an unknown format.
+pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Payload)> {
+    match blob::decode_prefix(encoded).ok()? {
+        (Header::V1(caller), rest) => Some((caller, Payload::Command(decode_args(rest)?))),
+        (Header::Transaction(caller), rest) => {
+            let commands: Vec<Vec<Blob>> = blob::decode(&rest).ok()?;
+            let commands = commands.into_iter().map(|args| args.into_iter().map(|arg| arg.0).collect());
+            Some((caller, Payload::Transaction(commands.collect())))
+        }
+    }
+}
+
+fn decode_args(mut rest: Bytes) -> Option<Args> {
     let mut args = Args::new();
     while !rest.is_empty() {
         if args.len() == limits::REDIS_ARGS_MAX {
@@ -59,7 +102,7 @@ pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Args)> {
         args.push(argument);
         rest = tail;
     }
-    Some((caller, args))
+    Some(args)
 }
 
 #[cfg(test)]
@@ -72,6 +115,10 @@ mod tests {
         let args = vec![Bytes::from("append"), Bytes::from("k"), Bytes::new()];
         let encoded = Bytes::from_static(b"\x00\x00\x01\x00\x06append\x01k\x00");
         assert_eq!(encode(caller, &args).unwrap(), encoded);
-        assert_eq!(decode(&encoded), Some((caller, args)));
+        assert_eq!(decode(&encoded), Some((caller, Payload::Command(args.clone()))));
+
+        let encoded = Bytes::from_static(b"\x01\x00\x01\x00\x01\x03\x06append\x01k\x00");
+        assert_eq!(encode_transaction(caller, std::slice::from_ref(&args)).unwrap(), encoded);
+        assert_eq!(decode(&encoded), Some((caller, Payload::Transaction(vec![args]))));
     }
 }

@@ -1,11 +1,15 @@
-//! Runs a read-modify-write command against the current value of its key.
+//! Runs a read-modify-write command or a transaction against the current value of its key.
 
 use bytes::Bytes;
 
-use crate::resp::envelope::Caller;
+use crate::common::limits;
+use crate::resp::envelope::{Caller, Payload, TransactionReply};
+use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, Reply};
+use crate::resp::table::Command;
 use crate::resp::workspace::Workspace;
 use crate::resp::{envelope, table};
+use crate::wire::blob::Blob;
 use crate::wire::command::{Effect, Inputs, KeyChange};
 
 const UNSUPPORTED: CommandError = CommandError::from_static(
@@ -15,19 +19,68 @@ const UNSUPPORTED: CommandError = CommandError::from_static(
 /// The [`Interpreter`](crate::wire::command::Interpreter) for Redis commands. Every node needs it, with or without a
 /// listener, because a command runs at an owner of its key.
 pub fn interpret(inputs: Inputs<'_>) -> Effect {
-    let decoded = envelope::decode(inputs.command);
-    let resp3 = decoded.as_ref().is_some_and(|(caller, _)| caller.resp3);
-    let outcome = decoded.ok_or(UNSUPPORTED).and_then(|(caller, args)| run(caller, &args, inputs));
-    let (change, reply) = outcome.unwrap_or_else(|error| (KeyChange::Keep, Reply::Error(error)));
+    match envelope::decode(inputs.command) {
+        Some((caller, Payload::Command(args))) => {
+            let outcome = run(caller, &args, inputs);
+            let (change, reply) = outcome.unwrap_or_else(|error| (KeyChange::Keep, Reply::Error(error)));
+            Effect { change, reply: reply.encode(caller.resp3) }
+        }
+        Some((caller, Payload::Transaction(commands))) => {
+            let (change, reply) = match run_transaction(caller, &commands, inputs) {
+                Ok((change, replies)) => (change, TransactionReply::Committed(replies)),
+                Err(error) => (KeyChange::Keep, TransactionReply::Aborted(error.0.into_owned())),
+            };
+            // Encoding into a `Vec` cannot fail.
+            Effect { change, reply: postcard::to_extend(&reply, Vec::new()).unwrap_or_default().into() }
+        }
+        None => Effect { change: KeyChange::Keep, reply: Reply::Error(UNSUPPORTED).encode(false) },
+    }
+}
 
-    let mut encoded = Vec::new();
-    reply.write(&mut encoded, resp3);
-    Effect { change, reply: encoded.into() }
+fn find(args: &[Bytes]) -> Result<&'static Command, CommandError> {
+    let command = args.first().and_then(|name| table::find(name));
+    command.filter(|command| command.accepts_arity(args.len())).ok_or(UNSUPPORTED)
+}
+
+/// Runs the commands of a transaction, and returns their encoded replies. As in Redis, the other commands run even if
+/// one fails. A missing grant or an exceeded limit fails the whole transaction.
+fn run_transaction(
+    caller: Caller,
+    commands: &[Args],
+    inputs: Inputs<'_>,
+) -> Result<(KeyChange, Vec<Blob>), CommandError> {
+    let Some(first) = commands.first() else { return Ok((KeyChange::Keep, Vec::new())) };
+    let key = find(first)?.keys_of(first).next().cloned();
+    let mut workspace = Workspace::new(key, inputs.current.cloned(), caller, inputs.into())?;
+    let mut replies = Vec::with_capacity(commands.len());
+    let (mut work, mut size) = (0, 0);
+
+    for args in commands {
+        let command = find(args)?;
+        work += workspace.cost(command) as u64;
+        if work > limits::REDIS_TRANSACTION_WORK_MAX {
+            return Err(CommandError::err(format!(
+                "the transaction would process more than {} bytes, because each command processes the whole value; \
+                 give each command more members, or split the transaction",
+                limits::REDIS_TRANSACTION_WORK_MAX
+            )));
+        }
+
+        let reply = match workspace.run(command, args) {
+            Err(denial) if denial == envelope::PUT_DENIED || denial == envelope::DELETE_DENIED => return Err(denial),
+            result => Reply::from(result),
+        };
+        size += reply.size();
+        if size > limits::REDIS_TRANSACTION_REPLY_MAX {
+            return Err(envelope::replies_too_large());
+        }
+        replies.push(Blob(reply.encode(caller.resp3)));
+    }
+    Ok((workspace.finish(), replies))
 }
 
 fn run(caller: Caller, args: &[Bytes], inputs: Inputs<'_>) -> Result<(KeyChange, Reply), CommandError> {
-    let command = args.first().and_then(|name| table::find(name));
-    let command = command.filter(|command| command.accepts_arity(args.len())).ok_or(UNSUPPORTED)?;
+    let command = find(args)?;
     let key = command.keys_of(args).next().cloned();
     let mut workspace = Workspace::new(key, inputs.current.cloned(), caller, inputs.into())?;
     let reply = workspace.run(command, args)?;
@@ -39,7 +92,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::common::limits;
     use crate::wire::command::{Expiry, LiveValue};
 
     const NOW_MS: u64 = 1_000_000;
@@ -107,11 +159,51 @@ mod tests {
         assert_eq!((0..64).map(|seed| pop(seed).reply).collect::<BTreeSet<_>>().len(), 4);
     }
 
+    /// Runs a transaction, and returns its change with its error, if any.
+    fn transaction(caller: Caller, lines: &[&str], current: Option<&LiveValue>) -> (KeyChange, Option<String>) {
+        let split = |line: &&str| line.split(' ').map(|argument| argument.to_owned().into()).collect();
+        let command = &envelope::encode_transaction(caller, &lines.iter().map(split).collect::<Vec<Args>>()).unwrap();
+        let effect = interpret(Inputs { command, current, now_ms: NOW_MS, seed: 0, default_expiry: None });
+        match crate::wire::blob::decode(&effect.reply).unwrap() {
+            TransactionReply::Committed(_) => (effect.change, None),
+            TransactionReply::Aborted(error) => (effect.change, Some(error)),
+        }
+    }
+
+    #[test]
+    fn denied_command_aborts_transaction() {
+        let no_delete = Caller { may_delete: false, ..ADMIN };
+        let outcome = transaction(no_delete, &["set k 1", "del k", "set k 2"], None);
+        assert_eq!(outcome, (KeyChange::Keep, Some("NOPERM delete".to_owned())));
+    }
+
+    #[test]
+    fn exceeded_limit_aborts_transaction() {
+        let list = created_by(&format!("rpush k {}", "x".repeat(limits::VALUE_MAX / 2)));
+        for (command, count, expected) in [("lindex k 0", 8, "the replies"), ("llen k", 512, "would process")] {
+            let lines = [vec!["rpush k a"], vec![command; count]].concat();
+            let (change, error) = transaction(ADMIN, &lines, Some(&list));
+            assert!(change == KeyChange::Keep && error.unwrap().contains(expected), "{command}");
+            assert_eq!(transaction(ADMIN, &lines[..count - 1], Some(&list)).1, None);
+        }
+    }
+
+    #[test]
+    fn corrupt_transaction_does_not_panic() {
+        let commands = [vec!["rpush".into(), "k".into(), "a".into()], vec!["lpop".into(), "k".into()]];
+        let valid = envelope::encode_transaction(ADMIN, &commands).unwrap();
+        for (index, byte) in (0..valid.len()).flat_map(|index| [0, 1, 2, 0x7f, 0xff].map(|byte| (index, byte))) {
+            let command = &[&valid[..index], &[byte], &valid[index + 1..]].concat().into();
+            let effect = interpret(Inputs { command, current: None, now_ms: NOW_MS, seed: 0, default_expiry: None });
+            assert!(!effect.reply.is_empty());
+        }
+    }
+
     #[test]
     fn malformed_commands_change_nothing() {
         let valid = encode(ADMIN, "incrby k 5");
         let mut commands: Vec<Bytes> = (0..valid.len()).map(|length| valid.slice(..length)).collect();
-        commands.push([b"\x01", &valid[1..]].concat().into());
+        commands.push([b"\x7f", &valid[1..]].concat().into());
         commands.push([&valid[..4], &[0xff; 9], b"\x01"].concat().into());
         commands.extend(["keys k", "nope k", "lmpop 0 k left", "lmpop 9 k left"].map(|line| encode(ADMIN, line)));
 

@@ -180,6 +180,7 @@ fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, access: Acces
         database: 0,
         r: None,
         w: None,
+        is_watching: false,
         address,
         id,
         name: Bytes::new(),

@@ -2,9 +2,9 @@
 //!
 //! `parse` decodes commands, `reply` encodes responses, and `connection` keeps both in order. `table` maps each command
 //! to its handler: `session` has those that concern the connection, and `commands` those that need the store, which
-//! they reach through `scope`. A read-modify-write command is a pure function (`update`) that is sent to an owner of
-//! its key (`envelope`) and runs there (`interpreter`). This module knows nothing about replicas: it is a client of
-//! [`crate::node::Local`].
+//! they reach through `scope`. Most commands are pure functions (`update`), which `dispatch` runs against the store.
+//! A read-modify-write command or a `transaction` is sent to an owner of its key (`envelope`), where `interpreter` runs
+//! it in a `workspace`. This module knows nothing about replicas: it is a client of [`crate::node::Local`].
 
 mod access;
 mod args;
@@ -39,5 +39,5 @@ mod workspace;
 
 pub use interpreter::interpret;
 pub use listener::{Redis, RedisError, StreamListener};
-pub use server::Settings;
+pub use server::{Settings, TransactionMode};
 pub use users::{Users, UsersError};

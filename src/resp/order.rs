@@ -38,7 +38,7 @@ impl Claim {
         let bytes = args.iter().map(Bytes::len).sum();
         let mut keys = command.keys_of(args);
         let footprint = match (command.name, command.access, keys.next(), keys.next()) {
-            ("exec" | "wait", ..) => return Self::barrier(bytes),
+            ("exec" | "wait" | "watch", ..) => return Self::barrier(bytes),
             ("publish" | "spublish", ..) => Footprint::Publish,
             (_, KeyAccess::Nothing, ..) if command.changes_subscriptions() => return Self::barrier(bytes),
             (_, KeyAccess::Nothing, ..) => Footprint::Nothing,
@@ -92,6 +92,8 @@ mod tests {
             ("publish c m", "set a 1", [true, true]),
             ("publish c m", "spublish d m", [false, false]),
             ("get a", "subscribe c", [true, true]),
+            ("watch a", "get a", [true, true]),
+            ("exec", "ping", [true, true]),
         ] {
             let conflicts = [false, true].map(|ordered| claim(earlier).conflicts_with(&claim(later), ordered));
             assert_eq!(conflicts, expected, "{earlier}, then {later}");

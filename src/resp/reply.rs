@@ -50,6 +50,8 @@ impl CommandError {
     pub(super) const NOT_AN_INTEGER: Self = Self::from_static("ERR value is not an integer or out of range");
     pub(super) const NOT_A_FLOAT: Self = Self::from_static("ERR value is not a valid float");
     pub(super) const NO_SUCH_KEY: Self = Self::from_static("ERR no such key");
+    pub(super) const MALFORMED_REPLY: Self =
+        Self::from_static("UNCERTAIN the node that ran the command sent a malformed reply");
     pub(super) const OUT_OF_RANGE: Self = Self::from_static("ERR index out of range");
 
     pub(super) const fn from_static(text: &'static str) -> Self {
@@ -135,18 +137,14 @@ impl Reply {
         match encoded.strip_suffix(b"\r\n") {
             Some([b'-', text @ ..]) => Err(CommandError(String::from_utf8_lossy(text).into_owned().into())),
             Some([_, ..]) => Ok(Self::Encoded(encoded)),
-            _ => Err(CommandError::from_static("UNCERTAIN the node that ran the command sent a malformed reply")),
+            _ => Err(CommandError::MALFORMED_REPLY),
         }
     }
 
     /// Returns whether this reply is `expected` in the encoding of either protocol version.
     pub(super) fn encodes(&self, expected: &Self) -> bool {
         let Self::Encoded(encoded) = self else { return false };
-        [false, true].into_iter().any(|resp3| {
-            let mut bytes = Vec::new();
-            expected.write(&mut bytes, resp3);
-            *encoded == bytes
-        })
+        [false, true].into_iter().any(|resp3| *encoded == expected.encode(resp3))
     }
 
     /// Creates a bulk string from text.
@@ -199,6 +197,13 @@ impl Reply {
             }
             size => (self, size),
         }
+    }
+
+    /// Returns the reply in RESP3 or RESP2.
+    pub(super) fn encode(&self, resp3: bool) -> Bytes {
+        let mut encoded = Vec::new();
+        self.write(&mut encoded, resp3);
+        encoded.into()
     }
 
     /// Appends the reply to `out` in RESP3 or RESP2.

@@ -16,18 +16,20 @@ use tokio::time::{Instant, sleep};
 use crate::common::env::Backoff;
 use crate::common::limits;
 use crate::model::collection::Value;
-use crate::model::types::{Condition, Namespace};
+use crate::model::types::{Condition, Consistency, Namespace};
 use crate::net::{Identity, Permission};
 use crate::node::{AuditOutcome, Principal};
 use crate::resp::budget::MemoryBudget;
 use crate::resp::envelope;
-use crate::resp::envelope::Caller;
+use crate::resp::envelope::{Caller, TransactionReply};
+use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply, may_have_applied};
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
 use crate::resp::update::{KeyState, UpdateContext};
+use crate::wire::blob;
 use crate::wire::blob::Blob;
-use crate::wire::command::{CommandRequest, Expiry, LiveValue};
+use crate::wire::command::{CommandRequest, Expiry, LiveValue, Watch};
 use crate::wire::rpc::{
     GetRequest, KeyContext, KeyRead, PutItem, PutRequest, ServeError, WriteMode, check_key, check_value,
 };
@@ -183,7 +185,9 @@ impl CommandScope {
         namespace: &Namespace,
         keys: Vec<Blob>,
     ) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
-        let request = GetRequest { namespace: namespace.clone(), keys, r: self.state.r, strict: false };
+        let strict = self.state.is_watching;
+        let r = if strict && self.state.r != Some(Consistency::All) { Some(Consistency::Quorum) } else { self.state.r };
+        let request = GetRequest { namespace: namespace.clone(), keys, r, strict };
         let outcomes = self.server.local.get(self.principal()?, request, self.deadline).await;
         outcomes.map_err(|error| CommandError::from_read(&error))
     }
@@ -191,6 +195,52 @@ impl CommandScope {
     /// Runs a read-modify-write command atomically at an owner of `key`. The command table must have an update
     /// function for `args`.
     pub(super) async fn update(&self, key: &Bytes, args: &[Bytes]) -> CommandResult {
+        let encoded = self.execute(key, None, |caller| envelope::encode(caller, args)).await?;
+        Reply::from_encoded(encoded.ok_or(CommandError::MALFORMED_REPLY)?).map_err(|error| self.explain(key, error))
+    }
+
+    /// Reads the state of a key that a transaction will be conditional on.
+    pub(super) async fn watch(&self, key: &Bytes) -> Result<Watch, CommandError> {
+        let outcome = self.get(self.namespace(key), vec![Blob(key.clone())]).await?.pop();
+        let found =
+            outcome.unwrap_or_else(|| Err(missing_outcome())).map_err(|error| CommandError::from_read(&error))?;
+        Ok(Watch { existed: !found.siblings.is_empty(), context: found.context })
+    }
+
+    /// Runs commands atomically at an owner of `key` and returns their replies, or `None` if the watched key has changed.
+    pub(super) async fn transact(
+        &self,
+        key: &Bytes,
+        commands: &[Args],
+        watch: Option<Watch>,
+    ) -> Result<Option<Vec<Reply>>, CommandError> {
+        let encoded = self.execute(key, watch, |caller| envelope::encode_transaction(caller, commands)).await?;
+        let Some(encoded) = encoded else { return Ok(None) };
+        match blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)? {
+            TransactionReply::Committed(replies) => {
+                Ok(Some(replies.into_iter().map(|reply| Reply::from_encoded(reply.0).into()).collect()))
+            }
+            TransactionReply::Aborted(error) => Err(self.explain(key, CommandError(error.into()))),
+        }
+    }
+
+    /// Replaces an owner's denial with a message that lists the client's grants, which the owner does not know.
+    fn explain(&self, key: &[u8], error: CommandError) -> CommandError {
+        let permission = match () {
+            () if error == envelope::PUT_DENIED => Permission::Put,
+            () if error == envelope::DELETE_DENIED => Permission::Delete,
+            () => return error,
+        };
+        self.authorize(permission, self.namespace(key), key).err().unwrap_or(error)
+    }
+
+    /// Sends an envelope to an owner of `key`, and returns the encoded reply, or `None` if the watched key has changed.
+    async fn execute(
+        &self,
+        key: &Bytes,
+        watch: Option<Watch>,
+        encode: impl FnOnce(Caller) -> Result<Bytes, postcard::Error>,
+    ) -> Result<Option<Bytes>, CommandError> {
         let principal = self.principal()?;
         let namespace = self.namespace(key);
         check_key(key).map_err(CommandError::err)?;
@@ -204,29 +254,23 @@ impl CommandScope {
             may_put: allows(Permission::Put),
             may_delete: allows(Permission::Delete),
         };
-        let command = Blob(envelope::encode(caller, args).map_err(CommandError::err)?);
-        let request = CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, w: self.state.w };
+        let command = Blob(encode(caller).map_err(CommandError::err)?);
+        let watch = watch.map(Box::new);
+        let request =
+            CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, watch, w: self.state.w };
 
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        let encoded = loop {
+        loop {
             let error = match self.server.local.execute(principal, request.clone(), self.deadline).await {
-                Ok(encoded) => break encoded,
+                Ok(encoded) => return Ok(Some(encoded)),
+                Err(ServeError::Condition(_)) => return Ok(None),
                 Err(error) => error,
             };
             // A second request is a new command, so it is only safe if the first one was certainly not applied.
             if may_have_applied(&error) || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
                 return Err(CommandError::from_write(&error));
             }
-        };
-
-        let reply = Reply::from_encoded(encoded);
-        // The owner does not know the client's grants, so the message that lists them is built here.
-        match &reply {
-            Err(denial) if *denial == envelope::PUT_DENIED => self.authorize(Permission::Put, namespace, key)?,
-            Err(denial) if *denial == envelope::DELETE_DENIED => self.authorize(Permission::Delete, namespace, key)?,
-            _ => {}
         }
-        reply
     }
 
     /// Replaces the value of a key. An empty collection deletes the key.

@@ -22,6 +22,15 @@ const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two warnings about failed logins, and between two warnings about closed connections.
 const CLIENT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The handling of a transaction that uses several keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransactionMode {
+    /// The transaction is rejected.
+    SingleKey,
+    /// The commands of each key run as a separate transaction.
+    PerKey,
+}
+
 /// The settings of the Redis listener.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -31,6 +40,8 @@ pub struct Settings {
     pub prefixes: Vec<(String, Namespace)>,
     /// The users who may authenticate with a password. If `None`, unencrypted connections have full access.
     pub users: Option<Users>,
+    /// The handling of transactions that use several keys.
+    pub transactions: TransactionMode,
     /// The timeout of one command.
     pub timeout: Duration,
     /// Whether the commands of a connection run one at a time, even if they use different keys.
@@ -43,6 +54,7 @@ impl Default for Settings {
             databases: vec![Namespace::default()],
             prefixes: Vec::new(),
             users: None,
+            transactions: TransactionMode::SingleKey,
             timeout: Duration::from_secs(5),
             ordered_pipelines: false,
         }

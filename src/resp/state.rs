@@ -21,6 +21,8 @@ pub(super) struct ConnectionState {
     pub(super) r: Option<Consistency>,
     /// The write consistency level. `None` uses the namespace's W.
     pub(super) w: Option<Consistency>,
+    /// Whether the client watches a key. Its reads are then linearizable, because its transaction depends on them.
+    pub(super) is_watching: bool,
     /// The client's address.
     pub(super) address: SocketAddr,
     /// The connection ID, counted from 1 since the listener started.

@@ -51,6 +51,8 @@ pub(super) enum Run {
     Immediate(fn(&mut Session, &Args) -> CommandResult),
     /// Runs at the listener, with reads and plain writes.
     Async(Handler),
+    /// Changes the transaction state of the connection.
+    Transaction(Control),
     /// Needs only its arguments and the current time in milliseconds since the Unix epoch.
     Keyless(fn(&[Bytes], u64) -> CommandResult),
     /// Reads the key, which is the first argument.
@@ -65,6 +67,16 @@ pub(super) enum Run {
     Update(ParseUpdate),
     /// Starts at the listener. The handler may send the command, with one key at a time, to an owner as an update.
     Composite(Handler, ParseUpdate),
+}
+
+/// The commands that control transactions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Control {
+    Multi,
+    Exec,
+    Discard,
+    Watch,
+    Unwatch,
 }
 
 impl Run {
@@ -209,6 +221,10 @@ const fn immediate(name: &'static str, arity: i32, run: fn(&mut Session, &Args) 
     Command { name, arity, access: KeyAccess::Nothing, keys: (0, 0, 0), run: Run::Immediate(run) }
 }
 
+const fn control(name: &'static str, arity: i32, control: Control) -> Command {
+    Command { name, arity, access: KeyAccess::Nothing, keys: (0, 0, 0), run: Run::Transaction(control) }
+}
+
 const fn keyless(name: &'static str, arity: i32, run: fn(&[Bytes], u64) -> CommandResult) -> Command {
     Command { name, arity, access: KeyAccess::Nothing, keys: (0, 0, 0), run: Run::Keyless(run) }
 }
@@ -272,8 +288,10 @@ static COMMANDS: &[Command] = &[
     update("decr", 2, strings::decr),
     update("decrby", 3, strings::decrby),
     row!("del", -2, Write, (1, -1, 1), keys::del, keys::del_update),
+    control("discard", 1, Control::Discard),
     read("dump", 2, dump::dump),
     keyless("echo", 2, keyless::echo),
+    control("exec", 1, Control::Exec),
     read_all("exists", -2, (1, -1, 1), keys::exists),
     update("expire", -3, expiry::expire),
     update("expireat", -3, expiry::expireat),
@@ -327,6 +345,7 @@ static COMMANDS: &[Command] = &[
     read_all("mget", -2, (1, -1, 1), strings::mget),
     row!("mset", -3, Write, (1, -1, 2), strings::mset, strings::mset_update),
     Command { keys: (1, -1, 2), ..put("msetnx", -3, strings::msetnx) },
+    control("multi", 1, Control::Multi),
     read_all("object", -2, (2, 2, 1), keys::object),
     update("persist", 2, expiry::persist),
     update("pexpire", -3, expiry::pexpire),
@@ -385,7 +404,9 @@ static COMMANDS: &[Command] = &[
     read("type", 2, keys::type_of),
     row!("unlink", -2, Write, (1, -1, 1), keys::del, keys::del_update),
     immediate("unsubscribe", -1, pubsub::unsubscribe),
+    control("unwatch", 1, Control::Unwatch),
     row!("wait", 3, Nothing, (0, 0, 0), keys::wait),
+    Command { keys: (1, -1, 1), ..control("watch", -2, Control::Watch) },
     update("zadd", -4, scores::zadd),
     read("zcard", 2, scores::zcard),
     read("zcount", 4, ranges::zcount),

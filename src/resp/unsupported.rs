@@ -6,10 +6,6 @@ use crate::resp::reply::CommandError;
 /// Groups of command names, each with its reason and alternative.
 pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     (
-        &["multi", "exec", "discard", "watch", "unwatch"],
-        "transactions are unavailable because keys have different owners; use a plain pipeline (transaction=False), in which each single-key command is atomic",
-    ),
-    (
         &["eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro"],
         "scripting is unavailable; use an atomic single-key command, or a conditional put from the client library",
     ),

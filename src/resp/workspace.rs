@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::model::collection::EncodedValue;
+use crate::model::collection::{EncodedValue, ValueKind};
 use crate::resp::envelope::{Caller, DELETE_DENIED, PUT_DENIED};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::table;
-use crate::resp::table::{Command, Run};
+use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::update::{KeyState, UpdateContext, UpdateResult, Write};
 use crate::wire::command::{Expiry, KeyChange, LiveValue};
 use crate::wire::rpc::check_value;
@@ -60,6 +60,16 @@ impl Workspace {
         self.apply(write)?;
         self.context.seed = self.context.seed.wrapping_add(SEED_STEP);
         Ok(reply)
+    }
+
+    /// Returns an upper bound on the number of bytes that a command would scan or copy.
+    pub(super) fn cost(&self, command: &Command) -> usize {
+        let is_collection = self.state.value.as_ref().is_some_and(|value| value.kind() != ValueKind::String);
+        // A read shares the bytes of a string, and only `BITCOUNT` and `BITPOS` scan them.
+        let scans = is_collection
+            || command.access == KeyAccess::Write
+            || matches!(command.name, "bitcount" | "bitpos" | "dump");
+        if scans { self.state.size() } else { 0 }
     }
 
     /// Returns the combined change of all commands.

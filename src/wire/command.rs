@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
+use crate::wire::data::KeyContext;
 
 /// The live value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +73,15 @@ pub struct Inputs<'a> {
 /// nodes before one effect is committed.
 pub type Interpreter = fn(Inputs<'_>) -> Effect;
 
+/// The condition that a key has neither been written nor expired since a linearizable read.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Watch {
+    /// The context that the read returned.
+    pub context: KeyContext,
+    /// Whether the read found a live value.
+    pub existed: bool,
+}
+
 /// A request to run a command on one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CommandRequest {
@@ -81,6 +91,8 @@ pub struct CommandRequest {
     pub key: Blob,
     /// The encoded command.
     pub command: Blob,
+    /// The condition under which the command runs, if any.
+    pub watch: Option<Box<Watch>>,
     /// The number of replicas that must store the change; the namespace's W when absent.
     pub w: Option<Consistency>,
 }

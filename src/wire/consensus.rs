@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Condition, Namespace};
 use crate::model::version::{Ballot, RequestId};
 use crate::wire::blob::Blob;
+use crate::wire::command::Watch;
 use crate::wire::data::KeyContext;
 use crate::wire::replica::StorageKeyRef;
 
@@ -110,7 +111,16 @@ pub enum Operation {
     /// Replaces or deletes the value.
     Write(Write),
     /// Runs a command through the node's [interpreter](crate::wire::command::Interpreter).
-    Command(Blob),
+    Command(KeyCommand),
+}
+
+/// A command with its condition.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct KeyCommand {
+    /// The encoded command.
+    pub encoded: Blob,
+    /// The condition, if any. If it does not hold, the command fails with `ServeError::Condition`.
+    pub watch: Option<Box<Watch>>,
 }
 
 /// An overwrite or a conditional write.

@@ -120,6 +120,19 @@ impl Comparison {
         }
     }
 
+    /// Like [`Self::compare`], but runs the command in a transaction if it may be part of one.
+    fn compare_in_transaction(&mut self, line: &str) {
+        self.call("multi");
+        let [ours, _] = self.call(line.trim_start_matches('~'));
+        if ours.text().contains("cannot be part of a transaction") {
+            self.call("discard");
+            return self.compare(line);
+        }
+        let earlier = self.mismatches.len();
+        self.compare(if line.starts_with('~') { "~exec" } else { "exec" });
+        self.mismatches[earlier..].iter_mut().for_each(|mismatch| mismatch.insert_str(0, &format!("{line}; ")));
+    }
+
     fn assert_no_mismatches(self, hello: &str) {
         assert!(
             self.mismatches.is_empty(),
@@ -147,7 +160,7 @@ async fn replies_match_redis_except_documented_differences() {
     }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path().to_owned());
-    let cluster = Cluster::start(&["--storage", "memory"]).await;
+    let cluster = Cluster::start(&["--storage", "memory", "--", "--set=redis.transactions=per-key"]).await;
     for hello in ["hello 2", "hello 3"] {
         let mut comparison = Comparison::new(&cluster, &server, hello);
         lines(SAME).for_each(|line| comparison.compare(line));
@@ -157,6 +170,7 @@ async fn replies_match_redis_except_documented_differences() {
         let templates = Templates::read();
         for _ in 0..1_000 {
             comparison.compare(&templates.command(&mut rng));
+            comparison.compare_in_transaction(&templates.command(&mut rng));
         }
         comparison.assert_no_mismatches(hello);
     }
@@ -365,31 +379,6 @@ async fn http_requests_run_no_commands() {
     let log = std::path::Path::new(cluster.field(0, "dir")).join("node.log");
     let warnings = || std::fs::read_to_string(&log).unwrap().matches("HTTP request on the Redis port").count();
     eventually("the node logs a warning", async || warnings() > 0).await;
-}
-
-#[tokio::test]
-async fn rejected_transaction_runs_no_commands() {
-    let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
-    let mut connection = connect(&cluster, 0).unwrap();
-    assert_eq!(connection.call("set balance 100").unwrap().text(), "+OK");
-
-    // Neither a nested MULTI nor a malformed DISCARD or RESET ends the transaction.
-    let body = ["decrby balance 30", "multi", "discard now", "reset now", "hello 3", "flushall"];
-    for (terminator, expected) in [("EXEC", "-EXECABORT "), ("discard", "+OK"), ("reset", "+RESET")] {
-        let pipeline = format!("MULTI\r\n{}\r\n{terminator}\r\nget balance", body.join("\r\n"));
-        assert!(connection.call(&pipeline).unwrap().text().starts_with("-ERR MULTI "));
-        for command in body {
-            let response = connection.read_reply().unwrap().text();
-            assert!(response.starts_with("-ERR command not executed"), "{command}: {response}");
-        }
-        let response = connection.read_reply().unwrap().text();
-        assert!(response.starts_with(expected), "{terminator}: {response}");
-        assert_eq!(connection.read_reply().unwrap().value(), "100", "{terminator}");
-    }
-
-    assert!(connection.call("exec").unwrap().text().starts_with("-ERR EXEC "));
-    assert!(connection.call("multi").unwrap().text().starts_with("-ERR MULTI "));
-    assert_eq!(connection.call("quit").unwrap().text(), "+OK");
 }
 
 /// Raises the open-file limit, and returns how many of the `wanted` connections it allows.

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Sends an inline command and returns the response as text, with the elements of an array separated by spaces. Values
+/// Sends inline commands, one per line, and returns the responses and their elements separated by spaces. Values
 /// must not contain line breaks. An error response is returned as an error.
 pub(crate) async fn call(address: &str, command: &str) -> io::Result<String> {
     tokio::time::timeout(TIMEOUT, exchange(address, command)).await?
@@ -20,7 +20,7 @@ async fn exchange(address: &str, command: &str) -> io::Result<String> {
     let mut lines = BufReader::new(stream).lines();
     let mut next_line = async || lines.next_line().await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof));
 
-    let (mut elements, mut remaining) = (Vec::new(), 1);
+    let (mut elements, mut remaining) = (Vec::new(), command.lines().count());
     while remaining > 0 {
         remaining -= 1;
         let line = next_line().await?;

@@ -12,7 +12,8 @@ use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
 use crate::processes::{Cluster, PROGRAM, command, eventually, output, stderr};
-use crate::released::{D87AF99, Release, run, test_each_release};
+use crate::released::{B06A88B, D87AF99, Release, run, test_each_release};
+use crate::resp;
 use crate::steady::{Load, run_until};
 use crate::workload::Workload;
 
@@ -169,6 +170,22 @@ async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usi
         let (_, members) = error.split_once("requires an upgraded cluster").unwrap_or_else(|| panic!("{error}"));
         assert!(result.status.code() == Some(1) && members.contains(cluster.name(old).as_str()), "{error}");
     }
+}
+
+/// While most owners are older, a transaction runs as a read and a conditional write, and `WATCH` is unavailable.
+#[tokio::test]
+async fn transactions_during_upgrade() {
+    let mut cluster = Cluster::start_from(B06A88B.program(), &SETTINGS).await;
+    upgrade(&mut cluster, 0).await;
+    let call = async |commands: &str| resp::call(cluster.field(0, "redis"), &commands.replace("; ", "\r\n")).await;
+
+    eventually("the transaction succeeds", async || {
+        call("MULTI; SET k 1; INCR k; EXEC").await.is_ok_and(|replies| replies == "OK QUEUED QUEUED OK 2")
+    })
+    .await;
+    let error = call("WATCH k; MULTI; INCR k; EXEC").await.unwrap_err().to_string();
+    assert!(error.starts_with("EXECABORT ") && error.contains("rolling upgrade"), "{error}");
+    assert_eq!(call("GET k").await.unwrap(), "2");
 }
 
 #[tokio::test]

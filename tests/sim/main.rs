@@ -50,6 +50,7 @@ mod refill;
 mod round_trips;
 mod tombstones;
 mod traces;
+mod transactions;
 mod transport;
 mod watch;
 

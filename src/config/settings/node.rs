@@ -58,6 +58,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("namespaces.default.sloppy", Kind::Bool, Value("true"), "Whether a fallback node takes the place of an owner that does not respond (sloppy quorum)."),
     Setting::new("redis.databases", Kind::Text(|text| validation_result(databases(text)), "namespaces, separated by commas"), Value("default"), "Namespaces that Redis clients select with SELECT 0, SELECT 1 and so on."),
     Setting::new("redis.prefixes", Kind::Text(|text| validation_result(prefixes(text)), "PREFIX=NAMESPACE, separated by commas"), Absent, "Routes Redis keys with these prefixes to fixed namespaces, regardless of the selected database."),
+    Setting::new("redis.transactions", Kind::Choice(&["single-key", "per-key"]), Value("single-key"), "Handling of a MULTI transaction that uses several keys. single-key rejects it. per-key runs the commands of each key as a separate transaction."),
     Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. If this file is not set and the listener does not use TLS, anyone who can connect has full access."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
     Setting::new("redis.pipelines", Kind::Choice(&["concurrent", "ordered"]), Value("concurrent"), "Whether pipelined commands on different keys run concurrently, or one at a time in the order in which they were sent."),

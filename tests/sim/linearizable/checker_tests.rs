@@ -23,8 +23,16 @@ fn command(text: &str) -> Command {
         value: Some(value.to_owned()),
         tombstone_removable,
     };
+    let atomic = |commands: &[&str], watch: Option<u64>| Command::Atomic {
+        commands: commands.join(" ").split(", ").map(Command::redis).collect(),
+        watch,
+        tombstone_removable: true,
+    };
     match text.split(' ').collect::<Vec<_>>()[..] {
         ["set", value] => Command::Set(value.to_owned()),
+        ["watch", context] => Command::Watch { context: context.parse().unwrap() },
+        ["exec", ref commands @ ..] => atomic(commands, None),
+        ["exec-if", context, ref commands @ ..] => atomic(commands, context.parse().ok()),
         ["delete"] => Command::Delete,
         ["get"] => Command::Get { context: None },
         ["get", context] => Command::Get { context: context.parse().ok() },
@@ -114,6 +122,13 @@ const CASES: &[[&str; 4]] = &[
     ["rewrite denies", "get 1 = nil; delete = OK; if-current 1 c = -CONDITION; GET = ?", "nil", "$c"],
     ["rewrite grants", "get 1 = nil; delete = OK; if-current 1 c = OK; GET = ?", "$c", "nil"],
     ["removed tombstone", "get 1 = nil; set a = OK; DEL = ?; if-current 1 c removable = OK", ":1", "TRYAGAIN"],
+    ["transaction interleaved", "exec INCR, INCR = ? | INCR = APPLIED", "[:2 :3]", "[:1 :3]"],
+    ["intermediate state read", "exec INCR, INCR = [:1 :2] | GET = ?", "$2", "$1"],
+    ["half a transaction", "exec SET 1, INCR = UNCERTAIN; GET = ?", "$2", "$1"],
+    ["error ends transaction", "exec SET 1, SADD a, INCR = [OK -WRONGTYPE :2]; GET = ?", "$2", "$1"],
+    ["two watchers commit", "watch 1 = OK | watch 2 = OK; exec-if 1 SET a = [OK] | exec-if 2 SET b = ?", "nil", "[OK]"],
+    ["watch fails needlessly", "SET 1 = OK; watch 1 = OK; GET = $1; exec-if 1 INCR = ?", "[:2]", "nil"],
+    ["watch misses deletion", "watch 1 = OK; SET 1 = OK; DEL = :1; exec-if 1 INCR = ?", "nil", "[:1]"],
 ];
 
 #[test]

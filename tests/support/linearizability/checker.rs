@@ -84,6 +84,8 @@ impl Operation {
     fn is_pure(&self) -> bool {
         match (&self.command, &self.outcome) {
             (Command::Get { context }, _) => context.is_none(),
+            (Command::Watch { .. }, _) => false,
+            (Command::Atomic { .. }, Outcome::Reply(Reply::Nil)) => true,
             (command, outcome) => command.is_read() || matches!(outcome, Outcome::Reply(Reply::Error(_))),
         }
     }

@@ -85,8 +85,9 @@ impl History {
     ) -> OperationId {
         let invoked = self.now();
         let operations = &mut self.keys[key];
-        // The listener orders two pipelined commands on a key only if one of them writes.
-        let conflicts = |index: &usize| !(command.is_read() && operations[*index].command.is_read());
+        // The listener orders two pipelined commands on a key only if one of them writes or is a barrier.
+        let is_shared = |command: &Command| matches!(command, Command::Redis(_)) && command.is_read();
+        let conflicts = |index: &usize| !(is_shared(&command) && is_shared(&operations[*index].command));
         let after = pipeline.iter().filter(|id| id.key == key).map(|id| id.index).filter(conflicts).collect();
         let outcome = Outcome::Indeterminate("no reply".to_owned());
         operations.push(Operation { client: client.to_owned(), command, outcome, invoked, completed: invoked, after });

@@ -55,6 +55,16 @@ pub(crate) fn is_read(name: &str) -> bool {
 pub(crate) enum Command {
     /// The name and arguments of a Redis command, without the key.
     Redis(Vec<String>),
+    /// A Redis `WATCH`. `context` identifies it for the transaction that depends on it.
+    Watch { context: u64 },
+    /// Redis commands that run atomically, in a transaction or a script.
+    Atomic {
+        commands: Vec<Self>,
+        /// The context of the preceding `WATCH`, if any.
+        watch: Option<u64>,
+        /// Tombstones may be removed. A `WATCH` of a key without a value may then fail although nothing was written.
+        tombstone_removable: bool,
+    },
     /// A native `set`.
     Set(String),
     /// A native `delete` without a context.
@@ -82,7 +92,8 @@ impl Command {
     pub(crate) fn is_read(&self) -> bool {
         match self {
             Self::Redis(arguments) => is_read(&arguments[0]),
-            Self::Get { .. } => true,
+            Self::Get { .. } | Self::Watch { .. } => true,
+            Self::Atomic { commands, .. } => commands.iter().all(Self::is_read),
             _ => false,
         }
     }
@@ -90,6 +101,14 @@ impl Command {
     /// Converts a server's reply to the form that the model produces. Returns `None` for an error that says nothing
     /// about the key's state.
     pub(crate) fn normalize(&self, reply: &Reply) -> Option<Reply> {
+        if let (Self::Atomic { commands, .. }, Reply::Array(replies)) = (self, reply)
+            && commands.len() == replies.len()
+        {
+            // Any other error is kept, and fails the check, because the model never produces it.
+            let normalize =
+                |(command, reply): (&Self, &Reply)| command.normalize(reply).unwrap_or_else(|| reply.clone());
+            return Some(Reply::Array(commands.iter().zip(replies).map(normalize).collect()));
+        }
         let name = if let Self::Redis(arguments) = self { arguments[0].as_str() } else { "" };
         Some(match (name, reply) {
             (_, Reply::Error(_)) => error(STATE_ERRORS.into_iter().find(|prefix| reply.is_error_with(prefix))?),
@@ -105,6 +124,11 @@ impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Redis(arguments) => f.write_str(&arguments.join(" ")),
+            Self::Watch { context } => write!(f, "WATCH as #{context}"),
+            Self::Atomic { commands, watch, .. } => {
+                write!(f, "[{}]", commands.iter().map(Self::to_string).collect::<Vec<_>>().join(", "))?;
+                watch.map_or(Ok(()), |context| write!(f, " if watched #{context}"))
+            }
             Self::Set(value) => write!(f, "set {value}"),
             Self::Delete => f.write_str("delete"),
             Self::Get { context: None } => f.write_str("get"),
@@ -163,6 +187,19 @@ impl State {
 
         match command {
             Command::Redis(arguments) => self.step_redis(&arguments.iter().map(String::as_str).collect::<Vec<_>>()),
+            Command::Watch { context } => {
+                let mut next = self.clone();
+                next.contexts.insert(*context, Validity::Current);
+                vec![(Reply::ok(), next)]
+            }
+            Command::Atomic { commands, watch: None, .. } => self.step_all(commands),
+            Command::Atomic { commands, watch: Some(context), tombstone_removable } => {
+                let validity = self.contexts.get(context).copied();
+                let mut steps = if validity.is_some() { self.step_all(commands) } else { Vec::new() };
+                let may_fail = validity != Some(Validity::Current) || *tombstone_removable && is_absent;
+                steps.extend(may_fail.then(|| (Reply::Nil, self.clone())));
+                steps
+            }
             Command::Set(value) => vec![write(Some(value))],
             Command::Delete => vec![write(None)],
             Command::Get { context } => {
@@ -180,6 +217,18 @@ impl State {
                 success.into_iter().chain(failure).collect()
             }
         }
+    }
+
+    /// Runs commands one after the other, and replies with an array.
+    fn step_all(&self, commands: &[Command]) -> Vec<(Reply, Self)> {
+        let mut runs = vec![(Vec::new(), self.clone())];
+        for command in commands {
+            let extend = |(replies, state): (Vec<Reply>, Self)| {
+                state.step(command).into_iter().map(move |(reply, next)| ([&replies[..], &[reply]].concat(), next))
+            };
+            runs = runs.into_iter().flat_map(extend).collect();
+        }
+        runs.into_iter().map(|(replies, state)| (Reply::Array(replies), state)).collect()
     }
 
     fn step_redis(&self, arguments: &[&str]) -> Vec<(Reply, Self)> {

@@ -169,6 +169,8 @@ struct Keys {
 
 /// A Redis command with its operations, one for each key.
 struct Request {
+    /// `MULTI` and the queued commands, if the command is `EXEC`.
+    queued: Vec<String>,
     text: String,
     operations: Vec<OperationId>,
 }
@@ -274,19 +276,61 @@ impl Workload {
     fn invoke(&self, client: &str, template: &str, keys: [usize; 2], rng: &mut StdRng, pipeline: &mut Vec<Request>) {
         let mut parts = template.split(" $k");
         let name = parts.next().unwrap();
-        let earlier: Vec<OperationId> = pipeline.iter().flat_map(|request| request.operations.clone()).collect();
-        let mut request = Request { text: name.to_owned(), operations: Vec::new() };
+        let earlier = operations_of(pipeline);
+        let mut request = Request { queued: Vec::new(), text: name.to_owned(), operations: Vec::new() };
         for (part, key) in parts.zip(keys) {
-            let arguments = part
-                .replace("$v", &self.unique_value())
-                .replace("$m", ["a", "b", "c"].choose(rng).unwrap())
-                .replace("$n", &rng.random_range(2..10).to_string())
-                .replace("$t", LONG_TTL);
+            let arguments = self.fill_in(part, rng);
             request.text += &format!(" {}{arguments}", key_name(key));
             let command = Command::redis(&format!("{name}{arguments}"));
             request.operations.push(self.history.borrow_mut().invoke(client, key, command, &earlier));
         }
         pipeline.push(request);
+    }
+
+    /// Replaces the placeholders other than `$k`.
+    fn fill_in(&self, template: &str, rng: &mut StdRng) -> String {
+        template
+            .replace("$v", &self.unique_value())
+            .replace("$m", ["a", "b", "c"].choose(rng).unwrap())
+            .replace("$n", &rng.random_range(2..10).to_string())
+            .replace("$t", LONG_TTL)
+    }
+
+    /// Like [`Self::invoke`], for a transaction of random commands on one key.
+    fn invoke_atomic(
+        &self,
+        client: &str,
+        key: usize,
+        watch: Option<u64>,
+        rng: &mut StdRng,
+        pipeline: &mut Vec<Request>,
+    ) {
+        let mut lines = Vec::new();
+        let length = rng.random_range(1..=4);
+        while lines.len() < length {
+            let template = self.random_template(key, rng);
+            if template.matches("$k").count() == 1 {
+                lines.push(self.fill_in(template, rng));
+            }
+        }
+
+        let commands = lines.iter().map(|line| Command::redis(&line.replace(" $k", ""))).collect();
+        let command = Command::Atomic { commands, watch, tombstone_removable: self.options.tombstones_removable };
+        let operations = vec![self.history.borrow_mut().invoke(client, key, command, &operations_of(pipeline))];
+        let queued = lines.iter().map(|line| line.replace("$k", &key_name(key)));
+        let queued = ["MULTI".to_owned()].into_iter().chain(queued).collect();
+        pipeline.push(Request { queued, text: "EXEC".to_owned(), operations });
+    }
+
+    /// Like [`Self::invoke`], for `WATCH` and a read of the key. Returns the context of `WATCH`.
+    fn invoke_watch(&self, client: &str, key: usize, rng: &mut StdRng, pipeline: &mut Vec<Request>) -> u64 {
+        let context = self.serial();
+        let operations = vec![self.history.borrow_mut().invoke(client, key, Command::Watch { context }, &[])];
+        pipeline.push(Request { queued: Vec::new(), text: format!("WATCH {}", key_name(key)), operations });
+        // The first template of a family reads the whole value. After `WATCH`, that read is never sloppy.
+        let read = self.keys.borrow().families[key][0];
+        self.invoke(client, read, [key, key], rng, pipeline);
+        context
     }
 
     /// Records the reply to a request, and returns whether the outcome is definite.
@@ -305,6 +349,10 @@ impl Workload {
         }
         is_definite
     }
+}
+
+fn operations_of(pipeline: &[Request]) -> Vec<OperationId> {
+    pipeline.iter().flat_map(|request| request.operations.clone()).collect()
 }
 
 fn random_family(rng: &mut StdRng) -> Templates {
@@ -345,29 +393,64 @@ pub(crate) struct RedisClient<'a, S> {
     rng: StdRng,
     /// The node and the connection to it.
     connection: Option<(usize, Connection)>,
+    /// The key that the connection watches, and the context of the `WATCH`.
+    watched: Option<(usize, u64)>,
 }
 
 impl<'a, S: Servers> RedisClient<'a, S> {
     pub(crate) fn new(workload: &'a Workload, servers: &'a S, number: usize, rng: StdRng) -> Self {
-        Self { workload, servers, number, rng, connection: None }
+        Self { workload, servers, number, rng, connection: None, watched: None }
     }
 
-    /// Sends one random command or a short pipeline, and waits for the replies.
+    /// Sends a random command, a transaction or a short pipeline of them, and waits for the replies.
     pub(crate) async fn step(&mut self) {
+        if self.watched.is_some() {
+            return self.commit_watched().await;
+        }
         if self.rng.random_bool(self.workload.options.reconnect_probability) {
             self.connection = None;
         }
         let Some(name) = self.connect().await else { return };
         let (workload, rng) = (self.workload, &mut self.rng);
         let mut pipeline = Vec::new();
+        if rng.random_bool(0.15) {
+            let [key, _] = workload.hot_pair(rng);
+            let context = workload.invoke_watch(&name, key, rng, &mut pipeline);
+            if !self.exchange(&pipeline).await {
+                self.connection = None;
+                return;
+            }
+            self.watched = Some((key, context));
+            if self.rng.random_bool(0.75) {
+                self.commit_watched().await;
+            }
+            return;
+        }
+
         for _ in 0..if rng.random_bool(0.2) { rng.random_range(2..=3) } else { 1 } {
             let keys = workload.hot_pair(rng);
+            if rng.random_bool(0.2) && workload.accepts_write(keys[0]) {
+                workload.invoke_atomic(&name, keys[0], None, rng, &mut pipeline);
+                continue;
+            }
             let template = workload.random_template(keys[0], rng);
             let is_read = model::is_read(template.split(' ').next().unwrap());
             if is_read || keys[..template.matches("$k").count()].iter().all(|key| workload.accepts_write(*key)) {
                 workload.invoke(&name, template, keys, rng, &mut pipeline);
             }
         }
+        self.exchange(&pipeline).await;
+    }
+
+    /// Sends a transaction on the watched key.
+    async fn commit_watched(&mut self) {
+        let Some((key, context)) = self.watched.take() else { return };
+        if !self.workload.accepts_write(key) {
+            self.connection = None;
+            return;
+        }
+        let (name, mut pipeline) = (self.connect().await.unwrap(), Vec::new());
+        self.workload.invoke_atomic(&name, key, Some(context), &mut self.rng, &mut pipeline);
         self.exchange(&pipeline).await;
     }
 
@@ -405,6 +488,7 @@ impl<'a, S: Servers> RedisClient<'a, S> {
     }
 
     async fn run_template(&mut self, template: &str, keys: [usize; 2]) -> bool {
+        self.commit_watched().await;
         let Some(name) = self.connect().await else { return false };
         let mut pipeline = Vec::new();
         self.workload.invoke(&name, template, keys, &mut self.rng, &mut pipeline);
@@ -425,13 +509,16 @@ impl<'a, S: Servers> RedisClient<'a, S> {
     async fn exchange(&mut self, pipeline: &[Request]) -> bool {
         let (node, mut connection) = self.connection.take().unwrap();
         let deadline = Instant::now() + self.workload.options.timeout;
-        let texts: Vec<&str> = pipeline.iter().map(|request| request.text.as_str()).collect();
+        let texts: Vec<&String> =
+            pipeline.iter().flat_map(|request| request.queued.iter().chain([&request.text])).collect();
         let mut failure = connection.send(&texts).await.err().map(|error| error.kind());
         let mut all_definite = true;
         for request in pipeline {
             let reply = match failure {
                 Some(kind) => Err(kind.into()),
-                None => timeout_at(deadline, connection.receive()).await.unwrap_or_else(|elapsed| Err(elapsed.into())),
+                None => timeout_at(deadline, receive(&mut connection, request))
+                    .await
+                    .unwrap_or_else(|elapsed| Err(elapsed.into())),
             };
             failure = reply.as_ref().err().map(io::Error::kind);
             all_definite &= self.workload.complete(request, &reply);
@@ -441,6 +528,15 @@ impl<'a, S: Servers> RedisClient<'a, S> {
         }
         all_definite
     }
+}
+
+/// Reads the reply to a request, after the acknowledgements of its queued commands.
+async fn receive(connection: &mut Connection, request: &Request) -> io::Result<Reply> {
+    for command in &request.queued {
+        let reply = connection.receive().await?;
+        assert!(matches!(reply, Reply::Status(_)), "{command}: {reply}");
+    }
+    connection.receive().await
 }
 
 /// A strict read whose context an if-current write will use.
@@ -576,7 +672,9 @@ impl<'a> NativeClient<'a> {
             Command::PutIfAbsent(value) => {
                 client.put(name, value, PutOptions { timeout, ..PutOptions::if_absent() }).await
             }
-            Command::Redis(_) | Command::Get { .. } => panic!("{command} is not a native write"),
+            Command::Redis(_) | Command::Watch { .. } | Command::Atomic { .. } | Command::Get { .. } => {
+                panic!("{command} is not a native write")
+            }
         };
         let outcome = result.map_or_else(|error| failed_write_outcome(&error), |_| Outcome::Reply(Reply::ok()));
         let is_definite = outcome.is_definite();

@@ -7,7 +7,7 @@ use crate::common::env::millis;
 use crate::common::limits;
 use crate::model::types::{Condition, ConflictPolicy, NamespacePolicy};
 use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, request_ids};
-use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue};
+use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue, Watch};
 use crate::wire::consensus::{Operation, Write};
 use crate::wire::rpc::{self, KeyContext, ServeError};
 
@@ -67,7 +67,12 @@ pub(super) fn evaluate<'a>(
             Operation::Read => Outcome::Read,
             Operation::Command(command) => {
                 follows_overwrite = false;
-                evaluator.command(&command.0, outcomes.len())
+                match &command.watch {
+                    Some(watch) if !evaluator.is_unchanged(watch) => {
+                        Outcome::Failed(ServeError::Condition("the watched key has changed".to_owned()))
+                    }
+                    _ => evaluator.command(&command.encoded.0, outcomes.len()),
+                }
             }
             Operation::Write(write) => match evaluator.skip_outcome(write, history) {
                 Some(outcome) => {
@@ -172,6 +177,11 @@ impl Evaluator<'_> {
         has_proposal && self.base.unseen(&read.context, &read.request_ids).all(|version| version.is_proposal())
     }
 
+    /// Like [`Self::is_current`], but the expiry of the value also counts as a change.
+    fn is_unchanged(&self, watch: &Watch) -> bool {
+        self.is_current(&watch.context) && self.current().is_some() == watch.existed
+    }
+
     fn write(&mut self, write: &Write) -> Outcome {
         let entry =
             write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
@@ -233,6 +243,7 @@ impl Evaluator<'_> {
 mod tests {
     use super::*;
     use crate::wire::blob::Blob;
+    use crate::wire::consensus::KeyCommand;
 
     const ID: RequestId = RequestId { client: 9, sequence: 0 };
 
@@ -266,7 +277,7 @@ mod tests {
     }
 
     fn command() -> Operation {
-        Operation::Command(Blob::copy(b"+"))
+        Operation::Command(KeyCommand { encoded: Blob::copy(b"+"), watch: None })
     }
 
     fn run(base: &Siblings, operations: &[Operation], history: History) -> Evaluation {

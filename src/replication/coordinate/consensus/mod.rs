@@ -27,12 +27,12 @@ use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum_size}
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;
-use crate::wire::consensus::{Applied, Operation, Submission};
+use crate::wire::consensus::{Applied, KeyCommand, Operation, Submission};
 use crate::wire::rpc::{self, ServeError, Verb};
 
 /// Returns the submission for a command, or `None` if too many owners run a release without consensus.
 pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Submission>, ServeError> {
-    let CommandRequest { namespace, key, command, w } = request.clone();
+    let CommandRequest { namespace, key, command, watch, w } = request.clone();
     let view = base.view();
     let policy = policy(&view, &namespace)?;
     let owners = Owners::at(&view, &namespace, base.locator.hash().position(&namespace, &key));
@@ -43,7 +43,8 @@ pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Su
 
     let needed = quorum_size(&view, policy, Verb::Write, w)?;
     let replicas = if needed > majority[0] { needed } else { 0 };
-    Ok(Some(Submission { namespace, key, operation: Operation::Command(command), replicas, sloppy: false, age_ms: 0 }))
+    let operation = Operation::Command(KeyCommand { encoded: command, watch });
+    Ok(Some(Submission { namespace, key, operation, replicas, sloppy: false, age_ms: 0 }))
 }
 
 /// Runs an operation and waits for its result. If `is_pinned` is set, the operation is not forwarded to another owner.

@@ -1,0 +1,165 @@
+//! Runs the units of a transaction at the owners of their keys, and assembles the reply of `EXEC`.
+//!
+//! Every error is either `EXECABORT`, which guarantees that no key was changed, or `UNCERTAIN`.
+
+use std::sync::Arc;
+use std::vec;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::common::limits;
+use crate::net::Permission;
+use crate::resp::reply::{CommandError, Reply};
+use crate::resp::scope::CommandScope;
+use crate::resp::state::ConnectionState;
+use crate::resp::transaction::aborted;
+use crate::resp::transaction::plan::{Combine, Plan, Step, Unit};
+use crate::resp::transaction::watch::Watched;
+use crate::resp::{dispatch, envelope, pubsub};
+
+/// The number of keys of one transaction that are committed concurrently.
+const CONCURRENT_UNITS: usize = 32;
+
+/// The replies to the commands of each unit, in order.
+type UnitReplies = Vec<vec::IntoIter<Reply>>;
+
+/// Commits a transaction and returns the replies to its commands, or `None` if the watched key has changed.
+pub(super) async fn run(scope: &CommandScope, plan: Plan) -> Result<Option<Vec<Reply>>, CommandError> {
+    authorize(scope, &plan).map_err(|error| aborted(&error))?;
+    let mut unit_replies = match &plan.units[..] {
+        [unit] => match commit_unit(scope, unit, plan.watched).await {
+            Ok(Some(replies)) => vec![replies.into_iter()],
+            Ok(None) => return Ok(None),
+            Err(error) => return Err(if error.is_uncertain() { error } else { aborted(&error) }),
+        },
+        units => Box::pin(commit_separately(scope, units)).await?,
+    };
+
+    let mut next_reply = |unit: usize| unit_replies[unit].next().ok_or(CommandError::MALFORMED_REPLY);
+    let mut replies = Vec::with_capacity(plan.steps.len());
+    for step in plan.steps {
+        replies.push(match step {
+            Step::Done(reply) => reply,
+            Step::Deferred(command, args, state) => dispatch::run(command, scope_for(scope, &state), args).await.into(),
+            Step::Unit(unit) => next_reply(unit)?,
+            Step::Split(combine, units) => {
+                combined(combine, units.into_iter().map(&mut next_reply).collect::<Result<_, _>>()?)?
+            }
+        });
+    }
+    if replies.iter().map(Reply::size).sum::<usize>() >= limits::REDIS_REPLY_MAX - 1024 {
+        return Err(CommandError::from_static("UNCERTAIN the transaction was applied, but its reply is too large"));
+    }
+    Ok(Some(replies))
+}
+
+/// Returns the scope for one part of a transaction. Each part has its own deadline, so that the number of keys is not
+/// limited by the request timeout.
+fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope {
+    let deadline = Instant::now() + scope.server.settings.timeout;
+    // The client may have lost grants since it sent `WATCH`.
+    let state = match state.principal == scope.state.principal {
+        true => state.clone(),
+        false => {
+            Arc::new(ConnectionState { principal: scope.state.principal.clone(), ..ConnectionState::clone(state) })
+        }
+    };
+    CommandScope { state, deadline, ..scope.clone() }
+}
+
+/// Checks all keys and channels, and the grants that do not depend on a key's value, before anything is written.
+fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
+    for Unit { state, key, may_write, .. } in &plan.units {
+        let scope = scope_for(scope, state);
+        scope.validate(key, &[Permission::Get])?;
+        if *may_write && scope.validate(key, &[Permission::Delete]).is_err() {
+            scope.validate(key, &[Permission::Put])?;
+        }
+    }
+    for step in &plan.steps {
+        if let Step::Deferred(command, args, state) = step
+            && matches!(command.name, "publish" | "spublish")
+        {
+            pubsub::check_publish(&scope_for(scope, state), &args[1])?;
+        }
+    }
+    Ok(())
+}
+
+/// Commits one unit. Returns `None` if the watched key has changed.
+async fn commit_unit(
+    scope: &CommandScope,
+    unit: &Unit,
+    watched: Option<Watched>,
+) -> Result<Option<Vec<Reply>>, CommandError> {
+    let mut scope = scope_for(scope, &unit.state);
+    if let Some(valid_until) = watched.as_ref().and_then(|watched| watched.valid_until) {
+        if valid_until <= Instant::now() {
+            return Ok(None);
+        }
+        scope.deadline = scope.deadline.min(valid_until + limits::REDIS_WATCH_COMMIT_MAX);
+    }
+    let outcome = scope.transact(&unit.key, &unit.commands, watched.map(|watched| watched.watch)).await;
+    outcome.map_err(|error| match error.0.strip_prefix("UNCERTAIN ") {
+        // Reads change nothing, even if their outcome is unknown.
+        Some(_) if !unit.may_write => CommandError::from_static("UNAVAILABLE the owners of the key did not respond"),
+        _ => error,
+    })
+}
+
+/// Commits each unit as a transaction of its own. No further units start after a failure.
+async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitReplies, CommandError> {
+    let mut committed = Vec::with_capacity(units.len());
+    let (mut written, mut size) = (0, 0);
+
+    for batch in units.chunks(CONCURRENT_UNITS) {
+        let mut errors = Vec::new();
+        for (unit, outcome) in batch.iter().zip(join_all(batch.iter().map(|unit| commit_unit(scope, unit, None))).await)
+        {
+            match outcome.and_then(|replies| replies.ok_or(CommandError::MALFORMED_REPLY)) {
+                Ok(replies) => {
+                    written += usize::from(unit.may_write);
+                    size += replies.iter().map(Reply::size).sum::<usize>();
+                    committed.push(replies.into_iter());
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+
+        if size > limits::REDIS_TRANSACTION_REPLY_MAX {
+            errors.push(envelope::replies_too_large());
+        }
+        match errors.into_iter().max_by_key(CommandError::is_uncertain) {
+            None => {}
+            Some(error) if written == 0 && !error.is_uncertain() => return Err(aborted(&error)),
+            Some(CommandError(error)) => {
+                let writing = units.iter().filter(|unit| unit.may_write).count();
+                let text = format!(
+                    "UNCERTAIN the transaction was applied to at least {written} of the {writing} keys that it writes: {error}"
+                );
+                return Err(CommandError(text.into()));
+            }
+        }
+    }
+    Ok(committed)
+}
+
+/// Builds the reply to a command that was split from the replies for its keys.
+fn combined(combine: Combine, parts: Vec<Reply>) -> Result<Reply, CommandError> {
+    if let Some(Reply::Error(error)) = parts.iter().find(|part| matches!(part, Reply::Error(_))) {
+        let is_partial = parts.iter().any(|part| !matches!(part, Reply::Error(_)));
+        return Ok(Reply::Error(error.clone().uncertain_if(is_partial)));
+    }
+    let element = |part| match part {
+        Reply::Encoded(array) => array.strip_prefix(b"*1\r\n").map(|element| Reply::Encoded(array.slice_ref(element))),
+        _ => None,
+    };
+    Ok(match combine {
+        Combine::Concatenate => {
+            Reply::Array(parts.into_iter().map(element).collect::<Option<_>>().ok_or(CommandError::MALFORMED_REPLY)?)
+        }
+        Combine::Count => Reply::count(parts.iter().filter(|part| part.encodes(&Reply::boolean(true))).count()),
+        Combine::Acknowledge => Reply::OK,
+    })
+}

@@ -1,0 +1,240 @@
+//! `MULTI`, `EXEC` and `WATCH`.
+//!
+//! [`Transaction`] queues the commands of a connection. `EXEC` turns the queue into a [`plan`] with one unit of
+//! commands for each key, and [`commit`] sends each unit to an owner of its key, which runs it as one atomic update.
+//! [`watch`] makes that update conditional.
+
+mod commit;
+mod plan;
+mod watch;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use crate::common::limits;
+use crate::resp::args::is;
+use crate::resp::budget::MemoryBudget;
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::scope::CommandScope;
+use crate::resp::server::TransactionMode;
+use crate::resp::session::Session;
+use crate::resp::state::ConnectionState;
+use crate::resp::table::{Command, Control, Run};
+use crate::resp::transaction::plan::Plan;
+use crate::resp::transaction::watch::WatchState;
+use crate::resp::unsupported;
+
+const PREVIOUS_ERRORS: CommandError =
+    CommandError::from_static("EXECABORT Transaction discarded because of previous errors.");
+
+/// The part of `EXEC` or `WATCH` that uses the store.
+pub(super) type Task = Box<dyn FnOnce(CommandScope) -> BoxFuture<'static, CommandResult> + Send>;
+
+/// The next step for a command.
+pub(super) enum Action {
+    /// The command is not part of a transaction, and runs as usual.
+    Run(Args),
+    /// The command is complete.
+    Reply(Reply),
+    /// The command continues as a task. Later commands must wait for the task.
+    Submit(Task),
+}
+
+/// The transaction state of one connection.
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    /// The queue, between `MULTI` and `EXEC` or `DISCARD`.
+    queue: Option<Queue>,
+    watch: WatchState,
+    undo: Option<Undo>,
+}
+
+/// The state of the connection before an `EXEC` whose commands, such as `SELECT`, have changed it.
+#[derive(Debug)]
+struct Undo {
+    state: Arc<ConnectionState>,
+    is_committed: Arc<AtomicBool>,
+}
+
+impl Transaction {
+    /// Decides what happens to a command that is ready to start.
+    pub(super) fn intercept(
+        &mut self,
+        session: &mut Session,
+        budget: &Arc<MemoryBudget>,
+        command: &'static Command,
+        args: Args,
+    ) -> Action {
+        // `EXEC` is a barrier, so its outcome is known by now.
+        if let Some(Undo { state, is_committed }) = self.undo.take()
+            && !is_committed.load(Ordering::Relaxed)
+        {
+            let (principal, reply_mode) = (session.state.principal.clone(), session.state.reply_mode);
+            session.state = Arc::new(ConnectionState { principal, reply_mode, ..Arc::unwrap_or_clone(state) });
+        }
+
+        let action = self.advance(session, budget, command, args);
+        let is_watching = matches!(self.watch, WatchState::Started(_));
+        if session.state.is_watching != is_watching {
+            Arc::make_mut(&mut session.state).is_watching = is_watching;
+        }
+        action
+    }
+
+    fn advance(
+        &mut self,
+        session: &mut Session,
+        budget: &Arc<MemoryBudget>,
+        command: &'static Command,
+        args: Args,
+    ) -> Action {
+        let result = match (command.run, &mut self.queue) {
+            (Run::Transaction(Control::Multi), None) => {
+                self.queue = Some(Queue::new(budget));
+                Ok(Reply::OK)
+            }
+            (Run::Transaction(Control::Multi), Some(_)) => Err(CommandError::err("MULTI calls can not be nested")),
+            (Run::Transaction(Control::Exec), _) => match self.exec(session) {
+                Ok(task) => return Action::Submit(task),
+                Err(error) => Err(error),
+            },
+            (Run::Transaction(Control::Discard), None) => Err(CommandError::err("DISCARD without MULTI")),
+            (Run::Transaction(Control::Discard), Some(_)) | (Run::Transaction(Control::Unwatch), None) => {
+                *self = Self::default();
+                Ok(Reply::OK)
+            }
+            (Run::Transaction(Control::Watch), None) => return self.watch.add(session, &args[1..]),
+            (Run::Transaction(Control::Watch), Some(_)) => Err(CommandError::err("WATCH inside MULTI is not allowed")),
+            _ if command.name == "reset" => {
+                *self = Self::default();
+                return Action::Run(args);
+            }
+            (_, Some(queue)) if command.name != "quit" => queue.push(command, args),
+            _ => return Action::Run(args),
+        };
+        Action::Reply(result.into())
+    }
+
+    /// Records that a command was rejected before it could start, which fails an open transaction. Returns the error
+    /// to reply with.
+    pub(super) fn reject(&mut self, name: &[u8], error: CommandError) -> CommandError {
+        if is(name, "exec") {
+            *self = Self { undo: self.undo.take(), ..Self::default() };
+            return aborted(&error);
+        }
+        match &mut self.queue {
+            Some(queue) if is(name, "save") || is(name, "shutdown") => {
+                queue.fail(PREVIOUS_ERRORS);
+                return plan::NOT_ALLOWED;
+            }
+            // Some client libraries show only the error of `EXEC`, so it repeats the errors that Redis does not have.
+            Some(queue) if unsupported::reason_for(name).is_some() => queue.fail(aborted(&error)),
+            Some(queue) => queue.fail(PREVIOUS_ERRORS),
+            None => {}
+        }
+        error
+    }
+
+    fn exec(&mut self, session: &mut Session) -> Result<Task, CommandError> {
+        let mut queue = self.queue.take().ok_or(CommandError::from_static("ERR EXEC without MULTI"))?;
+        let watch = std::mem::take(&mut self.watch);
+        let commands = std::mem::replace(&mut queue.commands, Ok(Vec::new()))?;
+
+        let before = session.state.clone();
+        let mode = session.server.settings.transactions;
+        let plan = watch.into_watched().and_then(|watched| Plan::new(session, commands, watched));
+        let plan = plan.and_then(|plan| match mode {
+            TransactionMode::SingleKey => plan.require_single_key(),
+            TransactionMode::PerKey => Ok(plan),
+        });
+        let plan = plan.map_err(|error| aborted(&error)).inspect_err(|_| session.state = before.clone())?;
+
+        if !Arc::ptr_eq(&before, &session.state) {
+            self.undo = Some(Undo { state: before, is_committed: Arc::default() });
+        }
+        let is_committed = self.undo.as_ref().map(|undo| undo.is_committed.clone());
+        Ok(Box::new(move |scope| {
+            Box::pin(async move {
+                let replies = commit::run(&scope, plan).await?;
+                // The commands are charged to the memory budget until here.
+                drop(queue);
+                if let Some(is_committed) = is_committed {
+                    is_committed.store(replies.is_some(), Ordering::Relaxed);
+                }
+                Ok(replies.map_or(Reply::NullArray, Reply::Array))
+            })
+        }))
+    }
+}
+
+/// Returns the error of an `EXEC` that has changed nothing.
+fn aborted(reason: &CommandError) -> CommandError {
+    let reason = reason.0.strip_prefix("ERR ").unwrap_or(&reason.0);
+    CommandError(format!("EXECABORT Transaction discarded because of: {reason}").into())
+}
+
+/// The commands that a connection has sent since `MULTI`.
+#[derive(Debug)]
+struct Queue {
+    /// The commands, or the error that `EXEC` returns once a command has been rejected.
+    commands: Result<Vec<(&'static Command, Args)>, CommandError>,
+    /// The memory that the commands take, which is charged to `budget`.
+    bytes: usize,
+    budget: Arc<MemoryBudget>,
+}
+
+impl Queue {
+    fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self { commands: Ok(Vec::new()), bytes: 0, budget: budget.clone() }
+    }
+
+    fn push(&mut self, command: &'static Command, args: Args) -> CommandResult {
+        if let Err(error) = self.try_push(command, args) {
+            self.fail(aborted(&error));
+            return Err(error);
+        }
+        Ok(Reply::Simple("QUEUED"))
+    }
+
+    fn try_push(&mut self, command: &'static Command, args: Args) -> Result<(), CommandError> {
+        plan::check_allowed(command, &args)?;
+        // As in Redis, a failed transaction still acknowledges its commands.
+        let Ok(commands) = &mut self.commands else { return Ok(()) };
+
+        let added: usize = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
+        let (commands_max, bytes_max) = (limits::REDIS_TRANSACTION_COMMANDS_MAX, limits::REDIS_TRANSACTION_BYTES_MAX);
+        if commands.len() == commands_max || self.bytes + added > bytes_max {
+            return Err(CommandError::err(format!(
+                "a transaction is limited to {commands_max} commands and {bytes_max} bytes; split it"
+            )));
+        }
+        self.budget.check_server_limit(self.bytes + added)?;
+
+        commands.push((command, args));
+        self.charge(self.bytes + added);
+        Ok(())
+    }
+
+    /// Drops the commands. `EXEC` returns the first error.
+    fn fail(&mut self, error: CommandError) {
+        if self.commands.is_ok() {
+            self.commands = Err(error);
+            self.charge(0);
+        }
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        self.budget.remove(std::mem::replace(&mut self.bytes, bytes));
+        self.budget.add(bytes);
+    }
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        self.charge(0);
+    }
+}

@@ -1,0 +1,169 @@
+//! Divides the commands of a transaction among their keys.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::model::types::Namespace;
+use crate::resp::args::is;
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandError, Reply};
+use crate::resp::session::Session;
+use crate::resp::state::ConnectionState;
+use crate::resp::table::{Command, Control, KeyAccess, Run};
+use crate::resp::transaction::watch::{self, Watched};
+
+pub(super) const NOT_ALLOWED: CommandError = CommandError::from_static("ERR Command not allowed inside a transaction");
+
+const SEVERAL_KEYS: CommandError = CommandError::from_static(
+    "ERR the transaction uses several keys, which have different owners and cannot change atomically; set \
+     redis.transactions = \"per-key\" to run the commands of each key as a separate transaction, or use a pipeline \
+     without MULTI",
+);
+
+/// The commands of one key, which run atomically.
+#[derive(Debug)]
+pub(super) struct Unit {
+    /// The state of the connection at the key's first command, which determines the key's namespace.
+    pub(super) state: Arc<ConnectionState>,
+    pub(super) key: Bytes,
+    pub(super) commands: Vec<Args>,
+    pub(super) may_write: bool,
+}
+
+/// The source of one reply of `EXEC`.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// The command has already run.
+    Done(Reply),
+    /// The command uses no key, and runs after the commit.
+    Deferred(&'static Command, Args, Arc<ConnectionState>),
+    /// The command is the next one of the unit with this index.
+    Unit(usize),
+    /// The command was split into one command for each of these units.
+    Split(Combine, Vec<usize>),
+}
+
+/// The way in which the replies for single keys form the reply of a command that was split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Combine {
+    /// Joins arrays of one element.
+    Concatenate,
+    /// Adds replies that are 0 or 1.
+    Count,
+    /// Replies `OK`.
+    Acknowledge,
+}
+
+/// A transaction that is ready to commit.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) units: Vec<Unit>,
+    /// One step for each queued command.
+    pub(super) steps: Vec<Step>,
+    /// The watched key. It is the key of the only unit.
+    pub(super) watched: Option<Watched>,
+    /// The index of each unit except the first, so that a transaction on one key needs no map.
+    indices: BTreeMap<(Namespace, Bytes), usize>,
+}
+
+/// Returns how a command with several keys is split, and its number of arguments for each key.
+fn splitting(command: &Command) -> Option<(Combine, usize)> {
+    match command.name {
+        "mget" => Some((Combine::Concatenate, 1)),
+        "del" | "unlink" | "exists" | "touch" => Some((Combine::Count, 1)),
+        "mset" => Some((Combine::Acknowledge, 2)),
+        _ => None,
+    }
+}
+
+/// Checks that a command may be queued.
+pub(super) fn check_allowed(command: &Command, args: &[Bytes]) -> Result<(), CommandError> {
+    let changes_protocol = matches!(command.name, "auth" | "hello")
+        || command.name == "client" && is(&args[1], "reply")
+        || command.changes_subscriptions();
+    if changes_protocol {
+        return Err(NOT_ALLOWED);
+    }
+    if command.access == KeyAccess::Nothing {
+        return Ok(());
+    }
+
+    let mut keys = command.keys_of(args);
+    let first = keys.next();
+    if !command.run.is_pure() || splitting(command).is_none() && keys.any(|key| Some(key) != first) {
+        return Err(CommandError::err(format!(
+            "{} cannot be part of a transaction, because it uses several keys at once; atomic changes of several keys \
+             and job queues are out of scope",
+            command.name.to_uppercase()
+        )));
+    }
+    Ok(())
+}
+
+impl Plan {
+    /// Plans a transaction. Commands that concern the connection run now, because they affect the commands after them.
+    pub(super) fn new(
+        session: &mut Session,
+        commands: Vec<(&'static Command, Args)>,
+        watched: Option<Watched>,
+    ) -> Result<Self, CommandError> {
+        let mut plan = Self { steps: Vec::with_capacity(commands.len()), ..Self::default() };
+        if let Some(Watched { state, key, .. }) = &watched {
+            plan.units.push(Unit { state: state.clone(), key: key.clone(), commands: Vec::new(), may_write: false });
+        }
+
+        for (command, args) in commands {
+            let step = match command.run {
+                Run::Immediate(run) => Step::Done(run(session, &args).into()),
+                // `EXEC` checks the watched key before it runs any command, so `UNWATCH` has no effect.
+                Run::Transaction(Control::Unwatch) => Step::Done(Reply::OK),
+                _ => plan.assign(session, command, args),
+            };
+            plan.steps.push(step);
+        }
+
+        if watched.is_some() && plan.units.len() > 1 {
+            return Err(watch::OTHER_KEY);
+        }
+        Ok(Self { watched, ..plan })
+    }
+
+    pub(super) fn require_single_key(self) -> Result<Self, CommandError> {
+        if self.units.len() > 1 { Err(SEVERAL_KEYS) } else { Ok(self) }
+    }
+
+    /// Adds a command to the units of its keys.
+    fn assign(&mut self, session: &Session, command: &'static Command, args: Args) -> Step {
+        let key = command.keys_of(&args).next().filter(|_| command.access != KeyAccess::Nothing).cloned();
+        let Some(key) = key else { return Step::Deferred(command, args, session.state.clone()) };
+        let splitting = splitting(command).filter(|_| command.keys_of(&args).any(|other| *other != key));
+        let Some((combine, width)) = splitting else { return Step::Unit(self.push(session, key, command, args)) };
+
+        if !args[1..].len().is_multiple_of(width) {
+            return Step::Done(Reply::Error(CommandError::wrong_arity(command.name)));
+        }
+        let push = |part: &[Bytes]| self.push(session, part[0].clone(), command, [&args[..1], part].concat());
+        Step::Split(combine, args[1..].chunks(width).map(push).collect())
+    }
+
+    /// Appends a command to the unit of a key, and returns the index of the unit.
+    fn push(&mut self, session: &Session, key: Bytes, command: &Command, args: Args) -> usize {
+        let namespace = |state: &ConnectionState| session.server.namespace(state.database, &key);
+        let index = match self.units.first() {
+            Some(first) if first.key != key || namespace(&first.state) != namespace(&session.state) => {
+                *self.indices.entry((namespace(&session.state).clone(), key.clone())).or_insert(self.units.len())
+            }
+            _ => 0,
+        };
+        if index == self.units.len() {
+            self.units.push(Unit { state: session.state.clone(), key, commands: Vec::new(), may_write: false });
+        }
+
+        let unit = &mut self.units[index];
+        unit.commands.push(args);
+        unit.may_write |= command.access == KeyAccess::Write;
+        index
+    }
+}

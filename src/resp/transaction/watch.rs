@@ -1,0 +1,86 @@
+//! `WATCH` as a linearizable read, whose causal context becomes the condition of the next `EXEC`.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::common::limits;
+use crate::resp::reply::{CommandError, Reply};
+use crate::resp::session::Session;
+use crate::resp::state::ConnectionState;
+use crate::resp::transaction::Action;
+use crate::wire::command::Watch;
+
+pub(super) const OTHER_KEY: CommandError = CommandError::from_static(
+    "ERR WATCH supports one key, and its transaction can use only that key, because different keys have different \
+     owners; atomic changes of several keys and job queues are out of scope",
+);
+
+/// A key with the state in which `WATCH` found it.
+#[derive(Debug, Clone)]
+pub(super) struct Watched {
+    /// The state of the connection at the time of `WATCH`, which determines the key's namespace.
+    pub(super) state: Arc<ConnectionState>,
+    pub(super) key: Bytes,
+    pub(super) watch: Watch,
+    /// The time after which the condition can no longer be checked, if there is one.
+    pub(super) valid_until: Option<Instant>,
+}
+
+/// The effect of a connection's `WATCH` commands on its next `EXEC`.
+#[derive(Debug, Default)]
+pub(super) enum WatchState {
+    #[default]
+    Nothing,
+    /// `WATCH` has started. It is a barrier, so a later command finds the cell empty only if the read has failed.
+    Started(Arc<OnceLock<Watched>>),
+    /// `WATCH` was given a second key.
+    SeveralKeys,
+}
+
+impl WatchState {
+    /// Runs `WATCH`.
+    pub(super) fn add(&mut self, session: &Session, keys: &[Bytes]) -> Action {
+        let key = keys[0].clone();
+        let namespace = |state: &ConnectionState| session.server.namespace(state.database, &key);
+        let watched = if let Self::Started(cell) = &*self { cell.get() } else { None };
+        let is_other = |watched: &Watched| watched.key != key || namespace(&watched.state) != namespace(&session.state);
+
+        if matches!(self, Self::SeveralKeys) || watched.is_some_and(is_other) || keys.iter().any(|other| *other != key)
+        {
+            *self = Self::SeveralKeys;
+            return Action::Reply(Reply::Error(OTHER_KEY));
+        }
+        if watched.is_some() {
+            // As in Redis, the first `WATCH` of a key counts.
+            return Action::Reply(Reply::OK);
+        }
+
+        let cell = Arc::new(OnceLock::new());
+        *self = Self::Started(cell.clone());
+        Action::Submit(Box::new(move |scope| {
+            Box::pin(async move {
+                let started = Instant::now();
+                let watch = scope.watch(&key).await?;
+                // A key without a record looks unchanged if it is created and deleted, and its tombstone is then
+                // removed. That takes at least the grace period of garbage collection.
+                let valid_until =
+                    watch.context.request_ids.is_empty().then(|| started + limits::REDIS_WATCH_ABSENT_MAX);
+                cell.get_or_init(|| Watched { state: scope.state, key, watch, valid_until });
+                Ok(Reply::OK)
+            })
+        }))
+    }
+
+    /// Returns the watched key, if any. Fails if `WATCH` has failed, because a client that pipelines its commands has
+    /// not seen that error yet, and relies on the condition.
+    pub(super) fn into_watched(self) -> Result<Option<Watched>, CommandError> {
+        let failed = CommandError::from_static("ERR the preceding WATCH failed");
+        match self {
+            Self::Nothing => Ok(None),
+            Self::Started(cell) => cell.get().cloned().map(Some).ok_or(failed),
+            Self::SeveralKeys => Err(OTHER_KEY),
+        }
+    }
+}

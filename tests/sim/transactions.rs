@@ -1,0 +1,208 @@
+//! `MULTI`, `EXEC` and `WATCH`: conditions, transactions on several keys, grants, limits and failures.
+//!
+//! `linearizable` checks atomicity under faults, and `tests/resp/same.txt` compares the replies with those of Redis.
+
+use std::time::Duration;
+
+use dynamomini::client::PutOptions;
+use dynamomini::common::limits;
+use dynamomini::resp::{Settings, TransactionMode};
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Setup, second_namespace};
+use crate::listeners::COMMAND_TIMEOUT;
+use crate::network::Conditions;
+use crate::resp_client::{Connection, Reply};
+use crate::tombstones::tombstone_counts;
+use crate::world::{Simulation, simulate};
+
+/// The time that nodes need to connect to each other, or to notice a crash.
+const DETECTION_TIME: Duration = Duration::from_secs(10);
+
+async fn start(simulation: Simulation, setup: Setup) -> Cluster {
+    let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    sleep(DETECTION_TIME).await;
+    cluster
+}
+
+fn per_key() -> Settings {
+    Settings { timeout: COMMAND_TIMEOUT, transactions: TransactionMode::PerKey, ..Settings::default() }
+}
+
+/// Sends commands that are separated by semicolons as one pipeline, and returns the last reply.
+async fn run(client: &mut Connection, commands: &str) -> String {
+    client.pipeline(&commands.split("; ").collect::<Vec<_>>()).await.pop().unwrap().to_string()
+}
+
+/// Checks that a pipeline ends with an `EXECABORT` error that contains `reason`.
+async fn assert_aborts(client: &mut Connection, commands: &str, reason: &str) {
+    let reply = run(client, commands).await;
+    assert!(reply.starts_with("-EXECABORT ") && reply.contains(reason), "{commands:.80}: {reply}");
+}
+
+#[test]
+fn watch_detects_every_write() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { nodes: 5, ..Setup::default() }).await;
+        let (mut watcher, mut other) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
+
+        // Each row has the setup, the commands of another client after `WATCH`, and whether `EXEC` succeeds.
+        for (setup, interference, succeeds) in [
+            ("SET k 1", "GET k; SET other 1; SETNX k 2; PERSIST k", true),
+            ("DEL k", "DEL k; FLUSHDB; LPOP k", true),
+            ("SET k 1", "SET k 1", false),
+            ("SET k 1", "INCRBY k 0", false),
+            ("SET k 1", "INCR k; DECR k", false),
+            ("SET k 1", "EXPIRE k 100", false),
+            ("SET k 1", "FLUSHDB", false),
+            ("DEL k", "SET k 1; DEL k", false),
+            ("DEL k", "MULTI; SET k 1; DEL k; EXEC", false),
+        ] {
+            assert_eq!(run(&mut watcher, &format!("{setup}; WATCH k")).await, "OK");
+            run(&mut other, interference).await;
+            // Watching the key again does not renew the condition.
+            let reply = run(&mut watcher, "WATCH k k; MULTI; SET k new; EXEC").await;
+            assert_eq!(reply, if succeeds { "[OK]" } else { "nil" }, "{setup}, then {interference}");
+            assert_eq!(other.call("GET k").await == Reply::bulk("new"), succeeds);
+        }
+
+        assert_eq!(run(&mut watcher, "SET k 1 PX 500; WATCH k").await, "OK");
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(run(&mut watcher, "MULTI; PING; EXEC").await, "nil");
+        assert_eq!(run(&mut watcher, "WATCH k; MULTI; PING; EXEC").await, "[PONG]", "the key had already expired");
+
+        // A native put bypasses consensus.
+        assert_eq!(run(&mut watcher, "SET k 1; WATCH k").await, "OK");
+        cluster.client(1).await.put("k", "1", PutOptions::default()).await.unwrap();
+        assert_eq!(run(&mut watcher, "MULTI; PING; EXEC").await, "nil");
+    });
+}
+
+#[test]
+fn watch_survives_garbage_collection() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { reap_after: Some(limits::REAP_AFTER_MIN), ..Setup::default() }).await;
+        let mut clients = ["absent", "deleted", "kept"].map(|key| (key, cluster.listeners.connection(1)));
+        let mut other = cluster.listeners.connection(2);
+        run(&mut other, "MSET deleted 1 kept 1").await;
+        for (key, client) in &mut clients {
+            assert_eq!(client.call(&format!("WATCH {key}")).await, Reply::ok());
+        }
+
+        assert_eq!(run(&mut other, "SET absent 1; DEL absent deleted").await, "2");
+        while tombstone_counts(&cluster).await.values().any(|count| *count > 0) {
+            assert!(cluster.simulation.elapsed() < Duration::from_secs(3_600), "the tombstones were not removed");
+            sleep(Duration::from_secs(60)).await;
+        }
+        for ((key, client), expected) in clients.iter_mut().zip(["nil", "nil", "[2]"]) {
+            assert_eq!(run(client, &format!("MULTI; INCR {key}; EXEC")).await, expected, "{key}");
+        }
+    });
+}
+
+#[test]
+fn several_keys_need_the_setting() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        let mut client = cluster.listeners.connection(1);
+        for commands in ["SET a 1; SET b 1", "MSET a 1 b 1", "SET a 1; GET b"] {
+            assert_aborts(&mut client, &format!("MULTI; {commands}; EXEC"), "redis.transactions = \"per-key\"").await;
+        }
+
+        cluster.configure_listener(1, per_key());
+        let mut client = cluster.listeners.connection(1);
+        for command in ["SUNIONSTORE a b", "RPOPLPUSH a b", "MSETNX a 1 b 1", "COPY a b", "FLUSHDB", "BLPOP a 0"] {
+            assert_aborts(&mut client, &format!("MULTI; SET a 1; {command}; EXEC"), "job queues are out of scope")
+                .await;
+        }
+        for watch in ["WATCH b", "WATCH a b", "WATCH a; WATCH b"] {
+            assert_aborts(&mut client, &format!("{watch}; MULTI; SET a 1; EXEC"), "WATCH supports one key").await;
+        }
+        assert_eq!(run(&mut client, "EXISTS a b").await, "0");
+
+        let commands = "MULTI; MSET a 1 b 2 a 3; INCR a; MGET b c a; EXISTS a a c; MSET a 1 b; DEL a b a; GET b; EXEC";
+        let expected = r#"[OK 4 ["2" nil "4"] 2 -ERR wrong number of arguments for 'mset' command 2 nil]"#;
+        assert_eq!(run(&mut client, commands).await, expected);
+    });
+}
+
+#[test]
+fn select_takes_effect_only_with_the_commit() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        let databases = vec![dynamomini::types::Namespace::default(), second_namespace()];
+        cluster.configure_listener(1, Settings { databases, ..per_key() });
+        let mut client = cluster.listeners.connection(1);
+
+        assert_eq!(run(&mut client, "MULTI; SET k zero; SELECT 1; SET k one; EXEC; GET k").await, "\"one\"");
+        for failing in
+            ["MULTI; SELECT 0; DISCARD", "MULTI; SELECT 0; NOPE; EXEC", "WATCH k; MULTI; SELECT 0; GET k; EXEC"]
+        {
+            assert_eq!(run(&mut client, &format!("{failing}; GET k")).await, "\"one\"", "{failing}");
+        }
+        assert_eq!(run(&mut client, "WATCH k; SET k one; MULTI; SELECT 0; EXEC; GET k").await, "\"one\"");
+        assert_eq!(run(&mut client, "WATCH k; MULTI; SELECT 0; EXEC; GET k").await, "\"zero\"");
+    });
+}
+
+#[test]
+fn missing_grant_or_exceeded_limit_changes_nothing() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        let users = "default nopass default:get+put:a default:get:r".parse().unwrap();
+        cluster.configure_listener(1, Settings { users: Some(users), ..per_key() });
+        let mut client = cluster.listeners.connection(1);
+
+        assert_aborts(&mut client, "MULTI; SET a 1; SET r 1; EXEC", "may not put").await;
+        assert_aborts(&mut client, "MULTI; SET a 1; GET secret; EXEC", "may not get").await;
+        assert_aborts(&mut client, "MULTI; SET a 1; DEL a; SET a 2; EXEC", "may not delete").await;
+        assert_aborts(&mut client, "WATCH secret; MULTI; SET a 1; EXEC", "WATCH failed").await;
+
+        let large = format!("SET a {}; ", "x".repeat(limits::VALUE_MAX));
+        assert_aborts(&mut client, &format!("MULTI; {}EXEC", large.repeat(4)), "a transaction is limited").await;
+        let many = "INCR a; ".repeat(limits::REDIS_TRANSACTION_COMMANDS_MAX + 1);
+        assert_aborts(&mut client, &format!("MULTI; {many}EXEC"), "a transaction is limited").await;
+        assert_eq!(run(&mut client, "MULTI; INCR a; GET r; EXEC").await, "[1 nil]");
+    });
+}
+
+#[test]
+fn publish_follows_the_commit() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        let (mut client, mut subscriber) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
+        subscriber.call("SUBSCRIBE news").await;
+
+        assert_eq!(run(&mut client, "WATCH k; SET k 1; MULTI; PUBLISH news aborted; EXEC").await, "nil");
+        client.send(&["MULTI", "PUBLISH news committed", "SET k 2", "EXEC"]).await.unwrap();
+        assert_eq!(subscriber.receive().await.unwrap().to_string(), r#"["message" "news" "committed"]"#);
+        assert_eq!(cluster.listeners.connection(2).call("GET k").await, Reply::bulk("2"));
+    });
+}
+
+/// With two of five nodes down, some keys have a majority of their owners and others do not.
+#[test]
+fn partial_commit_is_uncertain() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, Setup { nodes: 5, ..Setup::default() }).await;
+        cluster.crash(4);
+        cluster.crash(5);
+        sleep(DETECTION_TIME).await;
+        cluster.configure_listener(1, per_key());
+        let mut client = cluster.listeners.connection(1);
+
+        let keys: Vec<String> = (0..30).map(|number| format!("k{number}")).collect();
+        let replies = client.pipeline(&keys.iter().map(|key| format!("DEL {key}")).collect::<Vec<_>>()).await;
+        let key_where = |fails| &keys[replies.iter().position(|reply| reply.is_error() == fails).unwrap()];
+        let (up, down) = (key_where(false), key_where(true));
+
+        assert_aborts(&mut client, &format!("MULTI; INCR {down}; EXEC"), "UNAVAILABLE").await;
+        assert_aborts(&mut client, &format!("MULTI; GET {up}; INCR {down}; EXEC"), "UNAVAILABLE").await;
+        // The quorums are sloppy, but `WATCH` needs a majority of the owners.
+        assert_aborts(&mut client, &format!("WATCH {down}; MULTI; PING; EXEC"), "WATCH failed").await;
+
+        let reply = run(&mut client, &format!("MULTI; INCR {down}; INCR {up}; EXEC")).await;
+        assert!(reply.starts_with("-UNCERTAIN the transaction was applied to at least 1 of the 2 keys"), "{reply}");
+        assert_eq!(client.call(&format!("GET {up}")).await, Reply::bulk("1"));
+    });
+}
