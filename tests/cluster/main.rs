@@ -43,6 +43,7 @@ mod membership;
 mod memory;
 mod ownership;
 mod package;
+mod pubsub;
 mod recovery;
 mod redis_clients;
 mod rejections;

@@ -44,7 +44,7 @@ impl<S: Read + Write> Connection<S> {
                 self.0.read_exact(&mut head[index..])?;
                 0
             }
-            (b'*' | b'~', Some(count @ 0..)) => count,
+            (b'*' | b'~' | b'>', Some(count @ 0..)) => count,
             (b'%', Some(count @ 0..)) => 2 * count,
             _ => 0,
         };

@@ -152,6 +152,15 @@ async fn nodes_report_their_protocols(release: &Release) {
         .await;
         client.close().await;
     }
+
+    // Nodes without pub/sub do not count as unreachable, although they are the majority.
+    if release.serves_redis {
+        let address = cluster.field(0, "redis");
+        assert_eq!(resp::call(address, "SUBSCRIBE news").await.unwrap(), "subscribe news 1");
+        assert_eq!(resp::call(address, "PUBLISH other hello").await.unwrap(), "0");
+        assert_eq!(resp::call(address, "PUBSUB NUMSUB other").await.unwrap(), "other 0");
+    }
+
     assert_catalog_is_rejected(&cluster, &[0, 1], 1).await;
 
     // An older member blocks the catalog even while it is down.

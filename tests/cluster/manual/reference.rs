@@ -169,6 +169,27 @@ fn limit_tables() {
         ],
     );
     check(
+        "pubsub-limits",
+        &[
+            ("Channel name or pattern", size(limits::KEY_MAX)),
+            ("Message", size(limits::VALUE_MAX)),
+            (
+                "Unread messages of a subscriber; beyond it, the subscriber is disconnected",
+                size(limits::PUBSUB_SUBSCRIBER_BYTES),
+            ),
+            (
+                "Unread messages on a node; beyond it, the slowest subscribers are disconnected",
+                size(limits::PUBSUB_QUEUED_BYTES),
+            ),
+            ("Messages that wait for other nodes; beyond it, publishing fails", size(limits::PUBSUB_LOG_BYTES)),
+            (
+                "Subscriptions on a node, each counted as its name plus 256 bytes",
+                size(limits::PUBSUB_SUBSCRIPTION_BYTES),
+            ),
+            ("Distinct patterns on a node, each counted from its first wildcard", size(limits::PUBSUB_PATTERN_BYTES)),
+        ],
+    );
+    check(
         "load-limits",
         &[
             ("Keys that a node coordinates at once", count(limits::CLIENT_WORK_MAX)),
@@ -178,6 +199,9 @@ fn limit_tables() {
             ("Redis connections per node", count(limits::REDIS_CONNECTIONS_MAX)),
             ("Commands in flight per Redis connection; further ones wait", count(limits::REDIS_IN_FLIGHT_MAX)),
             ("Active clients with their own rate limit per node", count(limits::RATE_LIMITED_NAMES_MAX)),
+            ("Unread replies per Redis connection; further commands wait", size(limits::REDIS_CONNECTION_BYTES)),
+            ("Commands that wait for a Redis client to read its replies", size(limits::REDIS_BACKLOG_MAX)),
+            ("Buffers of all Redis connections of a node", size(limits::REDIS_BUFFERS_MAX)),
             ("Watches per node", count(limits::KEY_WATCHERS_MAX)),
         ],
     );
