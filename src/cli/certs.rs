@@ -1,11 +1,11 @@
-//! `dynamomini certs`: creates a CA, issues and renews certificates, creates signing requests and inspects PEM files.
+//! `dynamomini certs`: creates a CA, issues, renews and revokes certificates, creates signing requests and inspects PEM files.
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::Context;
+use crate::cli::{Context, revoke};
 use crate::model::types::{ClusterName, NodeName};
 use crate::net::certs::authority::Algorithm;
 use crate::net::certs::describe::{Described, Names, describe};
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     /// The directory that holds the CA and receives the new files.
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
-    /// Overwrite existing files.
+    /// Overwrite existing files, or override the safety checks of `revoke`.
     #[arg(long, global = true)]
     force: bool,
     #[command(subcommand)]
@@ -99,6 +99,10 @@ enum Command {
         #[command(flatten)]
         days: Days,
     },
+    /// Shut a certificate out of a running cluster, and close its open connections.
+    Revoke(Box<revoke::Revoke>),
+    /// List the revoked certificates of a running cluster, and the nodes that enforce them.
+    Revocations(Box<revoke::List>),
     /// Show the role, grants, hosts, validity, issuer and fingerprints in PEM files. Private keys are never printed.
     #[command(after_help = "Example:\n  dynamomini certs show certs/*.crt")]
     Show {
@@ -205,6 +209,8 @@ impl Args {
             ),
             Command::Sign { file, out, days } => dir.sign(context, &file, out, days),
             Command::Renew { file, days } => dir.renew(context, &file, days),
+            Command::Revoke(revoke) => revoke.run(context, dir.force),
+            Command::Revocations(list) => list.run(context),
             Command::Show { files } => show(context, &files),
         }
     }

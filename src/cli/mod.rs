@@ -36,6 +36,7 @@ mod put;
 mod rates;
 mod redraw;
 mod repair;
+mod revoke;
 mod ring;
 mod scan;
 mod set;
@@ -142,7 +143,7 @@ enum Command {
     Bench(Box<bench::Args>),
     /// Validate and show configuration, and list the available settings.
     Config(config::Args),
-    /// Create, request, renew and inspect certificates.
+    /// Create, request, renew, revoke and inspect certificates.
     Certs(certs::Args),
     /// Print a shell completion script.
     Completions(completions::Args),

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use crate::client::call::unexpected;
 use crate::client::{Client, ClientError};
 use crate::model::types::{Namespace, NodeName};
+use crate::net::TlsMaterial;
+use crate::net::identity::KeyHash;
 use crate::placement::catalog::{Catalog, CatalogChange, CatalogError, NamespaceSettings};
 use crate::wire::catalog::{self, CatalogOutcome, CatalogReply, CatalogRequest, NamespacesReport};
 use crate::wire::rpc::{Reply, Request, ServeError};
@@ -75,10 +77,32 @@ impl Client {
     /// Fails like [`Client::namespaces`].
     #[doc(hidden)]
     pub async fn catalog(&self) -> Result<Arc<Catalog>, ClientError> {
-        match self.catalog_request(&self.responsive_node().await?, CatalogRequest::Show).await? {
+        self.catalog_on(&self.responsive_node().await?).await
+    }
+
+    /// Like [`Client::catalog`], for the given node.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown or does not respond.
+    #[doc(hidden)]
+    pub async fn catalog_on(&self, node: &NodeName) -> Result<Arc<Catalog>, ClientError> {
+        match self.catalog_request(node, CatalogRequest::Show).await? {
             CatalogReply::Show(catalog) => Ok(catalog),
             _ => Err(unexpected()),
         }
+    }
+
+    /// Returns the hash of the public key that a node presents, or `None` if the node cannot be reached.
+    #[doc(hidden)]
+    pub async fn key_hash_of(&self, node: &NodeName) -> Option<KeyHash> {
+        let link = self.routes().table()?.target_by_name(node)?.link.clone();
+        link.connection(self.deadline(None)).await.ok()?.peer().key_hash()
+    }
+
+    /// Returns the client's certificates and trusted CAs.
+    #[doc(hidden)]
+    pub fn tls_material(&self) -> Arc<TlsMaterial> {
+        self.routes().endpoint().trust().material()
     }
 
     /// Changes the catalog through the pinned node or any available node. Requires an administrator certificate.

@@ -15,6 +15,7 @@ use crate::common::meter::{Counter, labels};
 use crate::membership::seal::KeyId;
 use crate::net::Identity;
 use crate::wire::backup::BackupRequest;
+use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::examine::ExamineRequest;
 use crate::wire::gossip::KeyOrder;
 use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest};
@@ -88,6 +89,8 @@ impl Action {
                 };
                 Self::change(format!("change the layout: {}{flag}", change.describe()))
             }
+            Request::Catalog(CatalogRequest::Change(change)) => Self::change(change.describe()),
+            Request::Catalog(CatalogRequest::Show) => Self::repeated("read the catalog"),
             Request::Keys(KeyOrder::List) => Self::repeated("list the gossip keys"),
             Request::Keys(KeyOrder::Add) => Self::change("add a gossip key"),
             Request::Keys(KeyOrder::Use { id, .. }) => Self::change(format!("use gossip key {}", KeyId(*id))),
@@ -151,6 +154,7 @@ impl AuditLog {
             Err(error @ ServeError::Forbidden(_)) => (AuditOutcome::Denied, Some(error.to_string())),
             Err(error) => (AuditOutcome::Failed, Some(error.to_string())),
             Ok(Reply::Layout(LayoutReply::Impossible(error))) => (AuditOutcome::Failed, Some(error.to_string())),
+            Ok(Reply::Catalog(CatalogReply::Impossible(error))) => (AuditOutcome::Failed, Some(error.to_string())),
             Ok(reply) => match reply.error() {
                 Some(error) => (AuditOutcome::Failed, Some(error.to_string())),
                 None => (AuditOutcome::Ok, None),

@@ -1,23 +1,49 @@
-//! Serves the requests that inspect and change the catalog.
+//! Serves the requests that inspect and change the catalog, and enforces its revocations.
+
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use crate::model::types::{Copies, Namespace, NamespacePolicy};
+use crate::net::Identity;
 use crate::node::core::Core;
+use crate::placement::catalog::CatalogChange;
 use crate::replication::transfer::discard;
 use crate::wire::catalog::{CatalogReply, CatalogRequest, NamespaceInfo, NamespacesReport};
 use crate::wire::rpc::ServeError;
 
 /// Handles a catalog request. The caller must already have authorized it.
-pub(super) async fn serve(core: &Core, request: CatalogRequest, deadline: Instant) -> Result<CatalogReply, ServeError> {
+pub(super) async fn serve(
+    core: &Core,
+    from: &Identity,
+    request: CatalogRequest,
+    deadline: Instant,
+) -> Result<CatalogReply, ServeError> {
     Ok(match request {
         CatalogRequest::Namespaces => CatalogReply::Namespaces(namespaces(core)),
         CatalogRequest::Show => CatalogReply::Show(core.views.catalog()),
-        CatalogRequest::Change(change) => {
+        CatalogRequest::Change(mut change) => {
+            if let CatalogChange::Revocation(revocation) = &mut change {
+                revocation.attribute(from.name(), core.env.wall_ms());
+            }
             let outcome = core.rebalancer.change_catalog(&change, deadline).await?;
             outcome.map_or_else(CatalogReply::Impossible, CatalogReply::Changed)
         }
     })
+}
+
+/// Enforces the revocations of the current catalog and of every later one.
+pub(super) fn enforce_revocations(core: &Core) {
+    let trust = core.peers.endpoint().trust().clone();
+    // Gossip owns the views, which own this listener.
+    let gossip = Arc::downgrade(&core.gossip);
+    core.views.on_catalog(move |catalog| {
+        // A revoked node must be disconnected before this node can obtain the gossip key of the new epoch.
+        trust.set_revoked_keys(catalog.revocations.keys.keys().copied().collect());
+        if let Some(gossip) = gossip.upgrade() {
+            gossip.set_key_epoch(catalog.revocations.gossip_epoch);
+        }
+    });
 }
 
 fn namespaces(core: &Core) -> NamespacesReport {

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::membership::members::pauses::PauseDetector;
+use crate::node::exclusion::ExclusionState;
 use crate::replication::transfer::Rebalancer;
 
 /// The maximum wait for the first connection attempts, some of which may be to peers that are down. A node cannot reach
@@ -63,12 +64,14 @@ impl ClientGate {
     }
 
     /// Catches up with the peers whenever the gate is closed, until the node stops.
-    pub(crate) async fn run(&self, rebalancer: &Rebalancer) {
+    pub(crate) async fn run(&self, rebalancer: &Rebalancer, exclusion: &ExclusionState) {
         let reopen = async {
             loop {
                 if !self.is_open(Instant::now()) {
                     let pauses = self.pauses.count(Instant::now());
                     catch_up(rebalancer).await;
+                    // The node may just have learned that it was removed.
+                    exclusion.refresh(rebalancer);
                     self.open(pauses.into());
                 }
                 self.found_closed.notified().await;

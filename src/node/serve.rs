@@ -318,7 +318,7 @@ impl Serve {
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::Layout(order) => Box::pin(core.rebalancer.serve(order, scope.deadline)).await.map(Reply::Layout),
             Request::Catalog(request) => {
-                Box::pin(catalog::serve(core, request, scope.deadline)).await.map(Reply::Catalog)
+                Box::pin(catalog::serve(core, from, request, scope.deadline)).await.map(Reply::Catalog)
             }
             Request::Checkpoint(checkpoint) => {
                 Box::pin(recovery::serve_checkpoint(&core.repairer, from, checkpoint)).await.map(Reply::Checkpoint)

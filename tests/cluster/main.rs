@@ -51,6 +51,7 @@ mod renewal;
 mod replication_factor;
 mod resp;
 mod restart;
+mod revocation;
 mod split;
 mod startup;
 mod storage;

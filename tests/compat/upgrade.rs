@@ -169,11 +169,13 @@ async fn nodes_report_their_protocols(release: &Release) {
     assert_catalog_is_rejected(&cluster, &[0, 1], 2).await;
 }
 
-/// Checks that a namespace cannot be created through any of the nodes, and that the error names an older member.
+/// Checks that the catalog cannot be changed through any of the nodes, and that the error names an older member.
 async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usize) {
-    for node in nodes {
+    let certificate = cluster.dir().join("certs/n3.crt").display().to_string();
+    let commands = [["namespace", "create", "early"], ["certs", "revoke", certificate.as_str()]];
+    for (node, subcommand) in nodes.iter().flat_map(|node| commands.map(|subcommand| (node, subcommand))) {
         let (node, config) = (cluster.name(*node), cluster.client_config());
-        let arguments = ["namespace", "create", "early", "--node", node.as_str(), "--config", &config];
+        let arguments = [&subcommand[..], &["--node", node.as_str(), "--config", &config]].concat();
         let result = output(command(PROGRAM, &arguments)).await;
         let error = stderr(&result);
         let (_, members) = error.split_once("requires an upgraded cluster").unwrap_or_else(|| panic!("{error}"));

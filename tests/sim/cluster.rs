@@ -29,7 +29,7 @@ use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
 use dynamomini::wire::status::NodeStatus;
 use tempfile::TempDir;
 
-use crate::certs::Authority;
+use crate::certs::{Authority, IssuedCert};
 use crate::listeners::Listeners;
 use crate::network::{Conditions, Network};
 use crate::provider::provider;
@@ -102,7 +102,7 @@ pub(crate) struct Cluster {
     pub(crate) simulation: Simulation,
     pub(crate) network: Network,
     pub(crate) listeners: Listeners,
-    authority: Authority,
+    pub(crate) authority: Authority,
     pub(crate) info: ClusterInfo,
     running: BTreeMap<usize, RunningNode>,
     incarnations: u32,
@@ -439,6 +439,11 @@ impl Cluster {
         report.counters.iter().find(|(counter, _)| counter == name).unwrap_or_else(|| panic!("no {name}")).1
     }
 
+    /// Returns a running node.
+    pub(crate) fn node(&self, number: usize) -> &Node {
+        &self.running[&number].node
+    }
+
     /// Returns the numbers of the running nodes.
     pub(crate) fn running(&self) -> Vec<usize> {
         self.running.keys().copied().collect()
@@ -513,7 +518,11 @@ impl Cluster {
     }
 
     fn material(&self, uri: &str) -> TlsMaterial {
-        let issued = self.authority.issue(&[uri]);
+        self.load_material(&self.authority.issue(&[uri]), uri)
+    }
+
+    /// Loads a certificate of the cluster's CA. `uri` selects the source of randomness.
+    pub(crate) fn load_material(&self, issued: &IssuedCert, uri: &str) -> TlsMaterial {
         let file = |bytes| PemFile { name: "memory", bytes };
         let (chain, key) = (file(issued.chain.as_bytes()), file(issued.key.as_bytes()));
         let provider = provider(self.simulation.derive(&format!("{uri}/material")));

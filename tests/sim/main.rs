@@ -49,6 +49,7 @@ mod recovery;
 mod redis_connections;
 mod redis_errors;
 mod refill;
+mod revocation;
 mod round_trips;
 mod tombstones;
 mod traces;

@@ -41,21 +41,7 @@ impl Authority {
     /// Signs a CRL that revokes the certificates with these serial numbers.
     #[allow(dead_code, reason = "only some of the crates that share this file use CRLs")]
     pub(crate) fn revocation_list(&self, serials: &[u64]) -> rcgen::CertificateRevocationList {
-        let revoked = |serial: &u64| rcgen::RevokedCertParams {
-            serial_number: (*serial).into(),
-            revocation_time: rcgen::date_time_ymd(2020, 1, 1),
-            reason_code: Some(rcgen::RevocationReason::KeyCompromise),
-            invalidity_date: None,
-        };
-        let params = rcgen::CertificateRevocationListParams {
-            this_update: rcgen::date_time_ymd(2020, 1, 1),
-            next_update: rcgen::date_time_ymd(2020, 2, 1),
-            crl_number: 1_u64.into(),
-            issuing_distribution_point: None,
-            revoked_certs: serials.iter().map(revoked).collect(),
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        };
-        params.signed_by(&self.issuer).unwrap()
+        revocation_list(&self.issuer, serials.iter().map(|serial| (*serial).into()))
     }
 
     /// Like [`Self::issue`], but lets `customize` modify the parameters first.
@@ -66,6 +52,28 @@ impl Authority {
         customize(&mut params);
         IssuedCert { chain: params.signed_by(&key, &self.issuer).unwrap().pem(), key: key.serialize_pem() }
     }
+}
+
+/// Signs a CRL whose next update is overdue.
+pub(crate) fn revocation_list(
+    issuer: &Issuer<'_, KeyPair>,
+    serials: impl Iterator<Item = rcgen::SerialNumber>,
+) -> rcgen::CertificateRevocationList {
+    let revoked = |serial_number| rcgen::RevokedCertParams {
+        serial_number,
+        revocation_time: rcgen::date_time_ymd(2020, 1, 1),
+        reason_code: Some(rcgen::RevocationReason::KeyCompromise),
+        invalidity_date: None,
+    };
+    let params = rcgen::CertificateRevocationListParams {
+        this_update: rcgen::date_time_ymd(2020, 1, 1),
+        next_update: rcgen::date_time_ymd(2020, 2, 1),
+        crl_number: 1_u64.into(),
+        issuing_distribution_point: None,
+        revoked_certs: serials.map(revoked).collect(),
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    params.signed_by(issuer).unwrap()
 }
 
 /// Derives an Ed25519 key from `text`. Ed25519 signatures are deterministic and have a fixed length.

@@ -1,0 +1,354 @@
+//! `dynamomini certs revoke` and `certs revocations`: shut certificates out of a running cluster, and list them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use futures_util::future::join_all;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::{Value, json};
+
+use crate::cli::Context;
+use crate::cli::cluster::run_with_consensus_timeout;
+use crate::cli::connect::Connect;
+use crate::cli::output::count;
+use crate::cli::table::{row, table};
+use crate::client::Client;
+use crate::model::types::NodeName;
+use crate::net::certs::describe::{format_date, is_authority};
+use crate::net::certs::{CertsError, store};
+use crate::net::identity::{Certificate, KeyHash, key_hash};
+use crate::net::pem::separate_blocks;
+use crate::net::tls::{KeyUsage, ring_provider};
+use crate::net::{Identity, TlsMaterial};
+use crate::placement::catalog::revocations::{Revocation, RevocationChange};
+use crate::placement::catalog::{Catalog, CatalogChange};
+use crate::wire::catalog::CatalogOutcome;
+
+/// The time for which the command waits for each member's report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Arguments of `certs revoke`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Every node rejects the certificate and closes its open connections. A node that is down learns of the \
+revocation before it serves again. Revoking a node also replaces the gossip key.
+
+The revocation is permanent and covers every certificate with the same key, including renewals. It requires an \
+administrator certificate and a majority of the nodes that own data. With --force, the command also revokes a \
+certificate from an unknown CA, or a running node without which no majority would be up.
+
+Example:
+  dynamomini certs revoke certs/web.crt"
+)]
+pub(super) struct Revoke {
+    /// The certificate to revoke, in PEM format.
+    file: PathBuf,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+/// Arguments of `certs revocations`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Certificates in the CRLs of tls.crl are not listed.
+
+Pruning makes a key usable again. If a revoked certificate was renewed, first revoke the renewal too, so that the \
+revocation lasts until the renewal expires.")]
+pub(super) struct List {
+    /// First delete the revocations whose certificates have expired.
+    #[arg(long)]
+    prune: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+/// The certificate that is to be revoked.
+struct Target {
+    certificate: Certificate,
+    key: KeyHash,
+    /// The certificate and any intermediate certificates.
+    chain: Vec<CertificateDer<'static>>,
+}
+
+impl Target {
+    fn read(path: &Path) -> Result<Self, CertsError> {
+        let text = separate_blocks(&store::read(path)?);
+        let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
+        let give_certificate = "give the certificate of a node, a client or an administrator";
+        let chain =
+            chain.map_err(|error| CertsError::file(path, format!("is not valid PEM ({error})"), give_certificate))?;
+
+        let mut leaves = chain.iter().filter(|der| !is_authority(der));
+        let leaf = match (leaves.next(), leaves.next()) {
+            (Some(leaf), None) => leaf,
+            (Some(_), Some(_)) => {
+                return Err(CertsError::file(path, "contains several certificates", "revoke them one at a time"));
+            }
+            (None, _) if !chain.is_empty() => {
+                let fix = "to stop trusting a CA, remove it from tls.ca on every node";
+                return Err(CertsError::file(path, "is a CA certificate, which cannot be revoked", fix));
+            }
+            (None, _) if text.contains("BEGIN X509 CRL") => {
+                return Err(CertsError::file(path, "is a CRL", "set tls.crl to this file on every node"));
+            }
+            (None, _) => return Err(CertsError::file(path, "contains no certificate", give_certificate)),
+        };
+
+        let certificate =
+            Certificate::parse(leaf).map_err(|error| CertsError::file(path, error.to_string(), give_certificate))?;
+        let key =
+            key_hash(leaf).ok_or_else(|| CertsError::file(path, "has no readable public key", give_certificate))?;
+        let chain = std::iter::once(leaf).chain(chain.iter().filter(|der| is_authority(der))).cloned().collect();
+        Ok(Self { certificate, key, chain })
+    }
+
+    /// Rejects the caller's own certificate and, unless `force` is set, a certificate of another cluster.
+    fn check_against(&self, own: &TlsMaterial, now_ms: u64, force: bool) -> anyhow::Result<()> {
+        if own.key_hash() == Some(self.key) {
+            bail!("this command runs with the certificate to revoke; use another administrator certificate");
+        }
+        if force {
+            return Ok(());
+        }
+
+        // An expired certificate can be revoked, because a renewal may have the same key.
+        let Certificate { not_before_ms, not_after_ms, identity, .. } = &self.certificate;
+        let valid_ms =
+            now_ms.min(u64::try_from(*not_after_ms).unwrap_or(0)).max(u64::try_from(*not_before_ms).unwrap_or(0));
+        own.verify_chain_for(KeyUsage::Client, &self.chain, &ring_provider(), valid_ms).map_err(|error| {
+            anyhow!("the certificate of {identity} was not issued by a CA in tls.ca ({error}); check the file and the cluster, or pass --force")
+        })
+    }
+
+    fn change(&self) -> CatalogChange {
+        let Certificate { identity, not_after_ms, .. } = &self.certificate;
+        let revocation = Revocation {
+            role: identity.role().to_owned(),
+            name: identity.name().to_owned(),
+            expires_ms: u64::try_from(*not_after_ms).unwrap_or(0),
+            // The node that receives the request fills in the time and the author.
+            revoked_ms: 0,
+            revoked_by: String::new(),
+        };
+        CatalogChange::Revocation(RevocationChange::Revoke { key: self.key, revocation })
+    }
+}
+
+/// The catalog and the public key of a member.
+struct MemberReport {
+    catalog: Arc<Catalog>,
+    key: Option<KeyHash>,
+}
+
+/// The report of each member, or the reason why there is none.
+struct Survey(BTreeMap<NodeName, Result<MemberReport, String>>);
+
+impl Survey {
+    async fn fetch(client: &Client) -> Self {
+        let report = async |name: &NodeName| {
+            let catalog = client.catalog_on(name).await.map_err(|error| error.to_string())?;
+            Ok::<_, String>(MemberReport { catalog, key: client.key_hash_of(name).await })
+        };
+        let view = client.view();
+        let reports = view.members().values().map(async |member| {
+            let report = tokio::time::timeout(REPORT_TIMEOUT, report(&member.name)).await;
+            (member.name.clone(), report.unwrap_or_else(|_| Err("no response".to_owned())))
+        });
+        Self(join_all(reports).await.into_iter().collect())
+    }
+
+    fn responses(&self) -> impl Iterator<Item = (&NodeName, &MemberReport)> {
+        self.0.iter().filter_map(|(name, report)| Some((name, report.as_ref().ok()?)))
+    }
+
+    /// Returns the newest catalog that any member has.
+    fn newest(&self) -> anyhow::Result<&Catalog> {
+        let catalogs = self.responses().map(|(_, report)| &*report.catalog);
+        catalogs.max_by_key(|catalog| catalog.version).ok_or_else(|| self.failure())
+    }
+
+    fn failure(&self) -> anyhow::Error {
+        let reasons: Vec<String> =
+            self.0.iter().filter_map(|(name, report)| Some(format!("{name}: {}", report.as_ref().err()?))).collect();
+        anyhow!("no node reported its revocations ({})", reasons.join("; "))
+    }
+
+    /// Returns the members that enforce all of these revocations, and the other members.
+    fn enforcement(&self, keys: &BTreeMap<KeyHash, Revocation>) -> Enforcement {
+        let enforces = |name: &NodeName| {
+            self.0[name]
+                .as_ref()
+                .is_ok_and(|report| keys.keys().all(|key| report.catalog.revocations.keys.contains_key(key)))
+        };
+        let (enforced_by, pending) = self.0.keys().cloned().partition(enforces);
+        Enforcement { enforced_by, pending }
+    }
+}
+
+/// The members that enforce revocations, and those that have not confirmed it.
+struct Enforcement {
+    enforced_by: Vec<NodeName>,
+    pending: Vec<NodeName>,
+}
+
+impl Enforcement {
+    fn text(&self) -> String {
+        let names = |names: &[NodeName]| names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
+        let mut text = format!("enforced by {}\n", names(&self.enforced_by));
+        if !self.pending.is_empty() {
+            text.push_str(&format!(
+                "not confirmed by {}; a node that is down catches up before it serves again\n",
+                names(&self.pending)
+            ));
+        }
+        text
+    }
+}
+
+impl Revoke {
+    pub(super) fn run(self, context: &Context, force: bool) -> anyhow::Result<()> {
+        let target = Target::read(&self.file)?;
+        let pinned = self.connect.node().cloned();
+        run_with_consensus_timeout(context, self.connect, async |client| {
+            target.check_against(&client.tls_material(), context.env.wall_ms(), force)?;
+            let identity = &target.certificate.identity;
+            let (outcome, revoked_member) = match identity {
+                Identity::Node(name) => revoke_node(client, &target, name, pinned.as_ref(), force).await?,
+                Identity::Client { .. } | Identity::Admin(_) => (client.change_catalog(target.change()).await?, None),
+            };
+
+            let view = client.view();
+            let members = view
+                .layout()
+                .members()
+                .into_keys()
+                .filter(|name| Some(*name) != revoked_member && !view.layout().is_dead(name));
+            let (pending, enforced_by) = members.cloned().partition(|name| outcome.lagging.contains(name));
+            let enforcement = Enforcement { enforced_by, pending };
+            let revocation = outcome.catalog.revocations.keys.get(&target.key);
+            let revocation =
+                revocation.ok_or_else(|| anyhow!("the certificate has expired, and its revocation was pruned"))?;
+
+            let object = json!({
+                "revoked": revocation_object(&target.key, revocation), "changed": outcome.changed,
+                "enforced_by": enforcement.enforced_by, "pending": enforcement.pending,
+            });
+            context.output.print(&object, |_| {
+                let mut text = match (outcome.changed, revocation.is_node()) {
+                    (false, _) => format!("{identity} is already revoked\n"),
+                    (true, false) => format!("revoked {identity}\n"),
+                    (true, true) => format!("revoked {identity}; the other nodes replace the gossip key\n"),
+                };
+                text.push_str(&enforcement.text());
+                text.extend(revoked_member.map(|name| {
+                    format!("{name} is still a member: give it a certificate with a new key, or run `dynamomini cluster remove {name}`\n")
+                }));
+                text
+            })
+        })
+    }
+}
+
+/// Revokes a certificate of the node `name`. Also returns that name if the node is a member and has no other key.
+async fn revoke_node<'a>(
+    client: &Client,
+    target: &Target,
+    name: &'a NodeName,
+    pinned: Option<&NodeName>,
+    force: bool,
+) -> anyhow::Result<(CatalogOutcome, Option<&'a NodeName>)> {
+    let survey = Survey::fetch(client).await;
+    let key_in_use = survey.responses().find(|(member, _)| *member == name).and_then(|(_, report)| report.key);
+    if key_in_use == Some(target.key) && !force {
+        check_majority_remains(client, &survey, name)?;
+    }
+
+    // The node that is being revoked may be compromised, and is disconnected halfway through the change.
+    let proposer = survey.responses().map(|(member, _)| member).min_by_key(|member| *member == name);
+    let proposer = pinned.or(proposer).ok_or_else(|| survey.failure())?;
+    let outcome = client.change_catalog_on(proposer, target.change()).await?;
+    let is_shut_out = survey.0.contains_key(name) && key_in_use.is_none_or(|key| key == target.key);
+    Ok((outcome, is_shut_out.then_some(name)))
+}
+
+/// Rejects the revocation of a running node without which the cluster would have no majority.
+fn check_majority_remains(client: &Client, survey: &Survey, holder: &NodeName) -> anyhow::Result<()> {
+    let view = client.view();
+    let voters: Vec<&NodeName> = view.layout().voters().collect();
+    let remaining = survey.responses().filter(|(name, _)| *name != holder && voters.contains(name)).count();
+    if voters.contains(&holder) && remaining <= voters.len() / 2 {
+        bail!(
+            "without {holder}, only {remaining} of {} nodes would be up, which is not a majority; first give {holder} a \
+             certificate with a new key, or pass --force",
+            voters.len()
+        );
+    }
+    Ok(())
+}
+
+impl List {
+    pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
+        let Self { prune, connect } = self;
+        run_with_consensus_timeout(context, connect, async |client| {
+            let now_ms = context.env.wall_ms();
+            let mut survey = Survey::fetch(client).await;
+            let mut pruned = 0;
+            if prune {
+                let change = CatalogChange::Revocation(RevocationChange::Prune { now_ms });
+                let outcome = client.change_catalog(change).await?;
+                let remaining = &outcome.catalog.revocations.keys;
+                pruned = survey.newest()?.revocations.keys.keys().filter(|key| !remaining.contains_key(*key)).count();
+                survey = Survey::fetch(client).await;
+            }
+
+            let keys = &survey.newest()?.revocations.keys;
+            let enforcement = survey.enforcement(keys);
+            let mut revocations: Vec<_> = keys.iter().collect();
+            revocations.sort_by_key(|(_, revocation)| revocation.revoked_ms);
+
+            let objects: Vec<Value> =
+                revocations.iter().map(|(key, revocation)| revocation_object(key, revocation)).collect();
+            let object = json!({
+                "revocations": objects, "pruned": pruned, "enforced_by": enforcement.enforced_by, "pending": enforcement.pending,
+            });
+            context.output.print(&object, |_| {
+                let mut text = if prune {
+                    format!("pruned {}\n", count(pruned as u64, "expired revocation"))
+                } else {
+                    String::new()
+                };
+                if revocations.is_empty() {
+                    return text + "no certificate is revoked\n";
+                }
+                text.push_str(&revocation_table(&revocations, now_ms));
+                text + "\n" + &enforcement.text()
+            })
+        })
+    }
+}
+
+fn revocation_table(revocations: &[(&KeyHash, &Revocation)], now_ms: u64) -> String {
+    let date = |ms: u64| format_date(i64::try_from(ms / 1_000).unwrap_or(i64::MAX));
+    let mut rows = vec![row(["ROLE", "NAME", "PUBLIC KEY", "REVOKED", "BY", "EXPIRES"])];
+    for (key, revocation) in revocations {
+        let Revocation { role, name, expires_ms, revoked_ms, revoked_by } = revocation;
+        let expires = if revocation.has_expired(now_ms) { "expired".to_owned() } else { date(*expires_ms) };
+        rows.push(row([role, name, &hex(&key[..8]), &date(*revoked_ms), revoked_by, &expires]));
+    }
+    table(&rows)
+}
+
+fn revocation_object(key: &KeyHash, revocation: &Revocation) -> Value {
+    let Revocation { role, name, expires_ms, revoked_ms, revoked_by } = revocation;
+    json!({
+        "role": role, "name": name, "public_key": hex(key), "expires_ms": expires_ms, "revoked_ms": revoked_ms,
+        "revoked_by": revoked_by,
+    })
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
