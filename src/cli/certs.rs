@@ -143,7 +143,7 @@ struct ClientArgs {
     /// The permissions to grant in one namespace (repeatable).
     #[arg(long = "grant", value_name = "NAMESPACE:PERMISSIONS[:PREFIX]", value_parser = parse_grant)]
     grants: Vec<Grant>,
-    /// Allow all operations in all namespaces. Equivalent to --grant '*:*'.
+    /// Allow all operations except script in all namespaces. Equivalent to --grant '*:*'.
     #[arg(long, conflicts_with = "grants")]
     all: bool,
 }
@@ -156,17 +156,19 @@ struct Days {
 }
 
 const GRANT_HELP: &str =
-    "A grant has the form NAMESPACE:PERMISSIONS[:PREFIX]. PERMISSIONS lists the allowed operations (get, put, delete, scan), joined
-by +. A * matches every namespace or operation. PREFIX restricts the grant to keys with that prefix.
+    "A grant has the form NAMESPACE:PERMISSIONS[:PREFIX]. PERMISSIONS lists the allowed operations (get, put, delete, scan, script),
+joined by +. A * matches every namespace, or every operation except script. PREFIX restricts the grant to keys with that prefix.
 
 Examples:
   dynamomini certs client web --grant orders:get+put --grant 'catalogue:get'
   dynamomini certs client mail --grant 'users:*:mail/'
+  dynamomini certs client locks --grant 'default:*+script:lock:'
   dynamomini certs client batch --all";
 
 const REQUEST_HELP: &str = "The CA must preserve the request's URI subject alternative names:
   dynamomini://node/NAME  dynamomini://client/NAME  dynamomini://admin/NAME
   dynamomini://grant/NAMESPACE-or-*/PERMISSIONS-or-*/PERCENT-ENCODED-PREFIX  (clients, one for each grant)
+  dynamomini-v2://grant/...  (the same, for a grant that includes script)
 It must also set the extended key usages: serverAuth and clientAuth for nodes, and clientAuth otherwise. See certs/README.md.
 
 Example:

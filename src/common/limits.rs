@@ -506,6 +506,31 @@ const _: () = assert!(PUBSUB_BATCH_BYTES + 2 * VALUE_MAX <= FRAME_MAX && PUBSUB_
 const _: () = assert!(2 * VALUE_MAX <= PUBSUB_SUBSCRIBER_BYTES && 2 * REDIS_CONNECTION_BYTES <= PUBSUB_LOG_BYTES);
 const _: () = assert!(2 * PUBSUB_HEARTBEAT.as_secs() < PUBSUB_SILENCE_MAX.as_secs());
 
+// Lua scripts.
+
+/// Maximum size of a script's source code.
+pub const SCRIPT_SOURCE_MAX: usize = 256 * 1024;
+/// Maximum number of scripts that a node runs at a time. Further ones wait.
+pub const SCRIPT_THREADS_MAX: usize = 16;
+/// Time after which a consensus round starts no further script. The remaining ones wait for the next round.
+pub const SCRIPT_BATCH_TIME: Duration = Duration::from_millis(50);
+/// Maximum size of a script's reply, and of the messages that the script publishes.
+pub const SCRIPT_OUTPUT_MAX: usize = 16 * 1024 * 1024;
+/// Maximum nesting depth of a table that a script returns, encodes or decodes.
+pub const SCRIPT_NESTING_MAX: usize = 128;
+/// Maximum number of nested repetitions and captures in a Lua pattern.
+pub const SCRIPT_PATTERN_DEPTH_MAX: usize = 200;
+/// Maximum number of scripts in a node's cache. The least recently used script is evicted.
+pub const SCRIPT_CACHE_COUNT_MAX: usize = 4096;
+/// Maximum total size of the scripts in a node's cache.
+pub const SCRIPT_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Memory that a thread's Lua state may keep between scripts, mostly as compiled code. A larger state is discarded.
+pub const SCRIPT_IDLE_STATE_MAX: usize = 2 * 1024 * 1024;
+/// Maximum number of messages from `redis.log` that a node logs per second.
+pub const SCRIPT_LOGGED_PER_SECOND: u32 = 10;
+/// Timeout of a request to the script cache of another node.
+pub const SCRIPT_PEER_TIMEOUT: Duration = Duration::from_millis(500);
+
 // Anti-entropy and background work.
 
 /// Total number of hash tree leaves on a node, per replication factor. A leaf takes 16 bytes.
@@ -705,3 +730,5 @@ const _: () =
 const _: () = assert!(REAP_AFTER_MIN.as_secs() >= 2 * GC_GRACE.as_secs(), "every round gets the full grace period");
 const _: () = assert!(GC_TREES_MAX * 16 <= FRAME_MAX, "the trees of a round must fit in a frame");
 const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a value is queued before it expires");
+const _: () = assert!(2 * SCRIPT_OUTPUT_MAX < FRAME_MAX, "the reply and the messages of a script must fit in a frame");
+const _: () = assert!(SCRIPT_SOURCE_MAX <= SCRIPT_CACHE_BYTES_MAX, "the largest script must fit in the cache");

@@ -176,7 +176,7 @@ async fn start(
     match redis {
         Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
         // Even without its own listener, this node executes Redis commands that other nodes forward to a key's owner.
-        None => node.local().set_interpreter(crate::resp::interpret),
+        None => node.local().set_interpreter(crate::resp::CommandInterpreter::new(redis::script_limits(config))),
     }
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,

@@ -1,7 +1,7 @@
 //! The node's listener for Redis clients.
 
 use crate::config::NodeConfig;
-use crate::resp::{Redis, Settings, TransactionMode, Users};
+use crate::resp::{Redis, ScriptLimits, Settings, TransactionMode, Users};
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// nothing can fail after the node has joined the cluster.
@@ -17,9 +17,15 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, S
             TransactionMode::SingleKey
         },
         timeout: config.timeouts.request,
+        scripts: script_limits(config),
         ordered_pipelines: listener_config.ordered_pipelines,
     };
 
     let listener = Redis::bind(listener_config.address, listener_config.tls).await?;
     Ok(Some((listener, settings)))
+}
+
+/// Returns the limits of scripts. They also apply without a listener, because a script runs at an owner of its key.
+pub(super) fn script_limits(config: &NodeConfig) -> ScriptLimits {
+    ScriptLimits { timeout: config.script_timeout, memory: config.script_memory }
 }

@@ -10,6 +10,9 @@ use crate::model::types::{Invalid, Namespace};
 
 /// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";
+/// Prefix of a grant URI with a permission outside [`Permissions::ALL`]. Release b06a88b rejects a certificate that has
+/// an unknown permission under [`GRANT_URI`], but ignores URIs with another scheme.
+pub const EXTENDED_GRANT_URI: &str = "dynamomini-v2://grant/";
 
 /// An operation that a client can be allowed to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,11 +25,13 @@ pub enum Permission {
     Delete,
     /// List keys by prefix.
     Scan,
+    /// Run Lua scripts through the Redis listener. A script runs inside a node, so `*` does not include this permission.
+    Script,
 }
 
 impl Permission {
     /// All permissions, in display order.
-    pub const ALL: [Self; 4] = [Self::Get, Self::Put, Self::Delete, Self::Scan];
+    pub const ALL: [Self; 5] = [Self::Get, Self::Put, Self::Delete, Self::Scan, Self::Script];
 
     fn bit(self) -> u8 {
         match self {
@@ -34,6 +39,7 @@ impl Permission {
             Self::Put => 2,
             Self::Delete => 4,
             Self::Scan => 8,
+            Self::Script => 16,
         }
     }
 }
@@ -45,6 +51,7 @@ impl fmt::Display for Permission {
             Self::Put => "put",
             Self::Delete => "delete",
             Self::Scan => "scan",
+            Self::Script => "script",
         })
     }
 }
@@ -55,7 +62,7 @@ impl FromStr for Permission {
         Self::ALL
             .into_iter()
             .find(|permission| permission.to_string() == text)
-            .ok_or_else(|| Invalid::new("permission", text, "get, put, delete or scan"))
+            .ok_or_else(|| Invalid::new("permission", text, "get, put, delete, scan or script"))
     }
 }
 
@@ -64,7 +71,7 @@ impl FromStr for Permission {
 pub struct Permissions(u8);
 
 impl Permissions {
-    /// The set of all permissions.
+    /// The permissions that `*` stands for: get, put, delete and scan.
     pub const ALL: Self = Self(15);
 
     /// Creates a set from the given permissions.
@@ -76,18 +83,25 @@ impl Permissions {
     pub fn contains(self, permission: Permission) -> bool {
         self.0 & permission.bit() != 0
     }
+
+    /// Returns the set with one more permission.
+    pub fn with(self, permission: Permission) -> Self {
+        Self(self.0 | permission.bit())
+    }
+
+    /// Returns the permissions of this set that `*` includes.
+    fn basic(self) -> Self {
+        Self(self.0 & Self::ALL.0)
+    }
 }
 
 impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if *self == Self::ALL {
-            return f.write_str("*");
-        }
-        let names: Vec<_> = Permission::ALL
-            .into_iter()
-            .filter(|permission| self.contains(*permission))
-            .map(|v| v.to_string())
-            .collect();
+        let has_all = self.basic() == Self::ALL;
+        let is_listed =
+            |permission: &Permission| self.contains(*permission) && !(has_all && Self::ALL.contains(*permission));
+        let listed = Permission::ALL.into_iter().filter(is_listed).map(|permission| permission.to_string());
+        let names: Vec<_> = has_all.then(|| "*".to_owned()).into_iter().chain(listed).collect();
         f.write_str(&names.join("+"))
     }
 }
@@ -95,11 +109,10 @@ impl fmt::Display for Permissions {
 impl FromStr for Permissions {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        if text == "*" {
-            return Ok(Self::ALL);
-        }
-        let permissions = text.split('+').map(Permission::from_str).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self::from_permissions(&permissions))
+        text.split('+').try_fold(Self(0), |set, name| match name {
+            "*" => Ok(Self(set.0 | Self::ALL.0)),
+            name => Ok(set.with(name.parse()?)),
+        })
     }
 }
 
@@ -118,13 +131,24 @@ impl Grant {
     fn covers(&self, permission: Permission, namespace: &Namespace) -> bool {
         self.permissions.contains(permission) && self.namespace.as_ref().is_none_or(|granted| granted == namespace)
     }
+
+    fn is_extended(&self) -> bool {
+        self.permissions != self.permissions.basic()
+    }
+
+    /// Returns the part of an extended grant that older releases understand, if there is one.
+    fn fallback(&self) -> Option<Self> {
+        let permissions = self.permissions.basic();
+        (self.is_extended() && permissions.0 != 0).then(|| Self { permissions, ..self.clone() })
+    }
 }
 
 /// Formats the grant as its certificate URI: `dynamomini://grant/NAMESPACE/PERMISSIONS/PREFIX`.
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let namespace = self.namespace.as_ref().map_or("*", Namespace::as_str);
-        write!(f, "{GRANT_URI}{namespace}/{}/{}", self.permissions, percent_encode(&self.prefix))
+        let start = if self.is_extended() { EXTENDED_GRANT_URI } else { GRANT_URI };
+        write!(f, "{start}{namespace}/{}/{}", self.permissions, percent_encode(&self.prefix))
     }
 }
 
@@ -133,7 +157,8 @@ impl FromStr for Grant {
 
     fn from_str(uri: &str) -> Result<Self, Invalid> {
         let malformed = || Invalid::new("grant", uri, format!("{GRANT_URI}NAMESPACE-or-*/PERMISSIONS-or-*/KEY-PREFIX"));
-        let rest = uri.strip_prefix(GRANT_URI).ok_or_else(malformed)?;
+        let rest =
+            uri.strip_prefix(GRANT_URI).or_else(|| uri.strip_prefix(EXTENDED_GRANT_URI)).ok_or_else(malformed)?;
         let mut parts = rest.split('/');
         let (Some(namespace), Some(permissions), Some(prefix), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
@@ -163,6 +188,21 @@ impl Grants {
         Ok(Self(grants))
     }
 
+    /// Creates the set from the grants in a certificate, without the fallbacks that [`Self::uris`] adds.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn from_certificate(mut grants: Vec<Grant>) -> Result<Self, Invalid> {
+        let fallbacks: Vec<Grant> = grants.iter().filter_map(Grant::fallback).collect();
+        grants.retain(|grant| !fallbacks.contains(grant));
+        Self::new(grants)
+    }
+
+    /// Returns the URIs for a certificate. An extended grant is followed by a fallback for older nodes.
+    pub fn uris(&self) -> impl Iterator<Item = String> {
+        self.0.iter().flat_map(|grant| [Some(grant.clone()), grant.fallback()]).flatten().map(|grant| grant.to_string())
+    }
+
     /// Returns whether there are no grants, in which case every request is denied.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -176,6 +216,11 @@ impl Grants {
     /// Returns whether the operation is allowed on this key.
     pub fn allows(&self, permission: Permission, namespace: &Namespace, key: &[u8]) -> bool {
         self.0.iter().any(|grant| grant.covers(permission, namespace) && key.starts_with(&grant.prefix))
+    }
+
+    /// Returns whether the operation is allowed on at least one key of any namespace.
+    pub fn allows_anywhere(&self, permission: Permission) -> bool {
+        self.0.iter().any(|grant| grant.permissions.contains(permission))
     }
 
     /// Returns whether the client may list all keys with this prefix.
@@ -265,6 +310,21 @@ mod tests {
     }
 
     #[test]
+    fn wildcard_does_not_include_scripts() {
+        assert!(!grants(&["dynamomini://grant/*/*/"]).allows_anywhere(Permission::Script));
+        assert_eq!("script+*".parse::<Permissions>().unwrap().to_string(), "*+script");
+    }
+
+    #[test]
+    fn extended_grants_have_a_fallback_for_older_nodes() {
+        let extended = grants(&["dynamomini-v2://grant/app/*+script/a", "dynamomini-v2://grant/*/script/"]);
+        let uris: Vec<String> = extended.uris().collect();
+        let seen_by_older_nodes: Vec<_> = uris.iter().filter(|uri| uri.starts_with("dynamomini://")).collect();
+        assert_eq!(seen_by_older_nodes, ["dynamomini://grant/app/*/a"]);
+        assert_eq!(Grants::from_certificate(uris.iter().map(|uri| uri.parse().unwrap()).collect()).unwrap(), extended);
+    }
+
+    #[test]
     fn client_without_grants_is_denied() {
         let grants = Grants::default();
         assert!(!grants.allows(Permission::Get, &Namespace::default(), b""));
@@ -294,7 +354,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn grant_round_trips(bits in 1u8..16, prefix in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn grant_round_trips(bits in 1u8..32, prefix in prop::collection::vec(any::<u8>(), 0..40)) {
             let grant = Grant { namespace: None, permissions: Permissions(bits), prefix };
             prop_assert_eq!(grant.to_string().parse::<Grant>().unwrap(), grant);
         }

@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::common::limits;
 use crate::model::types::{Invalid, NodeName};
-use crate::net::grants::{GRANT_URI, Grants};
+use crate::net::grants::{EXTENDED_GRANT_URI, GRANT_URI, Grants};
 
 const SCHEME: &str = "dynamomini://";
 const NODE_URI: &str = "dynamomini://node/";
@@ -98,7 +98,7 @@ impl Identity {
     pub fn uris(&self) -> Vec<String> {
         let mut uris = vec![format!("{SCHEME}{}/{}", self.role(), self.name())];
         if let Self::Client { grants, .. } = self {
-            uris.extend(grants.iter().map(ToString::to_string));
+            uris.extend(grants.uris());
         }
         uris
     }
@@ -110,16 +110,18 @@ impl Identity {
     pub fn from_uris<'a>(uris: impl IntoIterator<Item = &'a str>) -> Result<Self, IdentityError> {
         let mut role: Option<&str> = None;
         let mut grants = Vec::new();
-        for uri in uris.into_iter().filter(|uri| uri.starts_with(SCHEME)) {
-            if uri.starts_with(GRANT_URI) {
+        for uri in uris {
+            if uri.starts_with(GRANT_URI) || uri.starts_with(EXTENDED_GRANT_URI) {
                 grants.push(uri.parse()?);
-            } else if let Some(first) = role.replace(uri) {
+            } else if uri.starts_with(SCHEME)
+                && let Some(first) = role.replace(uri)
+            {
                 return Err(IdentityError::TwoRoles(first.to_owned(), uri.to_owned()));
             }
         }
 
         let role = role.ok_or(IdentityError::NoRole)?;
-        let grants = Grants::new(grants)?;
+        let grants = Grants::from_certificate(grants)?;
         if let Some(name) = role.strip_prefix(CLIENT_URI) {
             return Ok(Self::client(name, grants)?);
         }

@@ -6,10 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use rand::Rng;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
+use crate::common::limits;
+use crate::membership::members::peers::CallOptions;
 use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, TraceId};
 use crate::model::version::RequestId;
 use crate::net::trust::Verdict;
@@ -33,6 +37,7 @@ use crate::wire::rpc::{
     GetRequest, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced,
     WriteMode,
 };
+use crate::wire::script::ScriptRequest;
 
 /// An authenticated client of another protocol's listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,9 +156,57 @@ impl Local {
         }
     }
 
-    /// Registers the function that runs commands. Only the first call has an effect.
-    pub fn set_interpreter(&self, interpreter: Interpreter) {
+    /// Registers the interpreter of commands. Only the first call has an effect.
+    pub fn set_interpreter(&self, interpreter: Arc<dyn Interpreter>) {
         self.core().coordinator.queues.interpreter.get_or_init(|| interpreter);
+    }
+
+    /// Runs a job that compiles or evaluates scripts, outside the network threads. The job must have no side effects.
+    ///
+    /// # Errors
+    /// Fails if the node is at its limit of running scripts until the deadline.
+    pub async fn run_scripts<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServeError> {
+        self.core().coordinator.queues.run_scripts(deadline, job).await
+    }
+
+    /// Runs a script that has no key on this node, and returns its reply.
+    ///
+    /// # Errors
+    /// As [`Local::run_scripts`].
+    pub async fn execute_without_key(&self, command: Bytes, deadline: Instant) -> Result<Bytes, ServeError> {
+        let (interpreter, env) = (self.interpreter()?.clone(), &self.core().env);
+        let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
+        let run = move || {
+            interpreter.interpret(Inputs { command: &command, current: None, now_ms, seed, default_expiry: None }).reply
+        };
+        self.run_scripts(deadline, run).await
+    }
+
+    fn interpreter(&self) -> Result<&Arc<dyn Interpreter>, ServeError> {
+        let interpreter = self.core().coordinator.queues.interpreter.get();
+        interpreter.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))
+    }
+
+    /// Sends a request to the script cache of every other responsive member. Returns the first source code that a
+    /// member sends, or `None` once all members have responded or failed.
+    pub async fn send_to_script_caches(&self, request: ScriptRequest) -> Option<Bytes> {
+        let (core, view) = (self.core(), self.view());
+        let options = CallOptions::internal(limits::SCRIPT_PEER_TIMEOUT);
+        let peers = view.members().keys().filter(|node| **node != core.id && self.is_up(**node));
+        let mut calls: FuturesUnordered<_> =
+            peers.map(|node| core.peers.request(*node, Request::Script(request.clone()), options)).collect();
+        while let Some(response) = calls.next().await {
+            match response {
+                Ok(Reply::Script(Some(source))) => return Some(source.0),
+                Ok(_) => {}
+                Err(error) => tracing::debug!(error = error.reason, "failed to reach the script cache of a member"),
+            }
+        }
+        None
     }
 
     /// Runs a read-modify-write command atomically and returns its reply.
@@ -196,8 +249,12 @@ impl Local {
         }
         let missing = || ServeError::Internal("the response has no outcome".to_owned());
         let contended = || ServeError::Overloaded("other clients keep changing this key".to_owned());
-        let interpret = self.core().coordinator.queues.interpreter.get();
-        let interpret = interpret.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))?;
+        let interpreter = self.interpreter()?;
+        if interpreter.has_script(&command) {
+            let text =
+                "scripts are unavailable until a majority of the key's owners run this release; finish the upgrade";
+            return Err(ServeError::Invalid(text.to_owned()));
+        }
 
         let r = Some(Consistency::Quorum);
         let get = GetRequest { namespace: namespace.clone(), keys: vec![key.clone()], r, strict: false };
@@ -214,8 +271,13 @@ impl Local {
         let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
         let default_ttl = self.view().policy(&namespace).and_then(|policy| policy.ttl);
         let default_expiry = default_ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
-        let Effect { change, reply } =
-            interpret(Inputs { command: &command.0, current: current.as_ref(), now_ms, seed, default_expiry });
+        let Effect { change, reply } = interpreter.interpret(Inputs {
+            command: &command.0,
+            current: current.as_ref(),
+            now_ms,
+            seed,
+            default_expiry,
+        });
 
         let (value, until) = match change {
             KeyChange::Keep => return Ok(reply),

@@ -48,7 +48,7 @@ pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
 pub use pubsub::{Coverage, Interest, Relay, Subscribers};
 pub use rate_limit::Receipt;
-pub use redis_meters::{DisconnectReason, RedisMeters};
+pub use redis_meters::{DisconnectReason, RedisMeters, ScriptAbortReason};
 pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
 

@@ -12,6 +12,17 @@ labels! {
     }
 }
 
+labels! {
+    /// The reason why a script was aborted.
+    pub ScriptAbortReason {
+        Time => "time",
+        Memory => "memory",
+        Output => "output",
+        Killed => "killed",
+        SecondKey => "second_key",
+    }
+}
+
 /// The counters that the Redis listener updates.
 #[derive(Debug, Default)]
 pub struct RedisMeters {
@@ -21,6 +32,11 @@ pub struct RedisMeters {
     pub messages_published: Counter,
     /// Messages queued for this node's subscribers, once for each subscription.
     pub messages_delivered: Counter,
+    /// Scripts that clients have sent to this node.
+    pub scripts: Counter,
+    /// `EVALSHA` commands whose script was not in this node's cache.
+    pub script_cache_misses: Counter,
+    script_aborts: [Counter; ScriptAbortReason::ALL.len()],
     disconnects: [Counter; DisconnectReason::ALL.len()],
 }
 
@@ -30,7 +46,18 @@ impl RedisMeters {
         &self.disconnects[reason as usize]
     }
 
+    /// Returns the number of scripts from this node's clients that were aborted for a reason.
+    pub fn script_aborts(&self, reason: ScriptAbortReason) -> &Counter {
+        &self.script_aborts[reason as usize]
+    }
+
     pub(super) fn families(&self) -> Vec<Family> {
+        let help = "Scripts from this node's clients that were aborted and wrote nothing, by reason.";
+        let mut aborts = Family::new("dynamomini_redis_script_aborts_total", help);
+        for reason in ScriptAbortReason::ALL {
+            aborts = aborts.with([("reason", reason.label())], Value::Counter(self.script_aborts(reason).get() as f64));
+        }
+
         let help = "Redis connections that the node closed, by reason.";
         let mut disconnects = Family::new("dynamomini_redis_disconnects_total", help);
         for reason in DisconnectReason::ALL {
@@ -39,6 +66,12 @@ impl RedisMeters {
         }
 
         let counters = [
+            ("dynamomini_redis_scripts_total", "Scripts that clients have sent to this node.", &self.scripts),
+            (
+                "dynamomini_redis_script_cache_misses_total",
+                "EVALSHA commands whose script was not in this node's cache.",
+                &self.script_cache_misses,
+            ),
             (
                 "dynamomini_redis_failed_logins_total",
                 "Attempts of Redis clients to authenticate with a wrong name or password.",
@@ -52,6 +85,6 @@ impl RedisMeters {
             ),
         ];
         let counters = counters.map(|(name, help, counter)| Family::counter(name, help, counter.get()));
-        counters.into_iter().chain([disconnects]).collect()
+        counters.into_iter().chain([disconnects, aborts]).collect()
     }
 }

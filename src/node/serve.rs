@@ -23,6 +23,7 @@ use crate::replication::coordinate::scope::{RequestScope, StageTimings};
 use crate::replication::coordinate::{self, ClientKind, ClientPut, FetchOptions, PutOutcomes, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::wire::blob;
+use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::rpc::{
@@ -313,6 +314,10 @@ impl Serve {
             Request::Gc(request) => Box::pin(gc::serve(&core.repairer, request)).await.map(Reply::Gc),
             Request::Pubsub(request) => {
                 Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
+            }
+            Request::Script(request) => {
+                let interpreter = core.coordinator.queues.interpreter.get();
+                Ok(Reply::Script(interpreter.and_then(|interpreter| interpreter.serve_script(request)).map(Blob)))
             }
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 
 use crate::common::env::wait_idle;
-use crate::net::grants::{Grant, Permissions};
+use crate::net::grants::{Grant, Permission, Permissions};
 use crate::net::identity::{Certificate, IdentityError};
 use crate::net::tls::KeyUsage;
 use crate::net::trust::{Monitor, Verdict};
@@ -167,7 +167,8 @@ impl Access {
             (Some(users), ..) => users.anonymous(),
             (None, _, Transport::Tls) => None,
             (None, _, Transport::Loopback) => {
-                let everything = Grant { namespace: None, permissions: Permissions::ALL, prefix: Vec::new() };
+                let permissions = Permissions::from_permissions(&Permission::ALL);
+                let everything = Grant { namespace: None, permissions, prefix: Vec::new() };
                 Identity::client(ANONYMOUS_NAME, Grants::new(vec![everything]).ok()?).ok()
             }
         };

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::resp::eval;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
@@ -14,6 +15,7 @@ use crate::wire::command::Expiry;
 pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) -> BoxFuture<'static, CommandResult> {
     match command.run {
         Run::Async(run) | Run::Composite(run, _) => run(scope, args),
+        Run::Script => Box::pin(eval::eval(scope, args)),
         Run::Keyless(run) => Box::pin(async move { run(&args, scope.now_ms()) }),
         Run::Read(read) => Box::pin(async move {
             let current = scope.read(&args[1]).await?;

@@ -4,16 +4,20 @@
 //! [`Header`], followed by each argument as a postcard byte string. Its reply is the RESP encoding of the response in the
 //! client's protocol version, which the listener passes on without parsing it.
 //!
-//! A transaction is a [`Header`] followed by the list of its commands, and its reply is a [`TransactionReply`].
+//! A transaction is a [`Header`] followed by the list of its commands, and its reply is a [`TransactionReply`]. If
+//! the commands include a script, the header is followed by a [`ScriptedTransaction`], and the reply is a
+//! [`ScriptedReply`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
+use crate::resp::lua::Abort;
 use crate::resp::parse::Args;
-use crate::resp::reply::CommandError;
+use crate::resp::reply::{CommandError, Reply};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
+use crate::wire::pubsub::Message;
 
 /// The reply to a command that would write a value although [`Caller::may_put`] is false.
 pub(super) const PUT_DENIED: CommandError = CommandError::from_static("NOPERM put");
@@ -38,6 +42,7 @@ pub(super) struct Caller {
 enum Header {
     V1(Caller),
     Transaction(Caller),
+    Scripted(Caller),
 }
 
 /// The decoded contents of an envelope.
@@ -46,6 +51,47 @@ pub(super) enum Payload {
     Command(Args),
     /// Commands on one key that run atomically.
     Transaction(Vec<Args>),
+    Scripted(ScriptedTransaction),
+}
+
+/// Commands that run atomically and include at least one script.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ScriptedTransaction {
+    /// The only key that the commands may use.
+    pub(super) key: Option<Blob>,
+    pub(super) channels: Vec<ChannelRule>,
+    pub(super) commands: Vec<Vec<Blob>>,
+}
+
+/// Whether scripts may publish to the channels with a prefix.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ChannelRule {
+    pub(super) prefix: Blob,
+    pub(super) is_allowed: bool,
+}
+
+impl ChannelRule {
+    /// Applies the first rule that matches a channel.
+    pub(super) fn allow(rules: &[Self], channel: &[u8]) -> bool {
+        rules.iter().find(|rule| channel.starts_with(&rule.prefix)).is_some_and(|rule| rule.is_allowed)
+    }
+}
+
+/// The outcome of a [`ScriptedTransaction`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ScriptedReply {
+    pub(super) outcome: TransactionReply,
+    pub(super) report: ScriptReport,
+}
+
+/// The results of a transaction's scripts that are meant for the listener and not for the client.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ScriptReport {
+    /// The messages to publish.
+    pub(super) messages: Vec<Message>,
+    pub(super) abort: Option<Abort>,
+    /// The first key that the aborted script used, if that was not the key of the transaction.
+    pub(super) first_key: Option<Blob>,
 }
 
 /// The outcome of a transaction.
@@ -55,6 +101,17 @@ pub(super) enum TransactionReply {
     Committed(Vec<Blob>),
     /// The error that prevented the transaction from changing anything.
     Aborted(String),
+}
+
+impl TransactionReply {
+    pub(super) fn into_replies(self) -> Result<Vec<Reply>, CommandError> {
+        match self {
+            Self::Committed(replies) => {
+                Ok(replies.into_iter().map(|reply| Reply::from_encoded(reply.0).into()).collect())
+            }
+            Self::Aborted(error) => Err(CommandError(error.into())),
+        }
+    }
 }
 
 /// Returns the error for a transaction whose replies exceed their limit.
@@ -80,10 +137,23 @@ pub(super) fn encode_transaction(caller: Caller, commands: &[Args]) -> Result<By
     Ok(postcard::to_extend(&(Header::Transaction(caller), commands), buffer)?.into())
 }
 
+/// Encodes a transaction with scripts.
+pub(super) fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction) -> Result<Bytes, postcard::Error> {
+    let size: usize = transaction.commands.iter().flatten().map(|argument| OVERHEAD + argument.len()).sum();
+    let buffer = Vec::with_capacity(4 * OVERHEAD + transaction.key.as_ref().map_or(0, |key| key.len()) + size);
+    Ok(postcard::to_extend(&(Header::Scripted(caller), transaction), buffer)?.into())
+}
+
+/// Returns whether an envelope contains a script.
+pub(super) fn is_scripted(encoded: &[u8]) -> bool {
+    matches!(postcard::take_from_bytes(encoded), Ok((Header::Scripted(_), _)))
+}
+
 /// Decodes a command or a transaction. Returns `None` if it is malformed or has an unknown format.
 pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Payload)> {
     match blob::decode_prefix(encoded).ok()? {
         (Header::V1(caller), rest) => Some((caller, Payload::Command(decode_args(rest)?))),
+        (Header::Scripted(caller), rest) => Some((caller, Payload::Scripted(blob::decode(&rest).ok()?))),
         (Header::Transaction(caller), rest) => {
             let commands: Vec<Vec<Blob>> = blob::decode(&rest).ok()?;
             let commands = commands.into_iter().map(|args| args.into_iter().map(|arg| arg.0).collect());

@@ -1,40 +1,95 @@
 //! Runs a read-modify-write command or a transaction against the current value of its key.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use serde::Serialize;
 
 use crate::common::limits;
-use crate::resp::envelope::{Caller, Payload, TransactionReply};
+use crate::resp::envelope::{Caller, Payload, ScriptedReply, ScriptedTransaction, TransactionReply};
+use crate::resp::lua::ScriptLimits;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, Reply};
+use crate::resp::script::{EvalKind, Origin, ScriptState};
+use crate::resp::script_host::ScriptRunner;
 use crate::resp::table::Command;
 use crate::resp::workspace::Workspace;
 use crate::resp::{envelope, table};
 use crate::wire::blob::Blob;
-use crate::wire::command::{Effect, Inputs, KeyChange};
+use crate::wire::command::{Effect, Inputs, Interpreter, KeyChange};
+use crate::wire::script::ScriptRequest;
 
 const UNSUPPORTED: CommandError = CommandError::from_static(
     "ERR the node that owns this key does not support the command; it may run an older version",
 );
 
-/// The [`Interpreter`](crate::wire::command::Interpreter) for Redis commands. Every node needs it, with or without a
-/// listener, because a command runs at an owner of its key.
-pub fn interpret(inputs: Inputs<'_>) -> Effect {
-    match envelope::decode(inputs.command) {
-        Some((caller, Payload::Command(args))) => {
-            let outcome = run(caller, &args, inputs);
-            let (change, reply) = outcome.unwrap_or_else(|error| (KeyChange::Keep, Reply::Error(error)));
-            Effect { change, reply: reply.encode(caller.resp3) }
-        }
-        Some((caller, Payload::Transaction(commands))) => {
-            let (change, reply) = match run_transaction(caller, &commands, inputs) {
-                Ok((change, replies)) => (change, TransactionReply::Committed(replies)),
-                Err(error) => (KeyChange::Keep, TransactionReply::Aborted(error.0.into_owned())),
-            };
-            // Encoding into a `Vec` cannot fail.
-            Effect { change, reply: postcard::to_extend(&reply, Vec::new()).unwrap_or_default().into() }
-        }
-        None => Effect { change: KeyChange::Keep, reply: Reply::Error(UNSUPPORTED).encode(false) },
+/// The [`Interpreter`] for Redis commands. Every node needs it, with or without a listener, because a command runs at an
+/// owner of its key.
+#[derive(Debug)]
+pub struct CommandInterpreter {
+    pub(super) scripts: Arc<ScriptState>,
+}
+
+impl CommandInterpreter {
+    /// Creates an interpreter that runs scripts within these limits.
+    pub fn new(limits: ScriptLimits) -> Arc<Self> {
+        Arc::new(Self { scripts: Arc::new(ScriptState::new(limits)) })
     }
+
+    fn run_scripted(&self, caller: Caller, transaction: ScriptedTransaction, inputs: Inputs<'_>) -> Effect {
+        let ScriptedTransaction { key, channels, commands } = transaction;
+        let commands: Vec<Args> =
+            commands.into_iter().map(|args| args.into_iter().map(|arg| arg.0).collect()).collect();
+        let mut runner = ScriptRunner::new(self.scripts.clone(), caller.resp3, channels);
+        let result = run_transaction(caller, key.map(|key| key.0), &commands, inputs, Some(&mut runner));
+        if result.is_err() {
+            runner.report.messages.clear();
+        }
+        transaction_effect(result, |outcome| ScriptedReply { outcome, report: runner.report })
+    }
+}
+
+impl Interpreter for CommandInterpreter {
+    fn interpret(&self, inputs: Inputs<'_>) -> Effect {
+        match envelope::decode(inputs.command) {
+            Some((caller, Payload::Command(args))) => {
+                let outcome = run(caller, &args, inputs);
+                let (change, reply) = outcome.unwrap_or_else(|error| (KeyChange::Keep, Reply::Error(error)));
+                Effect { change, reply: reply.encode(caller.resp3) }
+            }
+            Some((caller, Payload::Transaction(commands))) => {
+                let key = commands.first().and_then(|first| find(first).ok()?.keys_of(first).next().cloned());
+                transaction_effect(run_transaction(caller, key, &commands, inputs, None), |outcome| outcome)
+            }
+            Some((caller, Payload::Scripted(transaction))) => self.run_scripted(caller, transaction, inputs),
+            None => Effect { change: KeyChange::Keep, reply: Reply::Error(UNSUPPORTED).encode(false) },
+        }
+    }
+
+    fn has_script(&self, command: &[u8]) -> bool {
+        envelope::is_scripted(command)
+    }
+
+    fn serve_script(&self, request: ScriptRequest) -> Option<Bytes> {
+        match request {
+            ScriptRequest::Fetch(id) => return self.scripts.cache.get(&id),
+            ScriptRequest::Store(source) => _ = self.scripts.cache.insert(&source, Origin::Load),
+            ScriptRequest::Flush => self.scripts.cache.clear(),
+        }
+        None
+    }
+}
+
+/// The change of a transaction and the encoded replies to its commands, or the error that aborted it.
+type TransactionResult = Result<(KeyChange, Vec<Blob>), CommandError>;
+
+fn transaction_effect<R: Serialize>(result: TransactionResult, reply: impl FnOnce(TransactionReply) -> R) -> Effect {
+    let (change, outcome) = match result {
+        Ok((change, replies)) => (change, TransactionReply::Committed(replies)),
+        Err(error) => (KeyChange::Keep, TransactionReply::Aborted(error.0.into_owned())),
+    };
+    // Encoding into a `Vec` cannot fail.
+    Effect { change, reply: postcard::to_extend(&reply(outcome), Vec::new()).unwrap_or_default().into() }
 }
 
 fn find(args: &[Bytes]) -> Result<&'static Command, CommandError> {
@@ -46,11 +101,11 @@ fn find(args: &[Bytes]) -> Result<&'static Command, CommandError> {
 /// one fails. A missing grant or an exceeded limit fails the whole transaction.
 fn run_transaction(
     caller: Caller,
+    key: Option<Bytes>,
     commands: &[Args],
     inputs: Inputs<'_>,
-) -> Result<(KeyChange, Vec<Blob>), CommandError> {
-    let Some(first) = commands.first() else { return Ok((KeyChange::Keep, Vec::new())) };
-    let key = find(first)?.keys_of(first).next().cloned();
+    mut scripts: Option<&mut ScriptRunner>,
+) -> TransactionResult {
     let mut workspace = Workspace::new(key, inputs.current.cloned(), caller, inputs.into())?;
     let mut replies = Vec::with_capacity(commands.len());
     let (mut work, mut size) = (0, 0);
@@ -66,7 +121,11 @@ fn run_transaction(
             )));
         }
 
-        let reply = match workspace.run(command, args) {
+        let result = match scripts.as_deref_mut().and_then(|runner| Some((runner, EvalKind::of(args)?))) {
+            Some((runner, kind)) => runner.run(&mut workspace, kind, args)?,
+            None => workspace.run(command, args),
+        };
+        let reply = match result {
             Err(denial) if denial == envelope::PUT_DENIED || denial == envelope::DELETE_DENIED => return Err(denial),
             result => Reply::from(result),
         };
@@ -96,6 +155,10 @@ mod tests {
 
     const NOW_MS: u64 = 1_000_000;
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
+
+    fn interpret(inputs: Inputs<'_>) -> Effect {
+        CommandInterpreter::new(ScriptLimits::default()).interpret(inputs)
+    }
 
     fn encode(caller: Caller, line: &str) -> Bytes {
         let args: Vec<Bytes> = line.split(' ').map(|argument| argument.to_owned().into()).collect();

@@ -17,7 +17,7 @@ use crate::common::limits;
 use crate::node::{DisconnectReason, Local};
 use crate::resp::access::Access;
 use crate::resp::connection;
-use crate::resp::interpreter::interpret;
+use crate::resp::interpreter::CommandInterpreter;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
 use crate::resp::state::{ConnectionState, ReplyMode};
@@ -82,7 +82,7 @@ impl Redis {
 
     /// Serves clients of this node in the scope of `env` until it is stopped.
     pub fn serve(self, node: Local, settings: Settings, env: &Env) {
-        let server = Server::new(node, interpret, settings, self.address.port(), env);
+        let server = new_server(node, settings, self.address.port(), env);
         env.spawn("redis/accept", accept(self, server));
     }
 }
@@ -94,7 +94,7 @@ pub struct StreamListener(Arc<Server>);
 impl StreamListener {
     /// Creates a listener whose connections run in the scope of `env`.
     pub fn new(node: Local, settings: Settings, port: u16, env: &Env) -> Self {
-        Self(Server::new(node, interpret, settings, port, env))
+        Self(new_server(node, settings, port, env))
     }
 
     /// Serves `stream` in the background as an unencrypted connection from `address`.
@@ -108,6 +108,13 @@ impl StreamListener {
             }
         });
     }
+}
+
+/// Registers an interpreter with the node, and creates the state that the connections share.
+fn new_server(node: Local, settings: Settings, port: u16, env: &Env) -> Arc<Server> {
+    let interpreter = CommandInterpreter::new(settings.scripts);
+    node.set_interpreter(interpreter.clone());
+    Server::new(node, interpreter.scripts.clone(), settings, port, env)
 }
 
 async fn accept(redis: Redis, server: Arc<Server>) {

@@ -4,7 +4,7 @@
 //! to its handler: `session` has those that concern the connection, and `commands` those that need the store, which
 //! they reach through `scope`. Most commands are pure functions (`update`), which `dispatch` runs against the store.
 //! A read-modify-write command or a `transaction` is sent to an owner of its key (`envelope`), where `interpreter` runs
-//! it in a `workspace`. This module knows nothing about replicas: it is a client of [`crate::node::Local`].
+//! it in a `workspace`. Scripts take the same path; start at `script`. This module knows nothing about replicas: it is a client of [`crate::node::Local`].
 
 mod access;
 mod args;
@@ -15,9 +15,11 @@ mod connection;
 mod decimal;
 mod dispatch;
 mod envelope;
+mod eval;
 mod input;
 mod interpreter;
 mod listener;
+mod lua;
 mod order;
 mod output;
 mod parse;
@@ -25,6 +27,8 @@ mod pubsub;
 mod rate_limit;
 mod reply;
 mod scope;
+mod script;
+mod script_host;
 mod server;
 mod session;
 mod state;
@@ -37,7 +41,8 @@ mod update;
 mod users;
 mod workspace;
 
-pub use interpreter::interpret;
+pub use interpreter::CommandInterpreter;
 pub use listener::{Redis, RedisError, StreamListener};
+pub use lua::ScriptLimits;
 pub use server::{Settings, TransactionMode};
 pub use users::{Users, UsersError};

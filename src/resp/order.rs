@@ -38,7 +38,7 @@ impl Claim {
         let bytes = args.iter().map(Bytes::len).sum();
         let mut keys = command.keys_of(args);
         let footprint = match (command.name, command.access, keys.next(), keys.next()) {
-            ("exec" | "wait" | "watch", ..) => return Self::barrier(bytes),
+            ("exec" | "script" | "wait" | "watch", ..) => return Self::barrier(bytes),
             ("publish" | "spublish", ..) => Footprint::Publish,
             (_, KeyAccess::Nothing, ..) if command.changes_subscriptions() => return Self::barrier(bytes),
             (_, KeyAccess::Nothing, ..) => Footprint::Nothing,

@@ -49,6 +49,8 @@ impl CommandError {
         Self::from_static("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(super) const NOT_AN_INTEGER: Self = Self::from_static("ERR value is not an integer or out of range");
     pub(super) const NOT_A_FLOAT: Self = Self::from_static("ERR value is not a valid float");
+    /// Replaces `UNCERTAIN` for a transaction or script that only reads.
+    pub(super) const READ_UNAVAILABLE: Self = Self::from_static("UNAVAILABLE the owners of the key did not respond");
     pub(super) const NO_SUCH_KEY: Self = Self::from_static("ERR no such key");
     pub(super) const MALFORMED_REPLY: Self =
         Self::from_static("UNCERTAIN the node that ran the command sent a malformed reply");
@@ -277,26 +279,26 @@ fn write_aggregate(out: &mut Vec<u8>, kind: u8, items: &[Reply], resp3: bool) {
 
 /// Formats a score like C's `%.17g`: with 17 significant digits, which identify any `f64`, and no trailing zeros.
 pub(super) fn format_score(score: f64) -> String {
-    const DIGITS: i32 = 17;
-    if score.is_infinite() {
-        return if score > 0.0 { "inf" } else { "-inf" }.to_owned();
+    format_significant(score, 17)
+}
+
+/// Formats a number like C's `%g`, with between 1 and 17 significant digits.
+pub(super) fn format_significant(number: f64, digits: usize) -> String {
+    if !number.is_finite() {
+        return number.to_string().to_lowercase();
     }
 
     // Adding zero turns -0.0 into 0.0.
-    let score = score + 0.0;
-    let text = format!("{score:.16e}");
-    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-    let exponent: i32 = exponent.parse().unwrap_or(0);
+    let (number, decimals) = (number + 0.0, digits.saturating_sub(1));
+    let text = format!("{number:.decimals$e}");
+    let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+    let exponent: isize = exponent.parse().unwrap_or(0);
     let trim_zeros = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();
 
-    if !(-4..DIGITS).contains(&exponent) {
-        let sign = if exponent < 0 { '-' } else { '+' };
-        return format!("{}e{sign}{:02}", trim_zeros(digits), exponent.abs());
-    }
-
-    match usize::try_from(DIGITS - 1 - exponent).unwrap_or(0) {
-        0 => format!("{score:.0}"),
-        places => trim_zeros(&format!("{score:.places$}")),
+    match decimals.checked_add_signed(-exponent).filter(|_| exponent >= -4) {
+        None => format!("{}e{}{:02}", trim_zeros(mantissa), if exponent < 0 { '-' } else { '+' }, exponent.abs()),
+        Some(0) => format!("{number:.0}"),
+        Some(places) => trim_zeros(&format!("{number:.places$}")),
     }
 }
 

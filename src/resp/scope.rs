@@ -216,16 +216,12 @@ impl CommandScope {
     ) -> Result<Option<Vec<Reply>>, CommandError> {
         let encoded = self.execute(key, watch, |caller| envelope::encode_transaction(caller, commands)).await?;
         let Some(encoded) = encoded else { return Ok(None) };
-        match blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)? {
-            TransactionReply::Committed(replies) => {
-                Ok(Some(replies.into_iter().map(|reply| Reply::from_encoded(reply.0).into()).collect()))
-            }
-            TransactionReply::Aborted(error) => Err(self.explain(key, CommandError(error.into()))),
-        }
+        let reply: TransactionReply = blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
+        reply.into_replies().map(Some).map_err(|error| self.explain(key, error))
     }
 
     /// Replaces an owner's denial with a message that lists the client's grants, which the owner does not know.
-    fn explain(&self, key: &[u8], error: CommandError) -> CommandError {
+    pub(super) fn explain(&self, key: &[u8], error: CommandError) -> CommandError {
         let permission = match () {
             () if error == envelope::PUT_DENIED => Permission::Put,
             () if error == envelope::DELETE_DENIED => Permission::Delete,
@@ -235,7 +231,7 @@ impl CommandScope {
     }
 
     /// Sends an envelope to an owner of `key`, and returns the encoded reply, or `None` if the watched key has changed.
-    async fn execute(
+    pub(super) async fn execute(
         &self,
         key: &Bytes,
         watch: Option<Watch>,

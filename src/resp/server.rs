@@ -13,9 +13,10 @@ use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, Local};
 use crate::resp::access::AccessControl;
+use crate::resp::lua::ScriptLimits;
+use crate::resp::script::ScriptState;
 use crate::resp::subscriptions::Registry;
 use crate::resp::users::Users;
-use crate::wire::command::Interpreter;
 
 /// Minimum interval between two warnings about HTTP requests.
 const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -44,6 +45,8 @@ pub struct Settings {
     pub transactions: TransactionMode,
     /// The timeout of one command.
     pub timeout: Duration,
+    /// The limits of the scripts that run on this node.
+    pub scripts: ScriptLimits,
     /// Whether the commands of a connection run one at a time, even if they use different keys.
     pub ordered_pipelines: bool,
 }
@@ -56,6 +59,7 @@ impl Default for Settings {
             users: None,
             transactions: TransactionMode::SingleKey,
             timeout: Duration::from_secs(5),
+            scripts: ScriptLimits::default(),
             ordered_pipelines: false,
         }
     }
@@ -68,6 +72,7 @@ pub(super) struct Server {
     /// The task scope of the connections.
     pub(super) env: Env,
     pub(super) settings: Settings,
+    pub(super) scripts: Arc<ScriptState>,
     pub(super) access: Arc<AccessControl>,
     /// The TCP port of the listener.
     pub(super) port: u16,
@@ -87,9 +92,8 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Creates the shared state and registers `interpreter` with the node.
-    pub(super) fn new(local: Local, interpreter: Interpreter, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
-        local.set_interpreter(interpreter);
+    /// Creates the shared state. `scripts` belongs to the interpreter that is registered with the node.
+    pub(super) fn new(local: Local, scripts: Arc<ScriptState>, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
         let subscriptions = Registry::new(local.redis_meters().clone());
         local.pubsub().set_subscribers(subscriptions.clone());
         let access = AccessControl::new(local.clone(), settings.users.clone());
@@ -99,6 +103,7 @@ impl Server {
             access,
             env: env.clone(),
             settings,
+            scripts,
             port,
             started: Instant::now(),
             connections: Gauge::default(),

@@ -266,19 +266,14 @@ fn client_info(session: &Session) -> String {
     )
 }
 
-/// Runs `SCRIPT` and `FUNCTION`. Scripting is unsupported, but `FLUSH`, `LIST` and `EXISTS` succeed because some
-/// clients send them at startup.
-pub(super) fn scripts(_: &mut Session, args: &Args) -> CommandResult {
+/// Runs `FUNCTION`. Functions are unsupported, but `FLUSH` and `LIST` succeed because some clients send them at startup.
+pub(super) fn function(_: &mut Session, args: &Args) -> CommandResult {
     match &args[1..] {
         [subcommand, ..] if is(subcommand, "flush") => Ok(Reply::OK),
         [subcommand] if is(subcommand, "list") => Ok(Reply::Array(Vec::new())),
-        [subcommand, names @ ..] if is(subcommand, "exists") => {
-            Ok(Reply::Array(names.iter().map(|_| Reply::boolean(false)).collect()))
-        }
         _ => {
-            let name = String::from_utf8_lossy(&args[0]).to_uppercase();
-            let reason = unsupported::reason_for(b"eval");
-            Err(CommandError::err(format!("{name} is not supported: {}", reason.unwrap_or_default())))
+            let reason = unsupported::reason_for(b"fcall").unwrap_or_default();
+            Err(CommandError::err(format!("FUNCTION is not supported: {reason}")))
         }
     }
 }

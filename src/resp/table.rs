@@ -14,7 +14,7 @@ use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::{ParsePut, ParseUpdate, Read, ReadAll, Store};
-use crate::resp::{cluster, pubsub, session};
+use crate::resp::{cluster, eval, pubsub, session};
 
 /// The maximum length of a command name.
 const NAME_MAX: usize = 24;
@@ -51,6 +51,8 @@ pub(super) enum Run {
     Immediate(fn(&mut Session, &Args) -> CommandResult),
     /// Runs at the listener, with reads and plain writes.
     Async(Handler),
+    /// Runs a Lua script atomically at an owner of the key that the script uses.
+    Script,
     /// Changes the transaction state of the connection.
     Transaction(Control),
     /// Needs only its arguments and the current time in milliseconds since the Unix epoch.
@@ -245,6 +247,11 @@ const fn put(name: &'static str, arity: i32, parse: ParsePut) -> Command {
     Command { name, arity, access: KeyAccess::Write, keys: (1, 1, 1), run: Run::Put(parse) }
 }
 
+/// Builds the row of a command that runs a script.
+const fn script(name: &'static str, access: KeyAccess) -> Command {
+    Command { name, arity: -3, access, keys: (0, 2, 0), run: Run::Script }
+}
+
 /// Builds the row of a read-modify-write command on one key.
 const fn update(name: &'static str, arity: i32, parse: ParseUpdate) -> Command {
     Command { name, arity, access: KeyAccess::Write, keys: (1, 1, 1), run: Run::Update(parse) }
@@ -291,6 +298,10 @@ static COMMANDS: &[Command] = &[
     control("discard", 1, Control::Discard),
     read("dump", 2, dump::dump),
     keyless("echo", 2, keyless::echo),
+    script("eval", KeyAccess::Write),
+    script("eval_ro", KeyAccess::Read),
+    script("evalsha", KeyAccess::Write),
+    script("evalsha_ro", KeyAccess::Read),
     control("exec", 1, Control::Exec),
     read_all("exists", -2, (1, -1, 1), keys::exists),
     update("expire", -3, expiry::expire),
@@ -298,7 +309,7 @@ static COMMANDS: &[Command] = &[
     read("expiretime", 2, expiry::expiretime),
     row!("flushall", -1, Write, (0, 0, 0), keys::flushall),
     row!("flushdb", -1, Write, (0, 0, 0), keys::flushdb),
-    immediate("function", -2, session::scripts),
+    immediate("function", -2, session::function),
     read("get", 2, strings::get),
     read("getbit", 3, bits::getbit),
     update("getdel", 2, strings::getdel),
@@ -371,7 +382,7 @@ static COMMANDS: &[Command] = &[
     update("sadd", -3, sets::sadd),
     row!("scan", -2, Read, (0, 0, 0), keys::scan),
     read("scard", 2, sets::scard),
-    immediate("script", -2, session::scripts),
+    row!("script", -2, Nothing, (0, 0, 0), eval::script),
     read_all("sdiff", -2, (1, -1, 1), sets::sdiff),
     store("sdiffstore", -3, (1, -1, 1), sets::sdiffstore),
     immediate("select", 2, session::select),

@@ -5,10 +5,7 @@ use crate::resp::reply::CommandError;
 
 /// Groups of command names, each with its reason and alternative.
 pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
-    (
-        &["eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro"],
-        "scripting is unavailable; use an atomic single-key command, or a conditional put from the client library",
-    ),
+    (&["fcall", "fcall_ro"], "Redis functions are unavailable; use EVAL or EVALSHA"),
     (&["monitor"], "a node sees only the commands of its own clients; use `dynamomini top` or the metrics"),
     (
         &["blpop", "brpop", "blmove", "blmpop", "brpoplpush", "bzpopmin", "bzpopmax", "bzmpop"],

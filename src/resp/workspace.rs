@@ -58,8 +58,19 @@ impl Workspace {
     pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
         let (write, reply) = self.evaluate(command, args)?;
         self.apply(write)?;
-        self.context.seed = self.context.seed.wrapping_add(SEED_STEP);
+        self.next_seed();
         Ok(reply)
+    }
+
+    /// Returns the only key that commands may use.
+    pub(super) fn key(&self) -> Option<&Bytes> {
+        self.key.as_ref()
+    }
+
+    /// Returns the seed of the current command, and advances to that of the next command.
+    pub(super) fn next_seed(&mut self) -> u64 {
+        let next = self.context.seed.wrapping_add(SEED_STEP);
+        std::mem::replace(&mut self.context.seed, next)
     }
 
     /// Returns an upper bound on the number of bytes that a command would scan or copy.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::data::KeyContext;
+use crate::wire::script::ScriptRequest;
 
 /// The live value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,9 +70,19 @@ pub struct Inputs<'a> {
     pub default_expiry: Option<u64>,
 }
 
-/// Computes the effect of a command. It must be pure, because a command may be interpreted several times and at several
-/// nodes before one effect is committed.
-pub type Interpreter = fn(Inputs<'_>) -> Effect;
+/// Runs commands for a node.
+pub trait Interpreter: Send + Sync {
+    /// Computes the effect of a command. This must have no side effects, because a command may be interpreted several
+    /// times and at several nodes before one effect is committed.
+    fn interpret(&self, inputs: Inputs<'_>) -> Effect;
+
+    /// Returns whether a command contains a script. Such a command may take long, and must not be interpreted on a
+    /// thread that serves the network.
+    fn has_script(&self, command: &[u8]) -> bool;
+
+    /// Serves another node's request to the script cache, and returns the source code that it asks for.
+    fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;
+}
 
 /// The condition that a key has neither been written nor expired since a linearizable read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -25,6 +25,7 @@ pub mod reap;
 pub mod recovery;
 mod replica;
 pub mod rpc;
+pub mod script;
 pub mod status;
 pub mod sync;
 pub mod tasks;

@@ -46,6 +46,7 @@ labels! {
         Tasks => "tasks",
         Backup => "backup",
         Catalog => "catalog",
+        Script => "script",
         Unreadable => "unreadable",
     }
 }
@@ -156,6 +157,7 @@ impl Request {
             Self::Clock => (3, RequestKind::Reap, Nobody, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::Pubsub(_) => (3, RequestKind::Watch, Nobody, Members, 0),
+            Self::Script(_) => (3, RequestKind::Script, Nobody, Members, 1),
             Self::Drain => (1, RequestKind::Drain, Nobody, Members, 0),
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
             Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
@@ -240,6 +242,7 @@ impl Reply {
             | Self::Prepared(_)
             | Self::Applied(_)
             | Self::Fenced(_)
+            | Self::Script(_)
             | Self::FetchPage { .. }
             | Self::Pubsub(_)
             | Self::Done

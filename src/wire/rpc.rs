@@ -29,6 +29,7 @@ use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 pub use crate::wire::replica::{
     Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef,
 };
+use crate::wire::script::ScriptRequest;
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{
     RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeRoot,
@@ -193,6 +194,8 @@ pub enum Request {
     Pubsub(PubsubRequest),
     /// Protocol 3: list the namespaces, or inspect or change the catalog.
     Catalog(CatalogRequest),
+    /// Protocol 3, peers only: read or change the cache of Redis scripts.
+    Script(ScriptRequest),
 }
 
 /// A node's reply to a request.
@@ -281,6 +284,8 @@ pub enum Reply {
     Pubsub(PubsubReply),
     /// The reply to a catalog request.
     Catalog(CatalogReply),
+    /// The response to [`Request::Script`]: the source code, if it was requested and is cached.
+    Script(Option<Blob>),
 }
 
 impl From<ExplainableRequest> for Request {

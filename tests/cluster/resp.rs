@@ -15,6 +15,8 @@ use crate::redis::Server;
 
 /// Commands whose replies must match those of Redis.
 const SAME: &str = include_str!("../resp/same.txt");
+/// Lua scripts whose replies must match those of Redis.
+const SCRIPTS: &str = include_str!("../resp/scripts.txt");
 /// Templates for random commands.
 const TEMPLATES: &str = include_str!("../resp/forms.txt");
 /// Known differences, one per row: setup, command, our reply, the reply of Redis, and the reason.
@@ -148,6 +150,11 @@ fn lines(text: &'static str) -> impl Iterator<Item = &'static str> {
     text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
+/// Quotes an argument of an inline command.
+fn quoted(text: &str) -> String {
+    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+}
+
 /// Splits a row of the table of differences.
 fn row(line: &str) -> [&str; 5] {
     line.split('\t').collect::<Vec<_>>().try_into().unwrap_or_else(|_| panic!("{line}"))
@@ -164,6 +171,8 @@ async fn replies_match_redis_except_documented_differences() {
     for hello in ["hello 2", "hello 3"] {
         let mut comparison = Comparison::new(&cluster, &server, hello);
         lines(SAME).for_each(|line| comparison.compare(line));
+        comparison.call("del k undeclared");
+        lines(SCRIPTS).for_each(|script| comparison.compare(&format!("eval {} 1 k a 2", quoted(script))));
         comparison.assert_no_mismatches(hello);
 
         let (mut comparison, mut rng) = (Comparison::new(&cluster, &server, hello), Lcg(11));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dynamomini::common::env::Env;
 use dynamomini::node::Node;
-use dynamomini::resp::{Settings, StreamListener};
+use dynamomini::resp::{ScriptLimits, Settings, StreamListener};
 
 use crate::linearizability::workload::Servers;
 use crate::resp_client::Connection;
@@ -20,7 +20,9 @@ const PIPE_BYTES: usize = 64 * 1024;
 
 /// Returns the settings with which every listener starts.
 pub(crate) fn settings() -> Settings {
-    Settings { timeout: COMMAND_TIMEOUT, ..Settings::default() }
+    // Simulated time stands still during a script, so the time limit counts instructions: a million per millisecond.
+    let scripts = ScriptLimits { timeout: Duration::from_millis(1), memory: 1 << 20 };
+    Settings { timeout: COMMAND_TIMEOUT, scripts, ..Settings::default() }
 }
 
 /// The listeners of the running nodes. Clones share them, so clients can connect while a test mutates the cluster.

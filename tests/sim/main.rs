@@ -51,6 +51,7 @@ mod redis_errors;
 mod refill;
 mod revocation;
 mod round_trips;
+mod scripts;
 mod tombstones;
 mod traces;
 mod transactions;

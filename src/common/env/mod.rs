@@ -12,6 +12,7 @@ mod backoff;
 pub(crate) mod frozen;
 mod idle;
 mod jobs;
+mod workers;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -28,6 +29,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+pub(crate) use workers::{WorkerError, Workers};
 
 use crate::common::env::idle::PollState;
 use crate::common::env::jobs::Jobs;

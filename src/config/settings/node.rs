@@ -60,6 +60,8 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("redis.prefixes", Kind::Text(|text| validation_result(prefixes(text)), "PREFIX=NAMESPACE, separated by commas"), Absent, "Routes Redis keys with these prefixes to fixed namespaces, regardless of the selected database."),
     Setting::new("redis.transactions", Kind::Choice(&["single-key", "per-key"]), Value("single-key"), "Handling of a MULTI transaction that uses several keys. single-key rejects it. per-key runs the commands of each key as a separate transaction."),
     Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. If this file is not set and the listener does not use TLS, anyone who can connect has full access."),
+    Setting::new("redis.script_timeout_ms", Kind::Millis(1, 60_000), Value("1000"), "Maximum running time of a Lua script on this node. A script that exceeds it writes nothing."),
+    Setting::new("redis.script_memory_mib", Kind::Integer(1, 1_024), Value("64"), "Maximum memory of a Lua script on this node in MiB. A script that exceeds it writes nothing."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
     Setting::new("redis.pipelines", Kind::Choice(&["concurrent", "ordered"]), Value("concurrent"), "Whether pipelined commands on different keys run concurrently, or one at a time in the order in which they were sent."),
     Setting::new("rate_limits.client_requests", Kind::Text(|text| validation_result(client_requests(text)), "NAME=COUNT, separated by commas"), Absent, "Requests per second that this node accepts from each client, such as *=1000, shop=5000. Each key of a batch counts as one request. Unlimited by default."),

@@ -145,7 +145,7 @@ impl Subject {
 }
 
 /// Parses a grant written as `NAMESPACE:PERMISSIONS[:PREFIX]`. Permissions are joined by `+`, and `*` matches every
-/// namespace or permission. The prefix is taken literally, including any colons.
+/// namespace, or every permission except `script`. The prefix is taken literally, including any colons.
 ///
 /// # Errors
 /// Fails if the text does not have that format.

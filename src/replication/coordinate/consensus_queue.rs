@@ -2,8 +2,8 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -11,7 +11,7 @@ use rand::Rng;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::common::env::Env;
+use crate::common::env::{Env, WorkerError, Workers};
 use crate::common::limits;
 use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::model::types::{Namespace, TraceId};
@@ -74,7 +74,8 @@ pub(crate) struct Queues {
     waiting: Mutex<BTreeMap<StorageKey, VecDeque<Pending>>>,
     contended: Vec<ExpiringFlag>,
     /// Runs commands. The Redis listener provides it.
-    pub(crate) interpreter: OnceLock<Interpreter>,
+    pub(crate) interpreter: OnceLock<Arc<dyn Interpreter>>,
+    script_workers: Workers,
     session: u64,
     sequence: AtomicU64,
 }
@@ -85,9 +86,27 @@ impl Queues {
             waiting: Mutex::default(),
             contended: std::iter::repeat_with(ExpiringFlag::unset).take(CONTENTION_FLAGS).collect(),
             interpreter: OnceLock::new(),
+            script_workers: Workers::new(env, limits::SCRIPT_THREADS_MAX),
             session: env.rng("proposer").next_u64(),
             sequence: AtomicU64::new(0),
         }
+    }
+
+    /// Runs a job that compiles or evaluates scripts, outside the network threads. The job must have no side effects.
+    pub(crate) async fn run_scripts<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServeError> {
+        self.script_workers.run(deadline, job).await.map_err(|error| match error {
+            WorkerError::Busy => {
+                let limit = limits::SCRIPT_THREADS_MAX;
+                ServeError::Overloaded(format!(
+                    "the node was at its limit of {limit} running scripts until the deadline"
+                ))
+            }
+            WorkerError::Failed => ServeError::Unavailable("the thread that ran the script has stopped".to_owned()),
+        })
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<StorageKey, VecDeque<Pending>>> {

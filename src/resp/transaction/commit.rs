@@ -13,10 +13,11 @@ use crate::net::Permission;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::state::ConnectionState;
+use crate::resp::table::Run;
 use crate::resp::transaction::aborted;
 use crate::resp::transaction::plan::{Combine, Plan, Step, Unit};
 use crate::resp::transaction::watch::Watched;
-use crate::resp::{dispatch, envelope, pubsub};
+use crate::resp::{dispatch, envelope, eval, pubsub};
 
 /// The number of keys of one transaction that are committed concurrently.
 const CONCURRENT_UNITS: usize = 32;
@@ -25,8 +26,16 @@ const CONCURRENT_UNITS: usize = 32;
 type UnitReplies = Vec<vec::IntoIter<Reply>>;
 
 /// Commits a transaction and returns the replies to its commands, or `None` if the watched key has changed.
-pub(super) async fn run(scope: &CommandScope, plan: Plan) -> Result<Option<Vec<Reply>>, CommandError> {
+pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<Vec<Reply>>, CommandError> {
     authorize(scope, &plan).map_err(|error| aborted(&error))?;
+    for step in &mut plan.steps {
+        // `SCRIPT` runs first, because an `EVALSHA` of the transaction may need the script that it loads.
+        if let Step::Deferred(command, args, state) = step
+            && command.name == "script"
+        {
+            *step = Step::Done(dispatch::run(command, scope_for(scope, state), std::mem::take(args)).await.into());
+        }
+    }
     let mut unit_replies = match &plan.units[..] {
         [unit] => match commit_unit(scope, unit, plan.watched).await {
             Ok(Some(replies)) => vec![replies.into_iter()],
@@ -41,6 +50,9 @@ pub(super) async fn run(scope: &CommandScope, plan: Plan) -> Result<Option<Vec<R
     for step in plan.steps {
         replies.push(match step {
             Step::Done(reply) => reply,
+            Step::Deferred(command, args, state) if matches!(command.run, Run::Script) => {
+                Box::pin(eval::eval_without_keys(scope_for(scope, &state), args)).await.into()
+            }
             Step::Deferred(command, args, state) => dispatch::run(command, scope_for(scope, &state), args).await.into(),
             Step::Unit(unit) => next_reply(unit)?,
             Step::Split(combine, units) => {
@@ -70,9 +82,12 @@ fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope
 
 /// Checks all keys and channels, and the grants that do not depend on a key's value, before anything is written.
 fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
-    for Unit { state, key, may_write, .. } in &plan.units {
+    for Unit { state, key, may_write, has_script, .. } in &plan.units {
         let scope = scope_for(scope, state);
         scope.validate(key, &[Permission::Get])?;
+        if *has_script {
+            eval::authorize(&scope, Some(key))?;
+        }
         if *may_write && scope.validate(key, &[Permission::Delete]).is_err() {
             scope.validate(key, &[Permission::Put])?;
         }
@@ -100,10 +115,14 @@ async fn commit_unit(
         }
         scope.deadline = scope.deadline.min(valid_until + limits::REDIS_WATCH_COMMIT_MAX);
     }
-    let outcome = scope.transact(&unit.key, &unit.commands, watched.map(|watched| watched.watch)).await;
+    let watch = watched.map(|watched| watched.watch);
+    let outcome = match unit.has_script {
+        true => Box::pin(eval::transact(&scope, &unit.key, &unit.commands, watch)).await,
+        false => scope.transact(&unit.key, &unit.commands, watch).await,
+    };
     outcome.map_err(|error| match error.0.strip_prefix("UNCERTAIN ") {
         // Reads change nothing, even if their outcome is unknown.
-        Some(_) if !unit.may_write => CommandError::from_static("UNAVAILABLE the owners of the key did not respond"),
+        Some(_) if !unit.may_write => CommandError::READ_UNAVAILABLE,
         _ => error,
     })
 }

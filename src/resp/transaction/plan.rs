@@ -30,6 +30,7 @@ pub(super) struct Unit {
     pub(super) key: Bytes,
     pub(super) commands: Vec<Args>,
     pub(super) may_write: bool,
+    pub(super) has_script: bool,
 }
 
 /// The source of one reply of `EXEC`.
@@ -86,7 +87,7 @@ pub(super) fn check_allowed(command: &Command, args: &[Bytes]) -> Result<(), Com
     if changes_protocol {
         return Err(NOT_ALLOWED);
     }
-    if command.access == KeyAccess::Nothing {
+    if command.access == KeyAccess::Nothing || matches!(command.run, Run::Script) {
         return Ok(());
     }
 
@@ -111,7 +112,13 @@ impl Plan {
     ) -> Result<Self, CommandError> {
         let mut plan = Self { steps: Vec::with_capacity(commands.len()), ..Self::default() };
         if let Some(Watched { state, key, .. }) = &watched {
-            plan.units.push(Unit { state: state.clone(), key: key.clone(), commands: Vec::new(), may_write: false });
+            plan.units.push(Unit {
+                state: state.clone(),
+                key: key.clone(),
+                commands: Vec::new(),
+                may_write: false,
+                has_script: false,
+            });
         }
 
         for (command, args) in commands {
@@ -158,11 +165,18 @@ impl Plan {
             _ => 0,
         };
         if index == self.units.len() {
-            self.units.push(Unit { state: session.state.clone(), key, commands: Vec::new(), may_write: false });
+            self.units.push(Unit {
+                state: session.state.clone(),
+                key,
+                commands: Vec::new(),
+                may_write: false,
+                has_script: false,
+            });
         }
 
         let unit = &mut self.units[index];
         unit.commands.push(args);
+        unit.has_script |= matches!(command.run, Run::Script);
         unit.may_write |= command.access == KeyAccess::Write;
         index
     }

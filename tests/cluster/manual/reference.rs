@@ -190,6 +190,18 @@ fn limit_tables() {
         ],
     );
     check(
+        "script-limits",
+        &[
+            ("Source code of a script", size(limits::SCRIPT_SOURCE_MAX)),
+            ("Reply of a script", size(limits::SCRIPT_OUTPUT_MAX)),
+            ("Nesting depth of a reply, a JSON document or a MessagePack value", count(limits::SCRIPT_NESTING_MAX)),
+            ("Repetitions and captures in a Lua pattern", count(limits::SCRIPT_PATTERN_DEPTH_MAX)),
+            ("Scripts that a node runs at once; further ones wait", count(limits::SCRIPT_THREADS_MAX)),
+            ("Scripts in the cache of a node", count(limits::SCRIPT_CACHE_COUNT_MAX)),
+            ("Total size of the scripts in that cache", size(limits::SCRIPT_CACHE_BYTES_MAX)),
+        ],
+    );
+    check(
         "load-limits",
         &[
             ("Keys that a node coordinates at once", count(limits::CLIENT_WORK_MAX)),

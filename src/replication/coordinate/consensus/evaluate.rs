@@ -15,7 +15,7 @@ use crate::wire::rpc::{self, KeyContext, ServeError};
 #[derive(Clone, Copy)]
 pub(super) struct Environment<'a> {
     pub(super) policy: &'a NamespacePolicy,
-    pub(super) interpreter: Option<Interpreter>,
+    pub(super) interpreter: Option<&'a dyn Interpreter>,
     pub(super) now_ms: u64,
     /// A new ID for the proposal. It also seeds commands that choose at random.
     pub(super) id: RequestId,
@@ -193,14 +193,14 @@ impl Evaluator<'_> {
 
     fn command(&mut self, command: &Bytes, index: usize) -> Outcome {
         let Environment { policy, interpreter, now_ms, id } = self.environment;
-        let Some(interpret) = interpreter else {
+        let Some(interpreter) = interpreter else {
             return Outcome::Failed(ServeError::Unavailable("this node cannot run commands yet".to_owned()));
         };
 
         let seed = id.client ^ id.sequence.rotate_left(32) ^ index as u64;
         let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
         let Effect { change, reply } =
-            interpret(Inputs { command, current: self.current().as_ref(), now_ms, seed, default_expiry });
+            interpreter.interpret(Inputs { command, current: self.current().as_ref(), now_ms, seed, default_expiry });
         let entry = match change {
             KeyChange::Keep => return Outcome::Replied(reply),
             KeyChange::Delete => None,
@@ -244,6 +244,7 @@ mod tests {
     use super::*;
     use crate::wire::blob::Blob;
     use crate::wire::consensus::KeyCommand;
+    use crate::wire::script::ScriptRequest;
 
     const ID: RequestId = RequestId { client: 9, sequence: 0 };
 
@@ -271,9 +272,21 @@ mod tests {
     }
 
     /// Appends the command to the value and replies with the result.
-    fn append(inputs: Inputs<'_>) -> Effect {
-        let value = Bytes::from([inputs.current.map_or(&[][..], |entry| &entry.value), inputs.command].concat());
-        Effect { change: KeyChange::Put { value: value.clone(), expiry: Expiry::Never }, reply: value }
+    struct Append;
+
+    impl Interpreter for Append {
+        fn interpret(&self, inputs: Inputs<'_>) -> Effect {
+            let value = Bytes::from([inputs.current.map_or(&[][..], |entry| &entry.value), inputs.command].concat());
+            Effect { change: KeyChange::Put { value: value.clone(), expiry: Expiry::Never }, reply: value }
+        }
+
+        fn has_script(&self, _: &[u8]) -> bool {
+            false
+        }
+
+        fn serve_script(&self, _: ScriptRequest) -> Option<Bytes> {
+            None
+        }
     }
 
     fn command() -> Operation {
@@ -282,7 +295,7 @@ mod tests {
 
     fn run(base: &Siblings, operations: &[Operation], history: History) -> Evaluation {
         let policy = &NamespacePolicy::default();
-        let environment = Environment { policy, interpreter: Some(append), now_ms: 1, id: ID };
+        let environment = Environment { policy, interpreter: Some(&Append), now_ms: 1, id: ID };
         evaluate(base, operations.iter().map(|operation| (operation, history)), environment)
     }
 

@@ -13,6 +13,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
 use crate::common::env::millis;
+use crate::common::limits;
+use crate::model::types::NamespacePolicy;
 use crate::model::version::{Ballot, NewValue, RequestId, Siblings};
 use crate::replication::coordinate::Coordinator;
 use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluation, History, Outcome, evaluate};
@@ -345,19 +347,57 @@ impl Batch<'_> {
         })
     }
 
-    fn evaluate(&self, round: &Round, base: &Siblings, history: impl Fn(&Write, &Pending) -> History) -> Evaluation {
+    /// Applies the leading operations of the batch to `base`.
+    async fn evaluate(
+        &self,
+        round: &Round,
+        base: &Siblings,
+        history: impl Fn(&Write, &Pending) -> History,
+    ) -> Result<Evaluation, ServeError> {
         let queues = &self.coordinator.queues;
-        let environment = Environment {
-            policy: &round.policy,
-            interpreter: queues.interpreter.get().copied(),
-            now_ms: self.coordinator.env.wall_ms(),
-            id: queues.next_id(),
-        };
         let operations = self.operations.iter().map(|pending| match pending.operation() {
             operation @ Operation::Write(write) => (operation, history(write, pending)),
             operation => (operation, History::New),
         });
-        evaluate(base, operations, environment)
+
+        let interpreter = queues.interpreter.get();
+        let has_script = |pending: &Pending| match pending.operation() {
+            Operation::Command(command) => {
+                interpreter.is_some_and(|interpreter| interpreter.has_script(&command.encoded))
+            }
+            Operation::Read | Operation::Write(_) => false,
+        };
+        if self.operations.iter().any(has_script) {
+            let operations = operations.map(|(operation, history)| (operation.clone(), history)).collect();
+            return self.evaluate_scripts(round, base.clone(), operations).await;
+        }
+        Ok(evaluate(base, operations, environment(self.coordinator, &round.policy)))
+    }
+
+    /// Evaluates a batch that contains scripts, outside the network threads.
+    async fn evaluate_scripts(
+        &self,
+        round: &Round,
+        base: Siblings,
+        operations: Vec<(Operation, History)>,
+    ) -> Result<Evaluation, ServeError> {
+        let (coordinator, policy, deadline) = (self.coordinator.clone(), round.policy.clone(), round.deadline());
+        // Operations that were proposed before must stay in this batch, which alone knows of those proposals.
+        let required = self.exposed.max(1);
+        let job = move || {
+            let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
+            let leading = operations.iter().enumerate().take_while(|(index, _)| {
+                *index == 0 || Instant::now() < if *index < required { deadline } else { slice_end }
+            });
+            let leading = leading.map(|(_, (operation, history))| (operation, *history));
+            evaluate(&base, leading, environment(&coordinator, &policy))
+        };
+
+        let evaluation = self.coordinator.queues.run_scripts(deadline, job).await?;
+        if deadline <= Instant::now() {
+            return Err(ServeError::Overloaded("the deadline passed while a script was running".to_owned()));
+        }
+        Ok(evaluation)
     }
 
     /// Tries to decide the batch in one round trip, with the local record as the base.
@@ -378,7 +418,7 @@ impl Batch<'_> {
             return Ok(Progress::NeedsFullRound);
         }
 
-        let Evaluation { outcomes, new, id } = self.evaluate(round, &local.state, |_, _| History::New);
+        let Evaluation { outcomes, new, id } = self.evaluate(round, &local.state, |_, _| History::New).await?;
         let Some(new) = new else {
             return match round.confirm(&local).await {
                 Ok(()) => Ok(Progress::Decided(Decision::unchanged(outcomes, local.bytes, &local.state))),
@@ -426,7 +466,7 @@ impl Batch<'_> {
         };
 
         let base = &promises.base;
-        let Evaluation { outcomes, new, id } = self.evaluate_after_prepare(round, &promises)?;
+        let Evaluation { outcomes, new, id } = self.evaluate_after_prepare(round, &promises).await?;
         match new {
             Some(new) if promises.is_base_chosen(round) => {
                 let state = self.apply(base, ballot, new)?;
@@ -452,7 +492,7 @@ impl Batch<'_> {
 
     /// Returns the outcomes of an earlier attempt if that attempt is part of the base. Otherwise evaluates the batch
     /// again.
-    fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
+    async fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
         if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
             return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });
         }
@@ -464,11 +504,12 @@ impl Batch<'_> {
             return Err(ServeError::Uncertain(text.to_owned()));
         }
 
-        Ok(self.evaluate(round, &promises.base, |write, pending| match () {
+        let history = |write: &Write, pending: &Pending| match () {
             () if promises.is_applied(write.request) => History::Applied,
             () if promises.history_covers(round, pending.age()) => History::New,
             () => History::Unknown,
-        }))
+        };
+        self.evaluate(round, &promises.base, history).await
     }
 
     /// Lets an overwrite replace a corrupt record that has no other copy to be repaired from. Otherwise returns
@@ -486,7 +527,9 @@ impl Batch<'_> {
             && replica.context(key).await.is_ok_and(|context| context.is_none())
         {
             let empty = Siblings::new();
-            if let Evaluation { outcomes, new: Some(new), id } = self.evaluate(round, &empty, |_, _| History::New) {
+            if let Evaluation { outcomes, new: Some(new), id } =
+                self.evaluate(round, &empty, |_, _| History::New).await?
+            {
                 let state = self.apply(&empty, ballot, new)?;
                 return self.commit(round, round.propose(state, Ballot::NONE, None), id, outcomes).await;
             }
@@ -530,4 +573,11 @@ impl Batch<'_> {
         }
         Err(failure)
     }
+}
+
+/// Returns the inputs for one evaluation of a batch.
+fn environment<'a>(coordinator: &'a Coordinator, policy: &'a NamespacePolicy) -> Environment<'a> {
+    let queues = &coordinator.queues;
+    let interpreter = queues.interpreter.get().map(|interpreter| &**interpreter);
+    Environment { policy, interpreter, now_ms: coordinator.env.wall_ms(), id: queues.next_id() }
 }

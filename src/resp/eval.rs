@@ -1,0 +1,290 @@
+//! `EVAL`, its variants and `SCRIPT` at the listener: grants, the script cache, and the choice of a script's key.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use crate::model::types::Namespace;
+use crate::net::{Identity, Permission};
+use crate::node::ScriptAbortReason;
+use crate::resp::args::is;
+use crate::resp::envelope::{Caller, ChannelRule, ScriptedReply, ScriptedTransaction};
+use crate::resp::lua::Abort;
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::scope::CommandScope;
+use crate::resp::script::{EvalKind, Origin};
+use crate::resp::{envelope, lua, pubsub, script};
+use crate::wire::blob;
+use crate::wire::blob::Blob;
+use crate::wire::command::Watch;
+use crate::wire::script::{ScriptId, ScriptRequest};
+
+/// The number of times that a script is started again because the first key that it uses is not the expected one. More
+/// than one restart is needed only if the name of the key depends on the time.
+const RESTARTS_MAX: usize = 2;
+
+const HELP: [&str; 11] = [
+    "SCRIPT <subcommand> [<arg> ...]. Subcommands are:",
+    "EXISTS <sha1> [<sha1> ...]",
+    "    Report which of these scripts are in the cache of this node.",
+    "FLUSH [ASYNC|SYNC]",
+    "    Empty the script caches of all reachable nodes.",
+    "KILL",
+    "    Stop the slow scripts that run on this node. They write nothing.",
+    "LOAD <script>",
+    "    Compile a script and add it to the caches of all reachable nodes.",
+    "HELP",
+    "    Print this help.",
+];
+
+/// Runs `EVAL`, `EVALSHA`, `EVAL_RO` or `EVALSHA_RO`.
+///
+/// The script is expected to use `KEYS[1]`. If the first key that it uses is a different one, the script is aborted
+/// before it has had any effect, and starts again at an owner of that key.
+pub(super) async fn eval(scope: CommandScope, args: Args) -> CommandResult {
+    eval_with_restarts(&scope, args, RESTARTS_MAX).await
+}
+
+/// Runs a script that declares no key as part of a transaction. The script cannot use any key, because it does not run
+/// atomically with the other commands.
+pub(super) async fn eval_without_keys(scope: CommandScope, args: Args) -> CommandResult {
+    eval_with_restarts(&scope, args, 0).await
+}
+
+async fn eval_with_restarts(scope: &CommandScope, mut args: Args, mut restarts: usize) -> CommandResult {
+    let mut key = script::keys_and_args(&args)?.0.first().cloned();
+    authorize(scope, key.as_deref())?;
+    if !resolve(scope, &mut args).await {
+        return Err(script::NO_SCRIPT);
+    }
+
+    let commands = [args];
+    loop {
+        let reply =
+            submit(scope, key.as_ref(), &commands, None).await.map_err(|error| match EvalKind::of(&commands[0]) {
+                Some(kind) if kind.is_read_only && error.is_uncertain() => CommandError::READ_UNAVAILABLE,
+                _ => error,
+            })?;
+        let mut reply = reply.ok_or(CommandError::MALFORMED_REPLY)?;
+
+        let Some(Blob(first_key)) = reply.report.first_key.take().filter(|_| restarts > 0) else {
+            let mut replies = complete(scope, key.as_deref(), &commands, reply).await?;
+            return match replies.pop().ok_or(CommandError::MALFORMED_REPLY)? {
+                Reply::Error(error) => Err(error),
+                reply => Ok(reply),
+            };
+        };
+        authorize(scope, Some(&first_key))?;
+        // The connection has ordered the script by its declared keys, so earlier commands on this key may be in flight.
+        scope.budget.wait_for_turn(scope.sequence).await;
+        (key, restarts) = (Some(first_key), restarts - 1);
+    }
+}
+
+/// Like [`CommandScope::transact`], for commands that include scripts. The caller has called [`authorize`].
+pub(super) async fn transact(
+    scope: &CommandScope,
+    key: &Bytes,
+    commands: &[Args],
+    watch: Option<Watch>,
+) -> Result<Option<Vec<Reply>>, CommandError> {
+    let mut commands = commands.to_vec();
+    for args in &mut commands {
+        // An unknown script stays in the transaction, and fails in its turn.
+        resolve(scope, args).await;
+    }
+    match submit(scope, Some(key), &commands, watch).await? {
+        Some(reply) => complete(scope, Some(key), &commands, reply).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Checks that the client may run scripts on a key, or on at least one key if `key` is `None`.
+pub(super) fn authorize(scope: &CommandScope, key: Option<&[u8]>) -> Result<(), CommandError> {
+    let Identity::Client { name, grants } = &scope.principal()?.identity else { return Ok(()) };
+    if !grants.allows_anywhere(Permission::Script) {
+        let text = format!("NOPERM client {name} needs the script grant, which * does not include; grant *+script");
+        return Err(CommandError(text.into()));
+    }
+    key.map_or(Ok(()), |key| scope.validate(key, &[Permission::Script]))
+}
+
+/// Caches the script of an `EVAL`, and rewrites an `EVALSHA` as an `EVAL`. Returns false if the script is unknown.
+async fn resolve(scope: &CommandScope, args: &mut Args) -> bool {
+    let Some(kind) = EvalKind::of(args) else { return true };
+    let (cache, meters) = (&scope.server.scripts.cache, scope.server.local.redis_meters());
+    meters.scripts.increment();
+    if !kind.is_by_id {
+        // The script is cached before it is compiled, because the client may have pipelined an `EVALSHA`.
+        if script::check_header(&args[1]).is_ok() {
+            cache.insert(&args[1], Origin::Eval);
+        }
+        return true;
+    }
+
+    let Some(id) = parse_id(&args[1]) else { return false };
+    let mut source = cache.get(&id);
+    if source.is_none() {
+        meters.script_cache_misses.increment();
+        source = Box::pin(scope.server.local.send_to_script_caches(ScriptRequest::Fetch(id))).await;
+        source = source.filter(|source| cache.insert(source, Origin::Load) == id);
+    }
+    let Some(source) = source else { return false };
+    args[0] = Bytes::from_static(if kind.is_read_only { b"eval_ro" } else { b"eval" });
+    args[1] = source;
+    true
+}
+
+fn parse_id(text: &[u8]) -> Option<ScriptId> {
+    let mut id = ScriptId::default();
+    if text.len() != 2 * id.len() {
+        return None;
+    }
+    for (index, digit) in text.iter().enumerate() {
+        id[index / 2] = id[index / 2] << 4 | u8::try_from(char::from(*digit).to_digit(16)?).ok()?;
+    }
+    Some(id)
+}
+
+/// Runs commands at an owner of `key`, or on this node if there is no key. Returns `None` if the watched key has changed.
+async fn submit(
+    scope: &CommandScope,
+    key: Option<&Bytes>,
+    commands: &[Args],
+    watch: Option<Watch>,
+) -> Result<Option<ScriptedReply>, CommandError> {
+    let commands = commands.iter().map(|args| args.iter().cloned().map(Blob).collect()).collect();
+    let transaction = ScriptedTransaction { key: key.cloned().map(Blob), channels: channel_rules(scope)?, commands };
+    let encode = |caller| envelope::encode_scripted(caller, &transaction);
+
+    let encoded = match key {
+        Some(key) => scope.execute(key, watch, encode).await?,
+        None => {
+            let caller = Caller { resp3: scope.state.resp3, may_put: false, may_delete: false };
+            let command = encode(caller).map_err(CommandError::err)?;
+            let encoded = scope.server.local.execute_without_key(command, scope.deadline).await;
+            Some(encoded.map_err(|error| CommandError::from_read(&error))?)
+        }
+    };
+    encoded.map(|encoded| blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)).transpose()
+}
+
+/// Describes the channels to which the client may publish, so that an owner can decide without knowing the client's
+/// grants or this listener's prefixes.
+fn channel_rules(scope: &CommandScope) -> Result<Vec<ChannelRule>, CommandError> {
+    let rule = |prefix: &[u8], is_allowed| ChannelRule { prefix: Blob::copy(prefix), is_allowed };
+    let Identity::Client { grants, .. } = &scope.principal()?.identity else { return Ok(vec![rule(b"", true)]) };
+
+    let routes = scope.server.settings.prefixes.iter().map(|(prefix, namespace)| (prefix.as_bytes(), namespace));
+    let default_route: (&[u8], &Namespace) = (b"", scope.server.database(0));
+    let mut rules = Vec::new();
+    for (route, namespace) in routes.chain([default_route]) {
+        let narrower = grants
+            .iter()
+            .map(|grant| &grant.prefix[..])
+            .filter(|prefix| prefix.len() > route.len() && prefix.starts_with(route));
+        rules.extend(
+            narrower
+                .filter(|prefix| grants.allows(Permission::Put, namespace, prefix))
+                .map(|prefix| rule(prefix, true)),
+        );
+        rules.push(rule(route, grants.allows(Permission::Put, namespace, route)));
+    }
+    Ok(rules)
+}
+
+/// Publishes the messages of committed scripts, and returns the replies to the commands.
+async fn complete(
+    scope: &CommandScope,
+    key: Option<&[u8]>,
+    commands: &[Args],
+    ScriptedReply { outcome, report }: ScriptedReply,
+) -> Result<Vec<Reply>, CommandError> {
+    if let Some(reason) = report.abort {
+        scope.server.local.redis_meters().script_aborts(label(reason)).increment();
+    }
+    let replies = outcome.into_replies().map_err(|error| scope.explain(key.unwrap_or_default(), error))?;
+    for (args, reply) in commands.iter().zip(&replies) {
+        if matches!(reply, Reply::Error(CommandError(text)) if text.starts_with(lua::COMPILE_ERROR)) {
+            scope.server.scripts.cache.remove(&args[1]);
+        }
+    }
+    if report.messages.is_empty() {
+        return Ok(replies);
+    }
+
+    // Messages must follow the earlier writes and messages of their connection.
+    scope.budget.wait_for_turn(scope.sequence).await;
+    let published: Vec<_> = report
+        .messages
+        .iter()
+        .map(|message| pubsub::publish(scope, message.kind, &message.channel, &message.payload))
+        .collect();
+    match join_all(published).await.into_iter().find_map(Result::err) {
+        // Any other prefix would tell the client that nothing was written.
+        Some(CommandError(error)) => {
+            Err(CommandError(format!("UNCERTAIN the script was applied, but failed to publish: {error}").into()))
+        }
+        None => Ok(replies),
+    }
+}
+
+fn label(reason: Abort) -> ScriptAbortReason {
+    match reason {
+        Abort::Time => ScriptAbortReason::Time,
+        Abort::Memory => ScriptAbortReason::Memory,
+        Abort::Output => ScriptAbortReason::Output,
+        Abort::Killed => ScriptAbortReason::Killed,
+        Abort::OtherKey => ScriptAbortReason::SecondKey,
+    }
+}
+
+/// Runs `SCRIPT`.
+pub(super) async fn script(scope: CommandScope, args: Args) -> CommandResult {
+    let scripts = &scope.server.scripts;
+    match &args[1..] {
+        [subcommand, source] if is(subcommand, "load") => load(&scope, source.clone()).await,
+        [subcommand, ids @ ..] if is(subcommand, "exists") && !ids.is_empty() => {
+            let exists = |id: &Bytes| parse_id(id).and_then(|id| scripts.cache.get(&id)).is_some();
+            Ok(Reply::Array(ids.iter().map(exists).map(Reply::boolean).collect()))
+        }
+        [subcommand, options @ ..] if is(subcommand, "flush") => {
+            if options.len() > 1 || !options.iter().all(|option| is(option, "sync") || is(option, "async")) {
+                return Err(CommandError::err("SCRIPT FLUSH only support SYNC|ASYNC option"));
+            }
+            // Some clients flush at startup. A client without the grant has no scripts, so it has nothing to flush.
+            if authorize(&scope, None).is_ok() {
+                scripts.cache.clear();
+                scope.server.local.send_to_script_caches(ScriptRequest::Flush).await;
+            }
+            Ok(Reply::OK)
+        }
+        [subcommand] if is(subcommand, "kill") => {
+            authorize(&scope, None)?;
+            match scripts.running.kill_slow() {
+                0 => Err(CommandError::from_static("NOTBUSY No scripts in execution right now.")),
+                _ => Ok(Reply::OK),
+            }
+        }
+        [subcommand] if is(subcommand, "help") => Ok(Reply::Array(HELP.map(Reply::Simple).into())),
+        _ => {
+            let subcommand: String = String::from_utf8_lossy(&args[1]).chars().take(128).collect();
+            Err(CommandError::err(format!(
+                "unknown subcommand or wrong number of arguments for '{subcommand}'. Try SCRIPT HELP."
+            )))
+        }
+    }
+}
+
+async fn load(scope: &CommandScope, source: Bytes) -> CommandResult {
+    authorize(scope, None)?;
+    script::check_header(&source)?;
+    let (local, limits, compiled) = (&scope.server.local, scope.server.scripts.limits, source.clone());
+    let checked = local.run_scripts(scope.deadline, move || lua::check_syntax(&compiled, limits)).await;
+    let checked = checked.map_err(|error| CommandError::from_read(&error))?;
+    checked.map_err(|reason| script::abort_error(reason, limits, None))??;
+
+    let id = scope.server.scripts.cache.insert(&source, Origin::Load);
+    local.send_to_script_caches(ScriptRequest::Store(Blob(source))).await;
+    Ok(Reply::bulk_str(&lua::hex(&id)))
+}

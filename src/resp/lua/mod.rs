@@ -1,0 +1,27 @@
+//! A sandboxed Lua 5.1 with the libraries and type conversions of Redis. This module knows nothing about keys or
+//! commands, which it reaches through a [`Host`].
+//!
+//! `sandbox` creates and reuses Lua states, `sandbox.lua` builds the read-only globals, and `budget` enforces the limits
+//! on time and memory. Lua's own pattern matcher can neither be interrupted nor limited in depth, so `strings` replaces
+//! it. `redis`, `cjson`, `cmsgpack`, `packing` (the `struct` library) and `bit` are the libraries that Redis adds.
+
+mod bit;
+mod budget;
+mod cjson;
+mod cmsgpack;
+mod convert;
+mod errors;
+mod library;
+mod packing;
+mod pattern;
+mod random;
+mod redis;
+mod sandbox;
+mod strings;
+#[cfg(test)]
+mod tests;
+
+pub(super) use budget::Abort;
+pub use budget::ScriptLimits;
+pub(super) use redis::{Host, hex, sha1};
+pub(super) use sandbox::{COMPILE_ERROR, Invocation, check_syntax, run};

@@ -1,0 +1,214 @@
+//! Runs scripts at an owner of their key, and connects `redis.call` to the [`Workspace`] of that key.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::common::limits;
+use crate::resp::envelope::{ChannelRule, DELETE_DENIED, PUT_DENIED, ScriptReport};
+use crate::resp::lua::{Abort, Host, Invocation, ScriptLimits};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::script::{Declared, EvalKind, ScriptState};
+use crate::resp::table::{Command, KeyAccess};
+use crate::resp::workspace::Workspace;
+use crate::resp::{lua, script, table, unsupported};
+use crate::wire::blob::Blob;
+use crate::wire::pubsub::{ChannelKind, Message};
+use crate::wire::rpc::{check_key, check_value};
+
+/// The size that every published message adds to the output of a script, besides its channel and payload.
+const MESSAGE_OVERHEAD: usize = 1024;
+
+/// Runs the scripts of one transaction, which share the limits on time and output.
+pub(super) struct ScriptRunner {
+    state: Arc<ScriptState>,
+    started: Instant,
+    resp3: bool,
+    channels: Rc<[ChannelRule]>,
+    pub(super) report: ScriptReport,
+}
+
+impl ScriptRunner {
+    pub(super) fn new(state: Arc<ScriptState>, resp3: bool, channels: Vec<ChannelRule>) -> Self {
+        Self { state, started: Instant::now(), resp3, channels: channels.into(), report: ScriptReport::default() }
+    }
+
+    /// Runs an `EVAL` command. An inner error is the script's reply, and keeps the script's earlier writes. An outer
+    /// error means that the script was aborted, and that the workspace must be discarded.
+    pub(super) fn run(
+        &mut self,
+        workspace: &mut Workspace,
+        kind: EvalKind,
+        args: &[Bytes],
+    ) -> Result<CommandResult, CommandError> {
+        let Parsed { keys, argv, is_read_only } = match parse(kind, args) {
+            Ok(parsed) => parsed,
+            Err(error) => return Ok(Err(error)),
+        };
+        let seed = workspace.next_seed();
+        let host = Rc::new(RefCell::new(CommandHost {
+            state: self.state.clone(),
+            workspace: workspace.clone(),
+            is_read_only,
+            has_used_key: false,
+            channels: self.channels.clone(),
+            published_bytes: self.report.messages.iter().map(message_size).sum(),
+            messages: Vec::new(),
+            other_key: None,
+        }));
+
+        let timeout = self.state.limits.timeout.saturating_sub(self.started.elapsed());
+        let outcome = lua::run(Invocation {
+            source: &args[1],
+            keys,
+            args: argv,
+            resp3: self.resp3,
+            seed,
+            limits: ScriptLimits { timeout, ..self.state.limits },
+            is_killed: self.state.running.start(),
+            host: host.clone(),
+        });
+
+        let mut host = host.borrow_mut();
+        match outcome {
+            Ok(reply) => {
+                std::mem::swap(workspace, &mut host.workspace);
+                self.report.messages.append(&mut host.messages);
+                Ok(reply)
+            }
+            Err(reason) => {
+                self.report.abort = Some(reason);
+                self.report.first_key = host.other_key.clone().filter(|_| !host.has_used_key).map(Blob);
+                Err(script::abort_error(reason, self.state.limits, host.other_key.as_deref()))
+            }
+        }
+    }
+}
+
+struct Parsed<'a> {
+    keys: &'a [Bytes],
+    argv: &'a [Bytes],
+    is_read_only: bool,
+}
+
+fn parse(kind: EvalKind, args: &[Bytes]) -> Result<Parsed<'_>, CommandError> {
+    let (keys, argv) = script::keys_and_args(args)?;
+    // The listener has replaced the ID of every script that it knows.
+    if kind.is_by_id {
+        return Err(script::NO_SCRIPT);
+    }
+    match script::check_header(&args[1])? {
+        Declared::Writes if kind.is_read_only => {
+            Err(CommandError::err("Can not execute a script with write flag using *_ro command."))
+        }
+        declared => Ok(Parsed { keys, argv, is_read_only: kind.is_read_only || declared == Declared::NoWrites }),
+    }
+}
+
+fn message_size(message: &Message) -> usize {
+    MESSAGE_OVERHEAD + message.channel.len() + message.payload.len()
+}
+
+/// The host of one script.
+struct CommandHost {
+    state: Arc<ScriptState>,
+    workspace: Workspace,
+    is_read_only: bool,
+    has_used_key: bool,
+    channels: Rc<[ChannelRule]>,
+    /// The size of the messages of this script and of earlier scripts in the transaction.
+    published_bytes: usize,
+    messages: Vec<Message>,
+    /// The key whose use has aborted the script.
+    other_key: Option<Bytes>,
+}
+
+impl CommandHost {
+    /// Looks up a command, and checks that the script may run it.
+    fn find(&self, args: &[Bytes]) -> Result<&'static Command, CommandError> {
+        const NOT_ALLOWED: &str = "This Redis command is not allowed from script";
+        let command = table::find(&args[0]).ok_or_else(|| match unsupported::reason_for(&args[0]) {
+            Some(reason) => CommandError::err(format!("{NOT_ALLOWED}: {reason}")),
+            None => CommandError::err("Unknown Redis command called from script"),
+        })?;
+
+        let publishes = channel_kind(command).is_some();
+        if !command.accepts_arity(args.len()) {
+            Err(CommandError::err("Wrong number of args calling Redis command from script"))
+        } else if !command.run.is_pure() && !publishes {
+            Err(CommandError::err(NOT_ALLOWED))
+        } else if self.is_read_only && (command.access == KeyAccess::Write || publishes) {
+            Err(CommandError::err("Write commands are not allowed from read-only scripts."))
+        } else {
+            Ok(command)
+        }
+    }
+
+    /// Records a message, which the listener publishes after the commit. The number of receivers is not known yet, so
+    /// the reply is 0.
+    fn publish(&mut self, kind: ChannelKind, channel: &Bytes, payload: &Bytes) -> Result<CommandResult, Abort> {
+        if let Err(error) = check_key(channel).and_then(|()| check_value(payload.len())) {
+            return Ok(Err(CommandError::err(format!("failed to publish: {error}"))));
+        }
+        if !ChannelRule::allow(&self.channels, channel) {
+            let text = format!("NOPERM the client needs the put grant for the channel '{}'", channel.escape_ascii());
+            return Ok(Err(CommandError(text.into())));
+        }
+
+        let message = Message { kind, channel: Blob(channel.clone()), payload: Blob(payload.clone()) };
+        self.published_bytes += message_size(&message);
+        self.messages.push(message);
+        if self.published_bytes > limits::SCRIPT_OUTPUT_MAX { Err(Abort::Output) } else { Ok(Ok(Reply::Integer(0))) }
+    }
+}
+
+fn channel_kind(command: &Command) -> Option<ChannelKind> {
+    match command.name {
+        "publish" => Some(ChannelKind::Plain),
+        "spublish" => Some(ChannelKind::Shard),
+        _ => None,
+    }
+}
+
+impl Host for CommandHost {
+    fn call(&mut self, args: &[Bytes]) -> Result<CommandResult, Abort> {
+        let command = match self.find(args) {
+            Ok(command) => command,
+            Err(error) => return Ok(Err(error)),
+        };
+        if let Some(kind) = channel_kind(command) {
+            return self.publish(kind, &args[1], &args[2]);
+        }
+
+        for key in command.keys_of(args) {
+            if Some(key) != self.workspace.key() {
+                self.other_key = Some(key.clone());
+                return Err(Abort::OtherKey);
+            }
+            self.has_used_key = true;
+        }
+        Ok(self.workspace.run(command, args).map_err(|error| match () {
+            () if error == PUT_DENIED => {
+                CommandError::from_static("NOPERM the client needs the put grant for this key")
+            }
+            () if error == DELETE_DENIED => {
+                CommandError::from_static("NOPERM the client needs the delete grant for this key")
+            }
+            () => error,
+        }))
+    }
+
+    fn log(&mut self, level: i64, text: &str) {
+        if level < 2 {
+            return tracing::debug!(?text, "message from a script");
+        }
+        match self.state.log_limiter.may_log() {
+            Some(suppressed) if level == 2 => tracing::info!(?text, suppressed, "message from a script"),
+            Some(suppressed) => tracing::warn!(?text, suppressed, "message from a script"),
+            None => {}
+        }
+    }
+}

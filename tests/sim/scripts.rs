@@ -1,0 +1,192 @@
+//! Lua scripts in a cluster: their key, grants, limits, caches, transactions and messages.
+
+use std::time::Duration;
+
+use dynamomini::resp::Settings;
+use dynamomini::types::Namespace;
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Setup};
+use crate::listeners::settings;
+use crate::network::Conditions;
+use crate::resp_client::{Connection, Reply};
+use crate::world::{Simulation, simulate};
+
+/// The time that nodes need to connect to each other, or to notice a crash.
+const DETECTION_TIME: Duration = Duration::from_secs(10);
+
+/// Increments `KEYS[1]` with separate commands, so that it loses increments unless it is atomic.
+const INCREMENT: &str = "local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
+
+async fn start(simulation: Simulation, nodes: usize) -> Cluster {
+    let setup = Setup { nodes, strict: true, ..Setup::default() };
+    let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    sleep(DETECTION_TIME).await;
+    cluster
+}
+
+/// Turns a script into one argument. The test client splits commands at spaces.
+fn argument(source: &str) -> String {
+    source.replace(' ', "\t")
+}
+
+fn eval(source: &str, rest: &str) -> String {
+    format!("EVAL {} {rest}", argument(source))
+}
+
+async fn assert_replies(client: &mut Connection, command: &str, expected: &str) {
+    let reply = client.call(command).await.to_string();
+    assert!(reply.starts_with(expected), "{command}: expected {expected}, got {reply}");
+}
+
+#[test]
+fn scripts_are_atomic_on_every_node() {
+    simulate(1, 0.1, |simulation| async move {
+        let cluster = start(simulation, 5).await;
+        // The key is declared, passed as an argument, or declared after an unused key.
+        let forms = [
+            eval(INCREMENT, "1 n"),
+            eval(&INCREMENT.replace("KEYS", "ARGV"), "0 n"),
+            eval(&INCREMENT.replace("[1]", "[2]"), "2 unused n"),
+        ];
+        let clients = (1..=5).map(async |node| {
+            let commands: Vec<_> = forms.iter().cycle().take(12).collect();
+            cluster.listeners.connection(node).pipeline(&commands).await
+        });
+        let mut replies = join_all(clients).await.concat();
+        replies.sort();
+        assert_eq!(replies, (1..=60).map(Reply::Integer).collect::<Vec<_>>());
+    });
+}
+
+#[test]
+fn errors_keep_writes_and_aborts_discard_them() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut client = cluster.listeners.connection(1);
+
+        let aborted = "-ERR the script wrote nothing because it";
+        for (tail, error) in [
+            ("error('stop', 0)", "-ERR stop script: ".to_owned()),
+            ("while true do pcall(error) end", format!("{aborted} exceeded its time limit of 1 ms")),
+            ("pcall(string.rep, 'x', 1e6 * 2)", format!("{aborted} exceeded its memory limit of 1 MiB")),
+            ("redis.pcall('set', 'other', 1)", format!("{aborted} used a second key, 'other'")),
+            ("redis.pcall('mget', 'n', 'other')", format!("{aborted} used a second key, 'other'")),
+        ] {
+            assert_replies(&mut client, &eval(&format!("redis.call('incr', 'n') {tail}"), "1 n"), &error).await;
+            assert_replies(&mut client, "MGET n other", "[\"1\" nil]").await;
+        }
+    });
+}
+
+#[test]
+fn evalsha_works_on_other_nodes() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, 3).await;
+        let loaded = cluster.listeners.connection(1).call(&format!("SCRIPT LOAD {}", argument(INCREMENT))).await;
+        let evalsha = format!("EVALSHA {} 1 n", loaded.to_string().trim_matches('"'));
+
+        // The script survives the node that loaded it, and that node gets the script back from its peers.
+        cluster.crash(1);
+        sleep(DETECTION_TIME).await;
+        assert_replies(&mut cluster.listeners.connection(2), &evalsha, "1").await;
+        cluster.start_node(1).await;
+        sleep(DETECTION_TIME).await;
+        assert_replies(&mut cluster.listeners.connection(1), &evalsha, "2").await;
+
+        assert_replies(&mut cluster.listeners.connection(3), "SCRIPT FLUSH", "OK").await;
+        assert_replies(&mut cluster.listeners.connection(1), &evalsha, "-NOSCRIPT").await;
+        let replies = cluster.listeners.connection(1).pipeline(&[eval(INCREMENT, "1 n"), evalsha.clone()]).await;
+        assert_eq!(replies, [3, 4].map(Reply::Integer));
+        assert_replies(&mut cluster.listeners.connection(2), &evalsha, "5").await;
+    });
+}
+
+#[test]
+fn scripts_obey_grants() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let users =
+            "default nopass *:*\napp nopass default:get+script:a default:put:ab default:get+put:b default:script:c";
+        let prefixes = vec![("abx".to_owned(), Namespace::new("other").unwrap())];
+        cluster.configure_listener(1, Settings { users: Some(users.parse().unwrap()), prefixes, ..settings() });
+        let mut client = cluster.listeners.connection(1);
+
+        for command in
+            [eval("return 1", "0"), eval("return 1", "1 a"), "SCRIPT LOAD return".to_owned(), "SCRIPT KILL".to_owned()]
+        {
+            assert_replies(&mut client, &command, "-NOPERM client default needs the script grant").await;
+        }
+        let replies = client.pipeline(&["MULTI", "SET a 1", &eval("return 1", "1 a"), "EXEC", "GET a"]).await;
+        assert!(replies[3].is_error_with("EXECABORT") && replies[4] == Reply::Nil, "{replies:?}");
+
+        assert_replies(&mut client, "AUTH app any", "OK").await;
+        for (rest, expected) in [
+            ("0 ping", "PONG"),
+            ("1 ab set ab 1", "OK"),
+            ("1 ab del ab", "-NOPERM the client needs the delete grant"),
+            ("1 a set a 1", "-NOPERM the client needs the put grant"),
+            ("1 b get b", "-NOPERM not permitted: client app may not script"),
+            ("1 a get b", "-NOPERM not permitted: client app may not script"),
+            ("0 get c", "-NOPERM not permitted: client app may not get"),
+            ("0 publish ab hello", "0"),
+            ("0 publish a hello", "-NOPERM the client needs the put grant for the channel"),
+            ("0 publish abx hello", "-NOPERM the client needs the put grant for the channel"),
+        ] {
+            assert_replies(&mut client, &eval("return redis.call(unpack(ARGV))", rest), expected).await;
+        }
+    });
+}
+
+#[test]
+fn scripts_run_inside_transactions() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut client = cluster.listeners.connection(1);
+        let mut transact = async |commands: &[&str]| {
+            client.pipeline(&[&["MULTI"][..], commands, &["EXEC"]].concat()).await.pop().unwrap().to_string()
+        };
+
+        let unknown = format!("EVALSHA {} 1 n", "0".repeat(40));
+        let replies = transact(&["SET n 5", &eval(INCREMENT, "1 n"), &unknown, &eval("return 7", "0"), "GET n"]).await;
+        assert_eq!(replies, "[OK 6 -NOSCRIPT No matching script. Please use EVAL. 7 \"6\"]");
+        let replies =
+            transact(&["SCRIPT LOAD return(1)", "EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 1 n"]).await;
+        assert!(replies.ends_with(" 1]"), "{replies}");
+
+        let second_key = eval("redis.call('incr', 'other')", "1 n");
+        assert!(transact(&["INCR n", &second_key]).await.starts_with("-EXECABORT"));
+        assert!(
+            transact(&[&eval(&INCREMENT.replace("KEYS", "ARGV"), "0 n")])
+                .await
+                .starts_with("[-ERR the script wrote nothing")
+        );
+        assert_eq!(transact(&["GET n"]).await, "[\"6\"]");
+    });
+}
+
+#[test]
+fn messages_are_published_once_after_the_commit() {
+    simulate(1, 0.1, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut subscriber = cluster.listeners.connection(3);
+        subscriber.call("SUBSCRIBE events").await;
+
+        let aborted =
+            eval("redis.call('get', 'n') redis.call('publish', 'events', 'never') redis.call('get', 'x')", "1 n");
+        assert!(cluster.listeners.connection(1).call(&aborted).await.is_error());
+        // The nodes compete for the key, so some scripts are evaluated more than once.
+        let publish = vec![eval("redis.call('publish', 'events', redis.call('incr', KEYS[1]))", "1 n"); 10];
+        join_all((1..=3).map(async |node| cluster.listeners.connection(node).pipeline(&publish).await)).await;
+        cluster.listeners.connection(1).call("PUBLISH events 31").await;
+
+        let mut payloads = Vec::new();
+        for _ in 1..=31 {
+            let Reply::Array(message) = subscriber.receive().await.unwrap() else { panic!("not a message") };
+            payloads.push(message[2].to_string().trim_matches('"').parse::<u32>().unwrap());
+        }
+        payloads.sort_unstable();
+        assert_eq!(payloads, (1..=31).collect::<Vec<_>>());
+    });
+}
