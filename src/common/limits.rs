@@ -471,6 +471,12 @@ pub const REDIS_TRANSACTION_WORK_MAX: u64 = 2 * 1024 * 1024 * 1024;
 pub const REDIS_WATCH_ABSENT_MAX: Duration = Duration::from_secs(120);
 /// The longest time for which an `EXEC` continues after its `WATCH` has ceased to be valid.
 pub const REDIS_WATCH_COMMIT_MAX: Duration = Duration::from_secs(30);
+/// Number of databases that exist even if `redis.databases` lists fewer.
+pub const REDIS_DATABASES: usize = 16;
+/// Maximum number of entries in a node's `SLOWLOG`.
+pub const REDIS_SLOWLOG_MAX: usize = 1024;
+/// Number of records of a namespace that `INFO` examines before it extrapolates the number of keys.
+pub const REDIS_KEYSPACE_SAMPLE: u64 = 10_000;
 /// Maximum number of keys in a reply.
 pub const REDIS_LISTED_MAX: usize = 1_000_000;
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::config::merge::MergedSettings;
 use crate::config::settings::{databases, prefixes};
-use crate::config::value::Value;
+use crate::config::value::{HostPort, Value};
 use crate::model::types::Namespace;
 
 /// The configuration of the listener for Redis clients.
@@ -13,6 +13,10 @@ use crate::model::types::Namespace;
 pub struct RedisListener {
     /// The TCP address to listen on.
     pub address: SocketAddr,
+    /// The address that cluster clients are given, if the operator has set one.
+    pub advertise: Option<HostPort>,
+    /// The kind of Redis server that the node presents.
+    pub mode: RedisMode,
     /// The namespaces selected by `SELECT 0`, `SELECT 1` and so on. Never empty.
     pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database.
@@ -27,6 +31,17 @@ pub struct RedisListener {
     pub ordered_pipelines: bool,
 }
 
+/// The values of `redis.mode`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RedisMode {
+    /// Cluster clients are accepted, but each node scans all keys.
+    Mixed,
+    /// Cluster support is disabled.
+    Standalone,
+    /// Each node scans only the keys of its slots.
+    Cluster,
+}
+
 /// Builds the listener configuration if `listen.redis` is set. The namespaces that it names may be created
 /// later, at run time.
 pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
@@ -39,5 +54,21 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
     let ordered_pipelines = merged.text("redis.pipelines") == Some("ordered");
     let splits_transactions = merged.text("redis.transactions") == Some("per-key");
     let users = merged.path("redis.users");
-    Some(RedisListener { address, databases, prefixes, splits_transactions, users, tls, ordered_pipelines })
+    let mode = match merged.text("redis.mode") {
+        Some("standalone") => RedisMode::Standalone,
+        Some("cluster") => RedisMode::Cluster,
+        _ => RedisMode::Mixed,
+    };
+    let advertise = merged.parsed("advertise.redis");
+    Some(RedisListener {
+        address,
+        advertise,
+        mode,
+        databases,
+        prefixes,
+        splits_transactions,
+        users,
+        tls,
+        ordered_pipelines,
+    })
 }

@@ -1,13 +1,27 @@
 //! The node's listener for Redis clients.
 
+use std::net::{IpAddr, SocketAddr};
+
 use crate::config::NodeConfig;
-use crate::resp::{Redis, ScriptLimits, Settings, TransactionMode, Users};
+use crate::config::listener::RedisMode;
+use crate::config::value::HostPort;
+use crate::resp::{Mode, Redis, ScriptLimits, Settings, TransactionMode, Users};
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// nothing can fail after the node has joined the cluster.
 pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, Settings)>> {
     let Some(listener_config) = &config.redis else { return Ok(None) };
+    let listener = Redis::bind(listener_config.address, listener_config.tls).await?;
+
+    let derived = || derived_address(listener.local_addr(), config.advertise.quic.as_ref());
     let settings = Settings {
+        address: Some(listener_config.advertise.clone().unwrap_or_else(derived).to_string()),
+        mode: match listener_config.mode {
+            RedisMode::Mixed => Mode::Mixed,
+            RedisMode::Standalone => Mode::Standalone,
+            RedisMode::Cluster => Mode::Cluster,
+        },
+        slowlog_threshold: config.log.slow,
         databases: listener_config.databases.clone(),
         prefixes: listener_config.prefixes.clone(),
         users: listener_config.users.as_deref().map(Users::load).transpose()?,
@@ -20,12 +34,41 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, S
         scripts: script_limits(config),
         ordered_pipelines: listener_config.ordered_pipelines,
     };
-
-    let listener = Redis::bind(listener_config.address, listener_config.tls).await?;
     Ok(Some((listener, settings)))
 }
 
 /// Returns the limits of scripts. They also apply without a listener, because a script runs at an owner of its key.
 pub(super) fn script_limits(config: &NodeConfig) -> ScriptLimits {
     ScriptLimits { timeout: config.script_timeout, memory: config.script_memory }
+}
+
+/// Returns the address to announce for a listener, given the node's advertised QUIC address.
+fn derived_address(listener: SocketAddr, quic: Option<&HostPort>) -> HostPort {
+    // A host name is preferred to the IP address of a public listener, because the node's certificate lists the name.
+    let is_name = |quic: &HostPort| quic.host().parse::<IpAddr>().is_err();
+    match quic {
+        Some(quic) if listener.ip().is_unspecified() || (is_name(quic) && !listener.ip().is_loopback()) => {
+            quic.with_port(listener.port())
+        }
+        _ => listener.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn announced_address_is_one_that_the_listener_serves() {
+        for (listener, quic, expected) in [
+            ("127.0.0.1:6379", "10.0.0.1:7400", "127.0.0.1:6379"),
+            ("[::1]:6379", "db1:7400", "[::1]:6379"),
+            ("192.168.0.1:6379", "10.0.0.1:7400", "192.168.0.1:6379"),
+            ("10.0.0.1:6379", "db1:7400", "db1:6379"),
+            ("0.0.0.0:6379", "10.0.0.1:7400", "10.0.0.1:6379"),
+        ] {
+            let derived = derived_address(listener.parse().unwrap(), Some(&quic.parse().unwrap()));
+            assert_eq!(derived.to_string(), expected, "{listener} {quic}");
+        }
+    }
 }

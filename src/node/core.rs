@@ -1,7 +1,7 @@
 //! The state that a node's services share.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 
@@ -49,6 +49,8 @@ pub(crate) struct Core {
     pub(crate) slow_log: LogLimiter,
     pub(crate) redis_meters: Arc<RedisMeters>,
     pub(crate) pubsub: Arc<Relay>,
+    /// The `host:port` of the node's Redis listener, once it serves.
+    pub(crate) redis_address: OnceLock<String>,
     /// The client activity of the last hour.
     pub(crate) activity: ActivityHistory,
     /// The cached health and activity reports of all members.

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -21,6 +22,7 @@ use crate::net::{Endpoint, Identity};
 use crate::node::audit::{Action, AuditOutcome};
 use crate::node::core::Core;
 use crate::node::exclusion::Exclusion;
+use crate::node::key_count::{self, KeyCount};
 use crate::node::pubsub::Relay;
 use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::redis_meters::RedisMeters;
@@ -29,15 +31,18 @@ use crate::node::serve::Serve;
 use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
+use crate::replication::replica::storage_error;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue};
 use crate::wire::consensus::Applied;
+use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::properties::PAGE_COST;
 use crate::wire::rpc::{
     GetRequest, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced,
     WriteMode,
 };
 use crate::wire::script::ScriptRequest;
+use crate::wire::status::ProcessUsage;
 
 /// An authenticated client of another protocol's listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +61,26 @@ impl Principal {
         let label = format!("{identity} at {address}");
         Self { identity, label, verdict: Verdict::default() }
     }
+}
+
+/// The address at which a member serves Redis clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RedisAddress {
+    /// The member listens at this `host:port`.
+    At(String),
+    /// The member does not serve Redis clients.
+    Disabled,
+    /// The member runs a release that does not report the address.
+    Unreported,
+}
+
+/// The resources that the node's process uses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Resources {
+    /// The figures of the operating system, if it reports them.
+    pub process: Option<ProcessUsage>,
+    /// The memory limit in bytes, if the storage engine enforces one.
+    pub memory_limit: Option<u64>,
 }
 
 /// Sends requests to the node on behalf of clients. Clones share one sequence of request IDs.
@@ -286,7 +311,7 @@ impl Local {
             KeyChange::Put { value, expiry: Expiry::At(at) } => (Some(Blob(value)), Some(Some(at))),
             KeyChange::Put { value, expiry: Expiry::Never } => (Some(Blob(value)), Some(None)),
         };
-        let ttl = until.flatten().map(|at| std::time::Duration::from_millis(at.saturating_sub(now_ms)));
+        let ttl = until.flatten().map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
         let condition = Some(Condition::IfCurrent);
         let item = PutItem { key, value, context, request: self.next_request(), ttl, condition };
         let put = PutRequest { namespace, items: vec![item], w, sloppy: None, retry: false };
@@ -405,6 +430,47 @@ impl Local {
     /// Returns the number of buckets.
     pub fn buckets(&self) -> u32 {
         self.core().locator.buckets().count()
+    }
+
+    /// Estimates the live keys of a namespace from this node's replica. Returns `None` if the node holds no part of the
+    /// namespace.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub async fn count_keys(&self, namespace: &Namespace) -> Result<Option<KeyCount>, ServeError> {
+        key_count::estimate(self.core(), namespace).await.map_err(|error| storage_error(&error))
+    }
+
+    /// Measures the resources that the process uses. The cost grows with the number of open files.
+    pub fn resources(&self) -> Resources {
+        let memory = self.core().replica.memory_report().and_then(|report| report.usage);
+        Resources { process: self.core().process.host.usage(), memory_limit: memory.map(|usage| usage.limit) }
+    }
+
+    /// Sets the address that the node reports for its Redis listener. Only the first call has an effect.
+    pub fn set_redis_address(&self, address: String) {
+        self.core().redis_address.get_or_init(|| address);
+    }
+
+    /// Requests the address of a member's Redis listener.
+    ///
+    /// # Errors
+    /// Fails if the member does not respond within `timeout`.
+    pub async fn redis_address(&self, node: NodeId, timeout: Duration) -> Result<RedisAddress, ServeError> {
+        let core = self.core();
+        let request = Request::Examine(ExamineRequest::RedisAddress);
+        let address = if node == core.id {
+            core.redis_address.get().cloned()
+        } else if core.peer(node).protocol().is_some_and(|protocol| protocol < request.protocol()) {
+            return Ok(RedisAddress::Unreported);
+        } else {
+            match core.peers.request(node, request, CallOptions::internal(timeout)).await {
+                Ok(Reply::Examined(ExamineReply::RedisAddress(address))) => address,
+                Ok(other) => return Err(into_error(other)),
+                Err(error) => return Err(ServeError::Unavailable(error.reason)),
+            }
+        };
+        Ok(address.map_or(RedisAddress::Disabled, RedisAddress::At))
     }
 
     /// Checks whether a node is connected and has recently responded in time.

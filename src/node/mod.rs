@@ -16,6 +16,7 @@ mod client_gate;
 mod core;
 mod examine;
 mod exclusion;
+mod key_count;
 mod local;
 mod merge;
 mod metrics;
@@ -37,13 +38,14 @@ mod watch;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use admission::AdmissionLimits;
 pub use audit::{AUDIT_TARGET, AuditOutcome};
 pub use exclusion::Exclusion;
-pub use local::{Local, Principal};
+pub use key_count::KeyCount;
+pub use local::{Local, Principal, RedisAddress, Resources};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
 pub use pubsub::{Coverage, Interest, Relay, Subscribers};
@@ -304,6 +306,7 @@ impl Node {
             process: oversight,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters: Arc::default(),
+            redis_address: OnceLock::new(),
             reports: ReportCache::default(),
             timeouts,
             started: tokio::time::Instant::now(),

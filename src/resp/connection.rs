@@ -22,7 +22,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::common::limits;
 use crate::node::{DisconnectReason, Receipt};
 use crate::resp::budget::MemoryBudget;
+use crate::resp::call::Call;
 use crate::resp::input::{Input, ReadMode};
+use crate::resp::metered::Metered;
 use crate::resp::order::Claim;
 use crate::resp::output::Output;
 use crate::resp::parse::{Args, ParseError};
@@ -91,7 +93,7 @@ impl Timeout {
 /// Serves a client until it disconnects, or until the listener stops and all in-flight commands have been answered.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session: Session) -> io::Result<()> {
     let mut connection = Connection {
-        stream,
+        stream: Metered { stream, server: session.server.clone() },
         budget: MemoryBudget::new(&session.server),
         // The TLS handshake has used part of the time for the login.
         timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
@@ -395,25 +397,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn start(&mut self, command: &'static Command, args: Args, claim: Claim) {
+        let call = Call::begin(&self.session.server, command, &args);
         let args = match self.transaction.intercept(&mut self.session, &self.budget, command, args) {
             Action::Run(args) => args,
-            Action::Reply(reply) => return self.queue_reply(reply),
-            Action::Submit(task) => return self.submit(claim, task),
+            Action::Reply(reply) => return self.end_call(call, reply),
+            Action::Submit(task) => return self.submit(claim, None, call, task),
         };
+        // Only a lone read is redirected, because the client's retry could overtake the rest of a pipeline.
+        if matches!(command.run, Run::Read(_))
+            && self.pipeline_len == 1
+            && self.is_drained()
+            && let Some(moved) = self.session.redirection(&args[1])
+        {
+            return self.end_call(call, Reply::Error(moved));
+        }
+
         match command.run {
             Run::Immediate(run) => {
                 let result = run(&mut self.session, &args);
-                self.queue_reply(result.into());
+                self.end_call(call, result.into());
                 if self.session.subscriber.is_some() {
                     self.update_subscriber(command);
                 }
             }
-            Run::Keyless(run) => self.queue_reply(run(&args, self.session.server.env.wall_ms()).into()),
+            Run::Keyless(run) => self.end_call(call, run(&args, self.session.server.env.wall_ms()).into()),
             _ => {
                 match rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes)
                 {
-                    Ok(receipt) => self.submit(claim, receipt, |scope| dispatch::run(command, scope, args)),
-                    Err(error) => self.queue_reply(Reply::Error(error)),
+                    Ok(receipt) => self.submit(claim, receipt, call, |scope| dispatch::run(command, scope, args)),
+                    Err(error) => self.end_call(call, Reply::Error(error)),
                 }
             }
         }
@@ -424,29 +436,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         &mut self,
         claim: Claim,
         receipt: Option<Receipt>,
+        call: Call,
         run: impl FnOnce(CommandScope) -> F,
     ) {
         let server = self.session.server.clone();
         let state = self.session.state.clone();
-        let deadline = Instant::now() + server.settings.timeout;
+        let deadline = call.started + server.settings.timeout;
         let resp3 = state.resp3;
         let wants_reply = self.wants_reply();
         let budget = self.budget.clone();
         let sequence = self.completed + self.claims.len() as u64;
 
         budget.add(claim.bytes);
-        let result = run(CommandScope { server, state, deadline, budget: budget.clone(), sequence });
+        let result = run(CommandScope {
+            server: server.clone(),
+            state: state.clone(),
+            deadline,
+            budget: budget.clone(),
+            sequence,
+        });
         let completed = result.map(move |result| {
             let (reply, bytes) = Reply::from(result).enforce_size_limit();
             if let Some(receipt) = receipt {
                 receipt.charge_bytes(bytes);
             }
+            call.end(&server, &state, &reply);
             budget.add(bytes);
             CompletedReply { reply, bytes, resp3, wants_reply }
         });
 
         self.in_flight.push_back(completed.boxed());
         self.claims.push_back(claim);
+    }
+
+    /// Queues the reply of a command that has completed without waiting.
+    fn end_call(&mut self, call: Call, reply: Reply) {
+        call.end(&self.session.server, &self.session.state, &reply);
+        self.queue_reply(reply);
     }
 
     /// Queues a reply that is already known, behind the replies of earlier commands.
@@ -475,6 +501,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn write(&mut self, completed: &CompletedReply) {
         self.session.server.commands.fetch_add(1, Ordering::Relaxed);
+        if matches!(completed.reply, Reply::Error(_)) {
+            self.session.server.stats.error_replies.increment();
+        }
         if completed.wants_reply {
             self.output.push(&completed.reply, completed.resp3);
         }

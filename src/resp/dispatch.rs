@@ -19,11 +19,16 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
         Run::Keyless(run) => Box::pin(async move { run(&args, scope.now_ms()) }),
         Run::Read(read) => Box::pin(async move {
             let current = scope.read(&args[1]).await?;
+            scope.server.stats.record_lookup(current.value.is_some());
             read(&args, scope.context(), current)
         }),
         Run::ReadAll(read) => Box::pin(async move {
             let keys: Vec<Bytes> = command.keys_of(&args).cloned().collect();
-            read(&args, scope.read_all(&keys).await?)
+            let states = scope.read_all(&keys).await?;
+            for state in &states {
+                scope.server.stats.record_lookup(state.value.is_some());
+            }
+            read(&args, states)
         }),
         Run::Store(compute) => Box::pin(async move {
             let sources: Vec<Bytes> = command.keys_of(&args).skip(1).cloned().collect();

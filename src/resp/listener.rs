@@ -155,6 +155,7 @@ async fn handle_connection(
     server: &Arc<Server>,
 ) -> io::Result<()> {
     let Some(_open) = server.connections.hold_within(limits::REDIS_CONNECTIONS_MAX, 1) else {
+        server.stats.rejected_connections.increment();
         return stream.write_all(b"-ERR max number of clients reached\r\n").await;
     };
     let connected_at = Instant::now();
@@ -194,6 +195,7 @@ fn new_session(server: &Arc<Server>, address: SocketAddr, id: u64, access: Acces
         library: [Bytes::new(), Bytes::new()],
         connected_at: Instant::now(),
         reply_mode: ReplyMode::On,
+        redirected_at: None,
     };
     Session { server: server.clone(), state: Arc::new(state), access, closing: false, subscriber: None }
 }

@@ -17,6 +17,7 @@ use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::subscriptions::{Subscriber, Topic};
+use crate::resp::topology::Mode;
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
 use crate::wire::rpc::check_value;
@@ -215,7 +216,7 @@ const HELP: [&str; 6] = [
 /// answers of all nodes.
 async fn query(scope: &CommandScope, query: SubscriptionQuery) -> Result<BTreeMap<Bytes, u64>, CommandError> {
     let relay = scope.server.local.pubsub();
-    let is_cluster_mode = false;
+    let is_cluster_mode = scope.server.settings.mode == Mode::Cluster;
     let found = if is_cluster_mode { relay.query_node(&query) } else { relay.query_cluster(query).await };
     found.map_err(|error| CommandError::from_read(&error))
 }

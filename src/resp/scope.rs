@@ -119,6 +119,21 @@ impl CommandScope {
         check_key(key).map_err(CommandError::err)
     }
 
+    /// Creates the namespace of a database on its first use. After an error, no key has been changed.
+    ///
+    /// A read creates the namespace too: only a majority can tell that no other node has created and written to it.
+    async fn open(&self, principal: &Principal, namespace: &Namespace, needed: Permission) -> Result<(), ServeError> {
+        if !self.server.is_unused(namespace) {
+            return Ok(());
+        }
+        if let Identity::Client { name, grants } = &principal.identity
+            && !grants.iter().any(|grant| grant.namespace.as_ref().is_none_or(|granted| granted == namespace))
+        {
+            return Err(ServeError::Forbidden(grants.denial_message(name, needed, namespace)));
+        }
+        Box::pin(self.server.create_database(namespace, self.deadline)).await
+    }
+
     /// Reads a key.
     pub(super) async fn read(&self, key: &Bytes) -> Result<KeyState, CommandError> {
         let state = self.fetch(key).await?;
@@ -188,7 +203,9 @@ impl CommandScope {
         let strict = self.state.is_watching;
         let r = if strict && self.state.r != Some(Consistency::All) { Some(Consistency::Quorum) } else { self.state.r };
         let request = GetRequest { namespace: namespace.clone(), keys, r, strict };
-        let outcomes = self.server.local.get(self.principal()?, request, self.deadline).await;
+        let principal = self.principal()?;
+        self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
+        let outcomes = self.server.local.get(principal, request, self.deadline).await;
         outcomes.map_err(|error| CommandError::from_read(&error))
     }
 
@@ -240,6 +257,7 @@ impl CommandScope {
         let principal = self.principal()?;
         let namespace = self.namespace(key);
         check_key(key).map_err(CommandError::err)?;
+        self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
 
         let allows = |permission| match &principal.identity {
             Identity::Client { grants, .. } => grants.allows(permission, namespace, key),
@@ -337,6 +355,7 @@ impl CommandScope {
         expiry: Expiry,
         deadline: Instant,
     ) -> Result<(), ServeError> {
+        self.open(principal, namespace, Permission::Put).await?;
         let until = match expiry {
             Expiry::NamespaceDefault => None,
             Expiry::At(expires_ms) => Some(Some(expires_ms)),

@@ -1,11 +1,13 @@
 //! The state shared by all connections of the listener.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::Env;
 use crate::common::log_limiter::LogLimiter;
@@ -13,10 +15,17 @@ use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, Local};
 use crate::resp::access::AccessControl;
+use crate::resp::databases;
 use crate::resp::lua::ScriptLimits;
+use crate::resp::measurements::Measurements;
+use crate::resp::reply::may_have_applied;
 use crate::resp::script::ScriptState;
+use crate::resp::slowlog::Slowlog;
+use crate::resp::stats::Stats;
 use crate::resp::subscriptions::Registry;
+use crate::resp::topology::{Mode, Topology};
 use crate::resp::users::Users;
+use crate::wire::rpc::ServeError;
 
 /// Minimum interval between two warnings about HTTP requests.
 const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,7 +44,13 @@ pub enum TransactionMode {
 /// The settings of the Redis listener.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The namespaces that `SELECT 0`, `SELECT 1` and so on choose. Must not be empty.
+    /// The `host:port` that cluster clients are given. `None` selects the listener's port on the node's QUIC host.
+    pub address: Option<String>,
+    /// The kind of Redis server that the listener presents.
+    pub mode: Mode,
+    /// The duration from which a command enters the `SLOWLOG`. `None` disables it.
+    pub slowlog_threshold: Option<Duration>,
+    /// The namespaces that `SELECT 0`, `SELECT 1` and so on choose. The listener adds the missing ones of the first 16.
     pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database. The first match wins.
     pub prefixes: Vec<(String, Namespace)>,
@@ -54,6 +69,9 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
+            address: None,
+            mode: Mode::Mixed,
+            slowlog_threshold: None,
             databases: vec![Namespace::default()],
             prefixes: Vec::new(),
             users: None,
@@ -76,6 +94,12 @@ pub(super) struct Server {
     pub(super) access: Arc<AccessControl>,
     /// The TCP port of the listener.
     pub(super) port: u16,
+    pub(super) topology: Topology,
+    pub(super) stats: Stats,
+    pub(super) slowlog: Slowlog,
+    pub(super) measurements: Measurements,
+    /// Held while the namespace of a database is being created.
+    database_creation: Mutex<()>,
     pub(super) started: Instant,
     /// The number of open connections.
     pub(super) connections: Gauge,
@@ -98,7 +122,13 @@ impl Server {
         local.pubsub().set_subscribers(subscriptions.clone());
         let access = AccessControl::new(local.clone(), settings.users.clone());
         env.job("redis_access", access.clone().run());
-        Arc::new(Self {
+        let settings = Settings { databases: databases::complete(settings.databases), ..settings };
+        let server = Arc::new(Self {
+            topology: Topology::new(&local, settings.address.as_deref(), port),
+            stats: Stats::default(),
+            slowlog: Slowlog::new(settings.slowlog_threshold),
+            measurements: Measurements::default(),
+            database_creation: Mutex::default(),
             local,
             access,
             env: env.clone(),
@@ -114,7 +144,13 @@ impl Server {
             http_warnings: LogLimiter::new(1, HTTP_WARNING_INTERVAL),
             login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
-        })
+        });
+
+        if server.settings.mode == Mode::Cluster {
+            let server = server.clone();
+            env.job("redis_slots", async move { server.topology.track_changes(&server.local).await });
+        }
+        server
     }
 
     /// Logs that a client sent an HTTP request. The warning is rate-limited, because anyone can trigger it.
@@ -150,6 +186,41 @@ impl Server {
     pub(super) fn namespace(&self, database: usize, key: &[u8]) -> &Namespace {
         let by_prefix = self.settings.prefixes.iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes()));
         by_prefix.map_or_else(|| self.database(database), |(_, namespace)| namespace)
+    }
+
+    /// Checks whether a namespace belongs to a database that has never been used, and therefore does not exist yet.
+    pub(super) fn is_unused(&self, namespace: &Namespace) -> bool {
+        databases::is_created_on_demand(namespace) && self.local.view().policy(namespace).is_none()
+    }
+
+    /// Creates the namespace of a database with the policy of database 0. Concurrent commands share one attempt.
+    pub(super) async fn create_database(&self, namespace: &Namespace, deadline: Instant) -> Result<(), ServeError> {
+        let create = async {
+            let _turn = self.database_creation.lock().await;
+            if !self.is_unused(namespace) {
+                return Ok(());
+            }
+            self.local.create_namespace_like(namespace, self.database(0), deadline).await
+        };
+
+        let timed_out = |_| Err(ServeError::Deadline("a majority of the nodes did not respond in time".to_owned()));
+        timeout_at(deadline, create).await.unwrap_or_else(timed_out).map_err(|error| {
+            // Whether or not the namespace was created, the command that needs it has not run.
+            let text = format!("failed to create namespace {namespace} for this database: {error}");
+            if error.is_retryable() || may_have_applied(&error) {
+                ServeError::Unavailable(text)
+            } else {
+                ServeError::Invalid(text)
+            }
+        })
+    }
+
+    /// Returns the slots whose keys this node lists and counts, or `None` if it covers all keys.
+    pub(super) async fn scanned_slots(&self) -> Option<Range<u16>> {
+        match self.settings.mode {
+            Mode::Cluster => Some(self.topology.own_slots(&self.local).await),
+            Mode::Mixed | Mode::Standalone => None,
+        }
     }
 
     /// Returns the namespace of a database.

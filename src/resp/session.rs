@@ -1,20 +1,20 @@
-//! Commands that need no data from the store: authentication, protocol and database selection, and server information.
+//! Commands that concern the connection: authentication, and the selection of the protocol and the database.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::types::Consistency;
 use crate::resp::access::Access;
-use crate::resp::args::{glob_matches, integer, is};
+use crate::resp::args::{integer, is};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::{ConnectionState, ReplyMode};
 use crate::resp::subscriptions::Subscriber;
-use crate::resp::{unsupported, users};
+use crate::resp::topology::Mode;
+use crate::resp::{databases, unsupported, users};
 
 /// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
@@ -38,15 +38,26 @@ impl Session {
         Arc::make_mut(&mut self.state)
     }
 
+    /// Returns a `MOVED` error for another node's key, if the slot map has changed since the client could have seen it.
+    pub(super) fn redirection(&mut self, key: &[u8]) -> Option<CommandError> {
+        if self.server.settings.mode != Mode::Cluster {
+            return None;
+        }
+        let moved =
+            self.server.topology.redirection(key, self.state.redirected_at.unwrap_or(self.state.connected_at))?;
+        self.state_mut().redirected_at = Some(Instant::now());
+        Some(moved)
+    }
+
     /// Authenticates the connection as the given user.
     fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
-        let Some(users) = &self.server.settings.users else {
-            return Err(CommandError::from_static(
-                "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
-            ));
+        let login = match &self.server.settings.users {
+            Some(users) => std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)),
+            // As in Redis without a password, the default user accepts any password. The client gains no access.
+            None if name == users::DEFAULT.as_bytes() && self.state.principal.is_some() => return Ok(()),
+            None => None,
         };
-
-        let Some(login) = std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)) else {
+        let Some(login) = login else {
             self.server.record_failed_login(self.state.address, name);
             return Err(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."));
         };
@@ -67,6 +78,11 @@ impl Session {
 
 pub(super) fn auth(session: &mut Session, args: &Args) -> CommandResult {
     match &args[1..] {
+        [_] if session.server.settings.users.is_none() => {
+            return Err(CommandError::from_static(
+                "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
+            ));
+        }
         [password] => session.authenticate(users::DEFAULT.as_bytes(), password)?,
         [name, password] => session.authenticate(name, password)?,
         _ => return Err(CommandError::SYNTAX),
@@ -127,17 +143,14 @@ pub(super) fn hello(session: &mut Session, args: &Args) -> CommandResult {
         (Reply::bulk_str("version"), Reply::bulk_str(REDIS_VERSION)),
         (Reply::bulk_str("proto"), Reply::Integer(if resp3 { 3 } else { 2 })),
         (Reply::bulk_str("id"), Reply::Integer(i64::try_from(session.state.id).unwrap_or(i64::MAX))),
-        (Reply::bulk_str("mode"), Reply::bulk_str("cluster")),
+        (Reply::bulk_str("mode"), Reply::bulk_str(session.server.settings.mode.redis_name())),
         (Reply::bulk_str("role"), Reply::bulk_str("master")),
         (Reply::bulk_str("modules"), Reply::Array(Vec::new())),
     ]))
 }
 
 pub(super) fn select(session: &mut Session, args: &Args) -> CommandResult {
-    let number =
-        integer(&args[1]).map_err(|_| CommandError::from_static("ERR value is not an integer or out of range"))?;
-    let number = usize::try_from(number).ok().filter(|number| *number < session.server.settings.databases.len());
-    session.state_mut().database = number.ok_or(CommandError::from_static("ERR DB index is out of range"))?;
+    session.state_mut().database = databases::parse_number(&args[1], &session.server.settings.databases)?;
     Ok(Reply::OK)
 }
 
@@ -252,10 +265,9 @@ pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
 }
 
 fn client_info(session: &Session) -> String {
-    let ConnectionState { id, address, name, connected_at: since, database, resp3, library, principal, .. } =
-        &*session.state;
+    let ConnectionState { id, address, name, connected_at: since, database, resp3, library, .. } = &*session.state;
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    let user = principal.as_ref().map_or("(none)", |principal| principal.identity.name());
+    let user = session.state.user();
     format!(
         "id={id} addr={address} name={} age={} db={database} user={user} resp={} lib-name={} lib-ver={}\n",
         text(name),
@@ -276,110 +288,4 @@ pub(super) fn function(_: &mut Session, args: &Args) -> CommandResult {
             Err(CommandError::err(format!("FUNCTION is not supported: {reason}")))
         }
     }
-}
-
-/// Settings that select Redis's in-memory encodings. `CONFIG SET` accepts them, but they have no effect.
-const ENCODING_SETTINGS: [(&str, &str); 14] = [
-    ("hash-max-listpack-entries", "512"),
-    ("hash-max-listpack-value", "64"),
-    ("hash-max-ziplist-entries", "512"),
-    ("hash-max-ziplist-value", "64"),
-    ("list-compress-depth", "0"),
-    ("list-max-listpack-size", "-2"),
-    ("list-max-ziplist-size", "-2"),
-    ("set-max-intset-entries", "512"),
-    ("set-max-listpack-entries", "128"),
-    ("set-max-listpack-value", "64"),
-    ("zset-max-listpack-entries", "128"),
-    ("zset-max-listpack-value", "64"),
-    ("zset-max-ziplist-entries", "128"),
-    ("zset-max-ziplist-value", "64"),
-];
-
-pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
-    let settings = settings(session);
-    match &args[1..] {
-        [subcommand, patterns @ ..] if is(subcommand, "get") && !patterns.is_empty() => {
-            let is_requested = |name: &str| {
-                patterns.iter().any(|pattern| glob_matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
-            };
-            let found = settings.iter().filter(|(name, _)| is_requested(name));
-            Ok(Reply::Map(found.map(|(name, value)| (Reply::bulk_str(name), Reply::bulk_str(value))).collect()))
-        }
-        [subcommand, pairs @ ..] if is(subcommand, "set") && !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
-            let is_noop = |name: &Bytes, value: &Bytes| {
-                let setting_entry = settings.iter().find(|(setting, _)| is(name, setting));
-                setting_entry.is_some_and(|(_, current)| is(value, current))
-                    || ENCODING_SETTINGS.iter().any(|(setting, _)| is(name, setting))
-            };
-            if pairs.chunks(2).all(|pair| is_noop(&pair[0], &pair[1])) {
-                return Ok(Reply::OK);
-            }
-            Err(CommandError::from_static(
-                "ERR CONFIG SET is not supported; a node is configured by its file, flags and environment",
-            ))
-        }
-        _ => Err(CommandError::from_static("ERR only CONFIG GET and SET are supported")),
-    }
-}
-
-fn settings(session: &Session) -> Vec<(&'static str, String)> {
-    let databases = session.server.settings.databases.len().to_string();
-    let mut settings = vec![
-        ("appendonly", "yes".to_owned()),
-        ("databases", databases),
-        ("maxclients", limits::REDIS_CONNECTIONS_MAX.to_string()),
-        ("maxmemory", "0".to_owned()),
-        ("maxmemory-policy", "noeviction".to_owned()),
-        ("port", session.server.port.to_string()),
-        ("proto-max-bulk-len", limits::VALUE_MAX.to_string()),
-        ("save", String::new()),
-        ("timeout", "0".to_owned()),
-    ];
-    settings.extend(ENCODING_SETTINGS.map(|(name, value)| (name, value.to_owned())));
-    settings
-}
-
-pub(super) fn info(session: &mut Session, args: &Args) -> CommandResult {
-    let server = &session.server;
-    let view = server.local.view();
-    let uptime = server.started.elapsed().as_secs();
-
-    let sections = [
-        (
-            "Server",
-            format!(
-                "redis_version:{REDIS_VERSION}\r\ndynamomini_version:{}\r\nredis_mode:cluster\r\ntcp_port:{}\r\nuptime_in_seconds:{uptime}\r\n",
-                env!("CARGO_PKG_VERSION"),
-                server.port
-            ),
-        ),
-        ("Clients", format!("connected_clients:{}\r\n", server.connections.get())),
-        ("Persistence", "loading:0\r\n".to_owned()),
-        (
-            "Stats",
-            format!(
-                "total_connections_received:{}\r\ntotal_commands_processed:{}\r\n",
-                server.accepted.load(Ordering::Relaxed),
-                server.commands.load(Ordering::Relaxed)
-            ),
-        ),
-        ("Replication", "role:master\r\nconnected_slaves:0\r\n".to_owned()),
-        (
-            "Cluster",
-            format!(
-                "cluster_enabled:1\r\ndynamomini_node:{}\r\ndynamomini_cluster:{}\r\n",
-                view.info().node,
-                view.info().cluster
-            ),
-        ),
-    ];
-
-    let is_wanted = |name: &str| {
-        let all_sections = ["all", "default", "everything"];
-        args.len() == 1 || args[1..].iter().any(|arg| is(arg, name) || all_sections.iter().any(|alias| is(arg, alias)))
-    };
-    let selected = sections.iter().filter(|(name, _)| is_wanted(name));
-    let text: Vec<String> = selected.map(|(name, text)| format!("# {name}\r\n{text}")).collect();
-    Ok(Reply::Text(text.join("\r\n")))
 }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::model::types::Consistency;
+use crate::net::{Identity, Permission};
 use crate::node::Principal;
+use crate::resp::reply::CommandError;
 
 /// The state of a connection. An in-flight command keeps the state that was current when the command started.
 #[derive(Debug, Clone)]
@@ -33,8 +35,40 @@ pub(super) struct ConnectionState {
     pub(super) library: [Bytes; 2],
     /// The time at which the client connected.
     pub(super) connected_at: Instant,
+    /// The time of the latest `MOVED` reply.
+    pub(super) redirected_at: Option<Instant>,
     /// The mode set by `CLIENT REPLY`.
     pub(super) reply_mode: ReplyMode,
+}
+
+impl ConnectionState {
+    /// Returns the name of the authenticated user.
+    pub(super) fn user(&self) -> &str {
+        self.principal.as_ref().map_or("(none)", |principal| principal.identity.name())
+    }
+
+    /// Checks whether the client may read, write, delete and list every key of every namespace.
+    pub(super) fn has_full_access(&self) -> bool {
+        match self.principal.as_ref().map(|principal| &principal.identity) {
+            Some(Identity::Client { grants, .. }) => {
+                let unrestricted =
+                    || grants.iter().filter(|grant| grant.namespace.is_none() && grant.prefix.is_empty());
+                [Permission::Get, Permission::Put, Permission::Delete, Permission::Scan]
+                    .into_iter()
+                    .all(|permission| unrestricted().any(|grant| grant.permissions.contains(permission)))
+            }
+            Some(Identity::Node(_) | Identity::Admin(_)) => true,
+            None => false,
+        }
+    }
+
+    /// Rejects a command that affects all users of the listener, unless the client has full access.
+    pub(super) fn require_full_access(&self, command: &str) -> Result<(), CommandError> {
+        if self.has_full_access() {
+            return Ok(());
+        }
+        Err(CommandError(format!("NOPERM {command} needs the grant *:*, which user {} lacks", self.user()).into()))
+    }
 }
 
 /// Whether commands get replies.

@@ -7,14 +7,14 @@ use futures_util::future::BoxFuture;
 
 use crate::resp::args::{integer, is};
 use crate::resp::commands::{
-    bits, dump, expiry, hashes, joins, keyless, keys, lcs, lists, ranges, scores, sets, strings,
+    bitfield, bits, dump, expiry, hashes, joins, keyless, keys, lcs, lists, ranges, scores, sets, strings,
 };
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::{ParsePut, ParseUpdate, Read, ReadAll, Store};
-use crate::resp::{cluster, eval, pubsub, session};
+use crate::resp::{cluster, config, eval, info, pubsub, session};
 
 /// The maximum length of a command name.
 const NAME_MAX: usize = 24;
@@ -98,6 +98,11 @@ impl Run {
 }
 
 impl Command {
+    /// Returns the number of the command's row in the table.
+    pub(super) fn index(&self) -> usize {
+        COMMANDS.element_offset(self).unwrap_or(usize::MAX)
+    }
+
     /// Returns whether the command accepts this many arguments, including its name.
     pub(super) fn accepts_arity(&self, count: usize) -> bool {
         let count = i32::try_from(count).unwrap_or(i32::MAX);
@@ -285,10 +290,13 @@ static COMMANDS: &[Command] = &[
     immediate("asking", 1, session::ok),
     immediate("auth", -2, session::auth),
     read("bitcount", -2, bits::bitcount),
+    update("bitfield", -2, bitfield::bitfield),
+    read("bitfield_ro", -2, bitfield::bitfield_ro),
+    read("bitpos", -3, bits::bitpos),
     immediate("client", -2, session::client),
     row!("cluster", -2, Nothing, (0, 0, 0), cluster::cluster),
     immediate("command", -1, command),
-    immediate("config", -2, session::config),
+    immediate("config", -2, config::config),
     immediate("consistency", -1, session::consistency),
     row!("copy", -3, Write, (1, 2, 1), keys::copy),
     row!("dbsize", 1, Read, (0, 0, 0), keys::dbsize),
@@ -336,8 +344,9 @@ static COMMANDS: &[Command] = &[
     update("incr", 2, strings::incr),
     update("incrby", 3, strings::incrby),
     update("incrbyfloat", 3, strings::incrbyfloat),
-    immediate("info", -1, session::info),
+    row!("info", -1, Nothing, (0, 0, 0), info::info),
     row!("keys", 2, Read, (0, 0, 0), keys::keys),
+    immediate("latency", -2, info::latency),
     read_all("lcs", -3, (1, 2, 1), lcs::lcs),
     read("lindex", 3, lists::lindex),
     update("linsert", 5, lists::linsert),
@@ -375,6 +384,7 @@ static COMMANDS: &[Command] = &[
     immediate("readwrite", 1, session::ok),
     immediate("reset", 1, session::reset),
     put("restore", -4, dump::restore),
+    immediate("role", 1, info::role),
     update("rpop", -2, lists::rpop),
     Command { keys: (1, 2, 1), ..update("rpoplpush", 3, lists::rpoplpush) },
     update("rpush", -3, lists::rpush),
@@ -395,6 +405,7 @@ static COMMANDS: &[Command] = &[
     read_all("sintercard", -3, (0, 1, 0), sets::sintercard),
     store("sinterstore", -3, (1, -1, 1), sets::sinterstore),
     read("sismember", 3, sets::sismember),
+    immediate("slowlog", -2, info::slowlog),
     read("smembers", 2, sets::smembers),
     read("smismember", -3, sets::smismember),
     update("spop", -2, sets::spop),
@@ -459,6 +470,7 @@ mod tests {
     #[test]
     fn commands_are_found_by_name() {
         assert!(COMMANDS.is_sorted_by(|one, other| one.name < other.name), "binary search needs a sorted table");
+        assert!(COMMANDS.len() <= crate::resp::stats::COMMANDS_MAX);
         assert!(COMMANDS.iter().all(|command| find(command.name.as_bytes()).is_some()));
         assert!(find(b"GeT").is_some() && find(b"nope").is_none() && find(&[b'a'; 100]).is_none());
     }

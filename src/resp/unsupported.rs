@@ -9,7 +9,27 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     (&["monitor"], "a node sees only the commands of its own clients; use `dynamomini top` or the metrics"),
     (
         &["blpop", "brpop", "blmove", "blmpop", "brpoplpush", "bzpopmin", "bzpopmax", "bzmpop"],
-        "blocking commands are unavailable; poll with LPOP, RPOP, ZPOPMIN or ZPOPMAX",
+        "job queues are out of scope, because blocking commands need a leader; use Redis or a message broker for queues, or poll with LPOP or ZPOPMIN",
+    ),
+    (
+        &[
+            "xadd",
+            "xread",
+            "xreadgroup",
+            "xrange",
+            "xrevrange",
+            "xlen",
+            "xtrim",
+            "xdel",
+            "xack",
+            "xgroup",
+            "xinfo",
+            "xpending",
+            "xclaim",
+            "xautoclaim",
+            "xsetid",
+        ],
+        "job queues are out of scope, because streams need a leader; use Redis or a message broker",
     ),
     (
         &["rename", "renamenx", "move"],
@@ -17,8 +37,9 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     ),
     (
         &["rpoplpush", "lmove", "smove"],
-        "two keys have different owners and cannot be changed atomically; remove from one key and add to the other (moves within one list work)",
+        "job queues are out of scope, because an atomic change of two keys needs a leader; remove from one key and add to the other (moves within one list work)",
     ),
+    (&["sync", "psync"], "a node has no Redis replicas; `dynamomini export dump.rdb` writes a dump"),
     (&["swapdb"], "databases map to fixed namespaces; change redis.databases in the configuration"),
     (
         &["save", "bgsave", "bgrewriteaof", "shutdown", "replicaof", "slaveof", "debug", "acl", "failover"],

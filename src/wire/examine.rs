@@ -35,6 +35,8 @@ pub enum ExamineRequest {
     Tombstones,
     /// Protocol 3: report the node's memory use and recent client traffic.
     Load,
+    /// Protocol 3: report the address of the node's Redis listener.
+    RedisAddress,
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
@@ -64,6 +66,8 @@ pub enum ExamineReply {
     Explained(Box<Explained>),
     Tombstones(GcReport),
     Load(NodeLoad),
+    /// The `host:port` that Redis clients connect to, or `None` if the node does not serve them.
+    RedisAddress(Option<String>),
 }
 
 /// A node's memory use and recent client traffic.

@@ -108,7 +108,7 @@ impl Request {
             Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
             Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
             Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
-            Self::Examine(ExamineRequest::Tombstones | ExamineRequest::Load) => {
+            Self::Examine(ExamineRequest::Tombstones | ExamineRequest::Load | ExamineRequest::RedisAddress) => {
                 (3, RequestKind::Status, GarbageCollection, Admins, 0)
             }
             Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),

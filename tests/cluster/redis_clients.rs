@@ -3,14 +3,15 @@
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, BufReader};
+use rustix::process::Signal;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
-use crate::processes::{Cluster, has_redis, output, report_skip, stderr};
+use crate::processes::{Cluster, has_redis, output, report_skip, send_signal, stderr};
 
 /// The directory of the client scripts.
 const SCRIPTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");
-/// The time within which a client must finish after its node was killed.
+/// The time within which a client must make progress after a fault.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Asserts that a script succeeded. If its client is not installed, reports a skip and returns `false`, or fails if the
@@ -28,19 +29,83 @@ fn check_script(script: &str, result: &Output) -> bool {
     false
 }
 
+fn redis_port(cluster: &Cluster, node: usize) -> &str {
+    cluster.field(node, "redis").rsplit(':').next().unwrap()
+}
+
 /// Builds the command that runs a script against the first node.
 fn script_command(cluster: &Cluster, interpreter: &str, script: &str) -> Command {
-    let port = cluster.field(0, "redis").rsplit(':').next().unwrap();
     let mut command = Command::new("sh");
-    command.args(["-c", "exec \"$@\"", "sh", interpreter, &format!("{SCRIPTS_DIR}/{script}"), port]);
+    command.args(["-c", "exec \"$@\"", "sh", interpreter, &format!("{SCRIPTS_DIR}/{script}"), redis_port(cluster, 0)]);
     command
 }
 
 #[tokio::test]
 async fn third_party_clients_work() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
-    for (interpreter, script) in [("bash", "session.sh"), ("python3", "session.py"), ("node", "session.js")] {
+    for (interpreter, script) in [
+        ("bash", "session.sh"),
+        ("python3", "session.py"),
+        ("python3", "libraries.py"),
+        ("node", "session.js"),
+        ("node", "libraries.js"),
+    ] {
         check_script(script, &output(script_command(&cluster, interpreter, script)).await);
+    }
+}
+
+#[tokio::test]
+async fn cluster_client_sees_each_key_once() {
+    const SCRIPT: &str = "cluster_mode.py";
+    let cluster =
+        Cluster::start(&["--storage", "memory", "--", "--redis-mode", "cluster", "--cluster-partitions", "16"]).await;
+    cluster.wait_until_connected().await;
+    check_script(SCRIPT, &output(script_command(&cluster, "python3", SCRIPT)).await);
+}
+
+/// Each round pauses one node, and then kills and restarts the next. `CONTENTION_ROUNDS` sets the number of rounds.
+#[tokio::test]
+async fn lock_and_rate_limiters_stay_correct_under_faults() {
+    const SCRIPT: &str = "contention.py";
+    let rounds: usize = std::env::var("CONTENTION_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
+    let mut cluster = Cluster::start(&[]).await;
+    let mut pids = [0, 1, 2].map(|node| cluster.pid(node, "pid"));
+
+    let mut command = tokio::process::Command::from(script_command(&cluster, "python3", SCRIPT));
+    command.args([redis_port(&cluster, 1), redis_port(&cluster, 2)]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut script = command.spawn().unwrap();
+    let mut input = script.stdin.take().unwrap();
+    let mut lines = BufReader::new(script.stdout.take().unwrap()).lines();
+    // Returns false if the script has exited, in which case its exit status tells why.
+    let mut makes_progress = async |phase: &str| {
+        let is_running = input.write_all(b"\n").await.is_ok();
+        let line = timeout(TIMEOUT, lines.next_line()).await.unwrap_or_else(|_| panic!("no progress {phase}"));
+        is_running && line.unwrap().is_some()
+    };
+
+    for round in 0..rounds {
+        let (paused, killed) = (round % 3, (round + 1) % 3);
+        if !makes_progress("while all nodes are up").await {
+            break;
+        }
+        send_signal(pids[paused], Signal::STOP);
+        makes_progress("while a node is paused").await;
+        send_signal(pids[paused], Signal::CONT);
+        makes_progress("after a pause").await;
+
+        cluster.kill(killed).await;
+        makes_progress("while a node is down").await;
+        cluster.launch(killed);
+        pids[killed] = cluster.launched_pid(killed);
+        cluster.wait_until_connected().await;
+    }
+    makes_progress("after a restart").await;
+
+    drop(input);
+    let result = timeout(TIMEOUT, script.wait_with_output()).await.expect("the script exits");
+    if check_script(SCRIPT, &result.unwrap()) {
+        println!("{}", lines.next_line().await.unwrap().expect("the script prints a summary"));
     }
 }
 

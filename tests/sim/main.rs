@@ -48,6 +48,7 @@ mod rate_limits;
 mod recovery;
 mod redis_connections;
 mod redis_errors;
+mod redis_server;
 mod refill;
 mod revocation;
 mod round_trips;

@@ -175,6 +175,16 @@ name!(
 impl Namespace {
     /// The name of the default namespace.
     pub const DEFAULT: &'static str = "default";
+
+    /// The start of the names that [`Namespace::of_redis_database`] returns.
+    #[cfg(feature = "cli")]
+    pub(crate) const REDIS_DATABASE_PREFIX: &'static str = "redis-db";
+
+    /// Returns the namespace of a Redis database that `redis.databases` does not list.
+    #[cfg(feature = "cli")]
+    pub(crate) fn of_redis_database(number: u64) -> Self {
+        Self(Arc::from(format!("{}{number}", Self::REDIS_DATABASE_PREFIX)))
+    }
 }
 
 impl Borrow<str> for Namespace {

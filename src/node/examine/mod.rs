@@ -24,6 +24,7 @@ pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<E
         ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(checkup::build_report(core).await))),
         ExamineRequest::Tombstones => Ok(ExamineReply::Tombstones(gc::status(&core.repairer).into())),
         ExamineRequest::Load => Ok(ExamineReply::Load(checkup::load(core))),
+        ExamineRequest::RedisAddress => Ok(ExamineReply::RedisAddress(core.redis_address.get().cloned())),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
         // An administrator's request is unwrapped on arrival, so that it is admitted as the request that it wraps.

@@ -6,16 +6,19 @@ use bytes::{Bytes, BytesMut};
 
 use crate::common::limits;
 use crate::model::collection::Value;
-use crate::resp::args::{integer, is};
+use crate::resp::args::{index_range, integer, is};
 use crate::resp::commands::strings::{byte_range, string};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
+
+pub(super) const BAD_OFFSET: CommandError =
+    CommandError::from_static("ERR bit offset is not an integer or out of range");
 
 /// Parses a bit offset into a byte index and a bit mask.
 fn parse_bit_offset(arg: &Bytes) -> Result<(usize, u8), CommandError> {
     let offset = integer(arg).ok().and_then(|offset| usize::try_from(offset).ok());
     let offset = offset.filter(|offset| offset / 8 < limits::VALUE_MAX);
-    let offset = offset.ok_or(CommandError::from_static("ERR bit offset is not an integer or out of range"))?;
+    let offset = offset.ok_or(BAD_OFFSET)?;
     Ok((offset / 8, 0x80 >> (offset % 8)))
 }
 
@@ -68,6 +71,43 @@ fn count_set_bits(bytes: &[u8], bits: Range<usize>) -> usize {
         if bits.start.is_multiple_of(8) { 0 } else { ones(bytes[bits.start / 8] & !(0xff >> (bits.start % 8))) };
     let after = if bits.end.is_multiple_of(8) { 0 } else { ones(bytes[bits.end / 8] & (0xff >> (bits.end % 8))) };
     total - before - after
+}
+
+pub(in crate::resp) fn bitpos(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
+    let wanted = match integer(&args[2])? {
+        0 => false,
+        1 => true,
+        _ => return Err(CommandError::from_static("ERR The bit argument must be 1 or 0.")),
+    };
+    let Some(bytes) = string(current.value)? else { return Ok(Reply::Integer(if wanted { -1 } else { 0 })) };
+
+    let (first, last, unit) = match &args[3..] {
+        [] => (0, None, 8),
+        [first] => (integer(first)?, None, 8),
+        [first, last] => (integer(first)?, Some(integer(last)?), 8),
+        [first, last, unit] if is(unit, "byte") || is(unit, "bit") => {
+            (integer(first)?, Some(integer(last)?), if is(unit, "bit") { 1 } else { 8 })
+        }
+        _ => return Err(CommandError::SYNTAX),
+    };
+
+    // As in Redis, an end before the start of the string is clamped to 0.
+    let length = bytes.len() * 8 / unit;
+    let earliest_end = -i64::try_from(length).unwrap_or(i64::MAX);
+    let range = index_range(first, last.unwrap_or(-1).max(earliest_end), length);
+    let bits = range.start * unit..range.end * unit;
+
+    // Without an explicit end, the string counts as padded with zeros.
+    let padding = (!wanted && last.is_none() && !bits.is_empty()).then_some(bits.end);
+    Ok(find_bit(&bytes, bits, wanted).or(padding).map_or(Reply::Integer(-1), Reply::count))
+}
+
+/// Returns the first offset in `bits` whose bit has the wanted value.
+fn find_bit(bytes: &[u8], bits: Range<usize>, wanted: bool) -> Option<usize> {
+    let unwanted_byte = if wanted { 0 } else { 0xff };
+    let candidates = (bits.start / 8..bits.end.div_ceil(8)).filter(|index| bytes[*index] != unwanted_byte);
+    let is_wanted = |bit: &usize| bits.contains(bit) && (bytes[bit / 8] & 0x80 >> (bit % 8) != 0) == wanted;
+    candidates.flat_map(|index| index * 8..index * 8 + 8).find(is_wanted)
 }
 
 #[cfg(test)]

@@ -16,9 +16,12 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
+use crate::resp::{databases, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
+/// The number of keys that a flush deletes in sequence. The batches of one page run concurrently.
+const FLUSH_BATCH_KEYS: usize = 128;
 /// The number of keys that `DBSIZE` counts before it extrapolates. At this sample size, the error is usually below 1%.
 const DBSIZE_SAMPLE: usize = 20_000;
 /// The minimum number of keys from which `RANDOMKEY` picks, if that many exist.
@@ -89,9 +92,7 @@ pub(in crate::resp) async fn copy(scope: CommandScope, args: Args) -> CommandRes
                 rest
             }
             [arg, number, rest @ ..] if is(arg, "db") => {
-                let database = usize::try_from(integer(number)?).ok();
-                let database = database.filter(|database| *database < scope.server.settings.databases.len());
-                let database = database.ok_or(CommandError::from_static("ERR DB index is out of range"))?;
+                let database = databases::parse_number(number, &scope.server.settings.databases)?;
                 let mut target_state = (*scope.state).clone();
                 target_state.database = database;
                 target.state = target_state.into();
@@ -117,18 +118,26 @@ pub(in crate::resp) async fn copy(scope: CommandScope, args: Args) -> CommandRes
     }
 }
 
+/// Returns the test for the keys that this node lists and counts. In cluster mode a client combines the replies of all
+/// nodes, so each node covers only its own slots.
+async fn key_filter(scope: &CommandScope) -> impl Fn(&Bytes) -> bool + use<> {
+    let slots = scope.server.scanned_slots().await;
+    move |key| slots.as_ref().is_none_or(|slots| slots.contains(&topology::slot(key)))
+}
+
 pub(in crate::resp) async fn keys(scope: CommandScope, args: Args) -> CommandResult {
     let pattern = &args[1];
+    let is_listed = key_filter(&scope).await;
     if literal_prefix(pattern).len() == pattern.len() && (1..=limits::KEY_MAX).contains(&pattern.len()) {
         // The pattern has no wildcards, so read the key instead of scanning.
         let state = scope.read(pattern).await?;
-        return Ok(Reply::bulk_array(state.value.map(|_| pattern.clone())));
+        return Ok(Reply::bulk_array(state.value.map(|_| pattern.clone()).filter(&is_listed)));
     }
 
     let mut pages = Pages::with_prefix(&scope, literal_prefix(pattern), None);
     let mut found = Vec::new();
     while let Some(page) = pages.next(limits::SCAN_PAGE_MAX).await? {
-        found.extend(page.into_iter().filter(|key| glob_matches(pattern, key)));
+        found.extend(page.into_iter().filter(|key| is_listed(key) && glob_matches(pattern, key)));
         if found.len() > limits::REDIS_LISTED_MAX {
             return Err(CommandError::err(format!("more than {} keys: use SCAN", limits::REDIS_LISTED_MAX)));
         }
@@ -148,7 +157,8 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
 
     let mut pages = Pages::with_prefix(&scope, key_prefix, Some(bucket)).single_step();
     let (keys, next) = pages.read_to_bucket_boundary(options.count.unwrap_or(10)).await?;
-    let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| options.matches(key)).collect();
+    let is_listed = key_filter(&scope).await;
+    let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| is_listed(key) && options.matches(key)).collect();
 
     if let Some(kind) = &options.kind {
         let states = scope.read_all(&keys).await?;
@@ -169,7 +179,9 @@ pub(in crate::resp) async fn dbsize(scope: CommandScope, _: Args) -> CommandResu
     let (keys, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
     let buckets = scope.server.local.buckets();
     let scanned_buckets = next.unwrap_or(0);
-    Ok(Reply::count(if scanned_buckets == 0 { keys.len() } else { extrapolate(keys.len(), scanned_buckets, buckets) }))
+    let is_listed = key_filter(&scope).await;
+    let found = keys.into_iter().filter(is_listed).count();
+    Ok(Reply::count(if scanned_buckets == 0 { found } else { extrapolate(found, scanned_buckets, buckets) }))
 }
 
 /// Estimates the total number of keys, given the number `found` in the first `scanned_buckets` of all buckets.
@@ -204,8 +216,9 @@ pub(in crate::resp) async fn flushdb(scope: CommandScope, args: Args) -> Command
 
 pub(in crate::resp) async fn flushall(scope: CommandScope, args: Args) -> CommandResult {
     let settings = &scope.server.settings;
-    let namespaces =
-        settings.databases.iter().chain(settings.prefixes.iter().map(|(_, namespace)| namespace)).collect();
+    let namespaces = settings.databases.iter().chain(settings.prefixes.iter().map(|(_, namespace)| namespace));
+    // A client needs no grants for the databases that have never been used.
+    let namespaces = namespaces.filter(|namespace| !scope.server.is_unused(namespace)).collect();
     flush(&scope, &args, namespaces).await
 }
 
@@ -235,10 +248,15 @@ async fn delete_all(scope: &CommandScope, namespaces: BTreeSet<&Namespace>) -> C
         while let Some(page) =
             pages.next(limits::SCAN_PAGE_MAX).await.map_err(|error| error.uncertain_if(any_deleted))?
         {
-            let has_keys = !page.is_empty();
-            let deletes = page.into_iter().map(|key| KeyWrite { key, value: None }).collect();
-            scope.write_in(namespace, deletes).await.map_err(|error| error.uncertain_if(any_deleted))?;
-            any_deleted |= has_keys;
+            let delete = |keys: &[Bytes]| {
+                scope.write_in(namespace, keys.iter().map(|key| KeyWrite { key: key.clone(), value: None }).collect())
+            };
+            let batches: Vec<_> = page.chunks(FLUSH_BATCH_KEYS).map(delete).collect();
+            let outcomes = join_all(batches).await;
+            any_deleted |= outcomes.iter().any(Result::is_ok);
+            if let Some(error) = outcomes.into_iter().filter_map(Result::err).max_by_key(CommandError::is_uncertain) {
+                return Err(error.uncertain_if(any_deleted));
+            }
         }
     }
     Ok(Reply::OK)

@@ -1,5 +1,6 @@
 //! The commands that access the store, grouped by data type. `strings` is the simplest place to start.
 
+pub(super) mod bitfield;
 pub(super) mod bits;
 pub(super) mod dump;
 pub(super) mod expiry;

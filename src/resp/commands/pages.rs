@@ -5,6 +5,7 @@ use tokio::time::Instant;
 
 use crate::common::limits;
 use crate::model::types::{Bucket, Namespace};
+use crate::net::Permission;
 use crate::resp::reply::CommandError;
 use crate::resp::scope::CommandScope;
 use crate::wire::blob::Blob;
@@ -49,6 +50,11 @@ impl<'a> Pages<'a> {
     /// Returns the next page, which may be empty, or `None` at the end.
     pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, CommandError> {
         let Some(cursor) = self.next.take() else { return Ok(None) };
+        if self.scope.server.is_unused(&self.namespace) {
+            // Tools scan every database, which should not create their namespaces.
+            return self.scope.authorize(Permission::Scan, &self.namespace, &self.prefix).map(|()| None);
+        }
+
         let request = ScanRequest {
             namespace: self.namespace.clone(),
             prefix: self.prefix.clone(),

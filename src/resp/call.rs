@@ -1,0 +1,34 @@
+//! Measures one call of a command for `INFO commandstats` and `SLOWLOG`.
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::resp::reply::Reply;
+use crate::resp::server::Server;
+use crate::resp::slowlog::Excerpt;
+use crate::resp::state::ConnectionState;
+use crate::resp::table::{Command, Run};
+
+/// A command that has started.
+pub(super) struct Call {
+    command: &'static Command,
+    pub(super) started: Instant,
+    excerpt: Excerpt,
+}
+
+impl Call {
+    pub(super) fn begin(server: &Server, command: &'static Command, args: &[Bytes]) -> Self {
+        let excerpt = match command.run {
+            // These commands never wait, and the arguments of some are passwords.
+            Run::Immediate(_) | Run::Keyless(_) => Excerpt::default(),
+            _ => server.slowlog.excerpt(args),
+        };
+        Self { command, started: Instant::now(), excerpt }
+    }
+
+    pub(super) fn end(self, server: &Server, client: &ConnectionState, reply: &Reply) {
+        let duration = self.started.elapsed();
+        server.stats.record_call(self.command.index(), self.command.name, duration, matches!(reply, Reply::Error(_)));
+        server.slowlog.record(&self.excerpt, duration, client, || server.env.wall_ms());
+    }
+}

@@ -1,0 +1,91 @@
+//! Caches the measurements behind `INFO`, which monitoring tools poll and some libraries send on every new connection.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use crate::common::env::Env;
+use crate::model::types::Namespace;
+use crate::node::{KeyCount, Local, Resources};
+
+/// The minimum time for which a measurement is reused.
+const REUSE_MIN: Duration = Duration::from_secs(1);
+/// Key counts are reused for this multiple of the time that counting took, which bounds the cost of polling.
+const REUSE_FACTOR: u32 = 20;
+/// The age up to which earlier counts are good enough if new ones take longer than [`SHORT_WAIT`].
+const RECENT: Duration = Duration::from_secs(60);
+const SHORT_WAIT: Duration = Duration::from_millis(100);
+/// The time for which a caller waits for new counts if there are no recent ones.
+const LONG_WAIT: Duration = Duration::from_secs(2);
+
+type KeyCounts = BTreeMap<Namespace, KeyCount>;
+
+#[derive(Debug, Default)]
+pub(super) struct Measurements {
+    counts: Arc<SharedCounts>,
+    resources: Mutex<Option<(Instant, Resources)>>,
+}
+
+#[derive(Debug, Default)]
+struct SharedCounts {
+    state: Mutex<CountState>,
+    counted: Notify,
+}
+
+#[derive(Debug, Default)]
+struct CountState {
+    counts: KeyCounts,
+    /// The time at which `counts` become stale.
+    stale_at: Option<Instant>,
+    is_counting: bool,
+}
+
+impl Measurements {
+    /// Returns the recent resource usage of the process.
+    pub(super) fn resources(&self, local: &Local) -> Resources {
+        let mut cached = self.resources.lock();
+        let recent = cached.filter(|(measured, _)| measured.elapsed() < REUSE_MIN);
+        cached.insert(recent.unwrap_or_else(|| (Instant::now(), local.resources()))).1
+    }
+
+    /// Returns the recent key counts of the namespaces. Counting continues in the background if it takes too long.
+    pub(super) async fn key_counts(&self, local: &Local, namespaces: &[Namespace], env: &Env) -> KeyCounts {
+        let mut counted = std::pin::pin!(self.counts.counted.notified());
+        // Register before checking the state, so that no notification is missed.
+        counted.as_mut().enable();
+
+        let wait = {
+            let mut state = self.counts.state.lock();
+            if state.stale_at.is_some_and(|stale_at| Instant::now() < stale_at) {
+                return state.counts.clone();
+            }
+            if !std::mem::replace(&mut state.is_counting, true) {
+                env.spawn("redis/count", count(self.counts.clone(), local.clone(), namespaces.to_vec()));
+            }
+            if state.stale_at.is_some_and(|stale_at| stale_at.elapsed() < RECENT) { SHORT_WAIT } else { LONG_WAIT }
+        };
+        if timeout(wait, counted).await.is_err() {
+            tracing::debug!("timed out counting keys; INFO reports the previous counts");
+        }
+        self.counts.state.lock().counts.clone()
+    }
+}
+
+async fn count(shared: Arc<SharedCounts>, local: Local, namespaces: Vec<Namespace>) {
+    let started = Instant::now();
+    let mut counts = KeyCounts::new();
+    for namespace in namespaces {
+        match local.count_keys(&namespace).await {
+            Ok(count) => counts.extend(count.map(|count| (namespace, count))),
+            Err(error) => tracing::debug!(%namespace, %error, "failed to count keys; INFO omits the database"),
+        }
+    }
+
+    let reuse = (started.elapsed() * REUSE_FACTOR).clamp(REUSE_MIN, RECENT);
+    *shared.state.lock() = CountState { counts, stale_at: Some(Instant::now() + reuse), is_counting: false };
+    shared.counted.notify_waiters();
+}
