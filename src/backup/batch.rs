@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::client::{BatchPut, BatchSet, CausalContext, Client, ClientError, PutOptions, SetOptions, Written};
+use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::types::{Invalid, parse_duration};
 
@@ -17,38 +18,26 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, Invalid> {
     }
 }
 
-/// One key to write, from a JSON line or a Redis dump.
+/// One key to write, from a JSON object or a Redis dump.
 pub(crate) struct BatchEntry {
-    /// The unit in which the input is counted for error messages: "line" or "key".
-    unit: &'static str,
+    /// The line on which the JSON object starts, or the key's position in the dump.
     pub(crate) number: u64,
-    /// The key as text, for output.
+    /// The key as text, for output. Empty if the key is unreadable.
     pub(crate) name: String,
     /// The writes, or the reason why the entry is invalid.
     pub(super) writes: Result<KeyWrites, String>,
-}
-
-impl BatchEntry {
-    /// Creates an entry with a single value. A TTL of zero means that the value has already expired.
-    pub(super) fn key(number: u64, key: Bytes, value: Result<Bytes, String>, ttl: Option<Duration>) -> Self {
-        let name = String::from_utf8_lossy(&key).into_owned();
-        let values = |value| if ttl == Some(Duration::ZERO) { Vec::new() } else { vec![TimedValue { value, ttl }] };
-        let writes = |value| KeyWrites { key, context: CausalContext::default(), values: values(value) };
-        Self { unit: "key", number, name, writes: value.map(writes) }
-    }
-
-    pub(super) fn line(number: u64, name: String, writes: Result<KeyWrites, String>) -> Self {
-        Self { unit: "line", number, name, writes }
-    }
+    /// A difference between the writes and the input.
+    pub(super) warning: Option<String>,
 }
 
 /// A source of entries.
 pub(crate) trait EntrySource {
-    /// Returns the next entry. After the end of the input, it keeps returning `None`.
+    /// Returns the next entry. `now_ms` converts expiry times to TTLs. After the end of the input, the result is
+    /// always `None`.
     ///
     /// # Errors
     /// Fails if the input cannot be read any further.
-    fn next(&mut self) -> anyhow::Result<Option<BatchEntry>>;
+    fn next(&mut self, now_ms: u64) -> anyhow::Result<Option<BatchEntry>>;
 }
 
 /// The values to write to one key.
@@ -136,21 +125,22 @@ pub(crate) async fn write_chunk(
     let writes: Vec<&KeyWrites> = chunk.iter().filter_map(|entry| entry.writes.as_ref().ok()).collect();
     let mut outcomes = mode.write(client, &writes).await.into_iter();
     let outcome = |entry: &BatchEntry| match &entry.writes {
-        Err(reason) => Err(format!("{} {} {reason}", entry.unit, entry.number)),
+        Err(reason) => Err(reason.clone()),
         Ok(_) => reduce_outcomes(outcomes.next().unwrap_or_default()),
     };
     chunk.iter().map(outcome).collect()
 }
 
 /// Reads as many entries as fit into one batch request.
-pub(crate) fn next_chunk(source: &mut dyn EntrySource) -> anyhow::Result<Vec<BatchEntry>> {
+pub(crate) fn next_chunk(env: &Env, source: &mut dyn EntrySource) -> anyhow::Result<Vec<BatchEntry>> {
     let mut chunk = Vec::new();
     let mut bytes = 0;
     while chunk.len() < limits::BATCH_KEYS_MAX && bytes < limits::BATCH_BYTES_MAX {
-        let Some(entry) = source.next()? else { break };
+        let Some(entry) = source.next(env.wall_ms())? else { break };
         if let Ok(writes) = &entry.writes {
             bytes += writes.values.iter().map(|sibling| writes.key.len() + sibling.value.len()).sum::<usize>();
         }
+        bytes += entry.name.len() + entry.writes.as_ref().err().map_or(0, String::len);
         chunk.push(entry);
     }
     Ok(chunk)

@@ -1,15 +1,20 @@
 //! A backup directory. Each backup is a numbered subdirectory with a manifest and data files.
+//!
+//! A corrupt backup affects only the incremental backups that build on it.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 
+use crate::backup::data_file::Corruption;
 use crate::backup::{MANIFEST_FILE, Manifest};
-use crate::common::limits;
+use crate::common::{limits, text};
 
-/// One backup in a backup directory.
+/// A backup with a valid manifest.
+#[derive(Clone)]
 pub(crate) struct Backup {
     /// The backup's number. Later backups have higher numbers.
     pub(crate) number: u32,
@@ -30,63 +35,153 @@ impl Backup {
     }
 }
 
-/// Lists the backups in a directory, oldest first.
-pub(crate) fn list(dir: &Path) -> anyhow::Result<Vec<Backup>> {
-    let dir_name = dir.display();
-    let mut backups = Vec::new();
-    for entry in fs::read_dir(dir).with_context(|| format!("failed to read {dir_name}"))? {
-        let path = entry.with_context(|| format!("failed to read {dir_name}"))?.path();
-        let number = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-        let Some(number) = number else { continue };
-        if let Some(manifest) = read_manifest(&path)? {
-            backups.push(Backup { number, path, manifest });
-        }
-    }
-    backups.sort_by_key(|backup| backup.number);
-    Ok(backups)
+/// A backup whose manifest is missing, unreadable or corrupt.
+pub(crate) struct UnreadableBackup {
+    /// The backup's subdirectory.
+    pub(crate) path: PathBuf,
+    pub(crate) corruption: Corruption,
 }
 
-/// Reads a backup's manifest. Returns `None` if it has not been written yet.
-fn read_manifest(path: &Path) -> anyhow::Result<Option<Manifest>> {
-    let file = path.join(MANIFEST_FILE);
-    let size = match fs::metadata(&file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        metadata => metadata.with_context(|| format!("failed to read {}", file.display()))?.len(),
-    };
-    if size > limits::BACKUP_MANIFEST_MAX {
-        bail!("{} is too large for a manifest (over {} bytes)", file.display(), limits::BACKUP_MANIFEST_MAX);
-    }
-    let bytes = fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
-    Manifest::decode(&bytes).map(Some).with_context(|| format!("failed to load {}", file.display()))
+/// A backup and the backups that it builds on.
+pub(crate) struct Chain<'a> {
+    /// The backups, newest first.
+    pub(super) backups: Vec<&'a Backup>,
+    /// The reason why the chain does not end with a full backup.
+    pub(crate) gap: Option<Corruption>,
 }
 
-/// Returns a complete backup and the backups that it builds on, newest first. `number` defaults to the latest backup.
-pub(crate) fn chain(dir: &Path, number: Option<u32>) -> anyhow::Result<Vec<Backup>> {
-    let dir_name = dir.display();
-    let mut backups: Vec<Backup> = list(dir)?.into_iter().filter(Backup::is_complete).collect();
-    let Some(mut next) = number.or_else(|| Some(backups.last()?.number)) else {
-        bail!("{dir_name} contains no complete backup; create one with `dynamomini backup create {dir_name}`");
-    };
-    let mut chain: Vec<Backup> = Vec::new();
-    loop {
-        let Some(index) = backups.iter().position(|backup| backup.number == next) else {
-            match chain.last() {
-                Some(later) => bail!(
-                    "backup {next} is missing from {dir_name}, and incremental backup {} depends on it; choose an \
-                     earlier backup with --run",
-                    later.number
-                ),
-                None => bail!("{dir_name} contains no complete backup {next}; see `dynamomini backup list {dir_name}`"),
+/// The contents of a backup directory.
+pub(crate) struct BackupDirectory {
+    pub(crate) path: PathBuf,
+    pub(crate) backups: BTreeMap<u32, Backup>,
+    pub(crate) unreadable: BTreeMap<u32, UnreadableBackup>,
+}
+
+impl BackupDirectory {
+    /// Reads the manifests in a backup directory.
+    pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
+        let read_error = || format!("failed to read {}", dir.display());
+        let mut directory = Self { path: dir.to_owned(), backups: BTreeMap::new(), unreadable: BTreeMap::new() };
+        for entry in fs::read_dir(dir).with_context(read_error)? {
+            let path = entry.with_context(read_error)?.path();
+            let Some(number) = number_of(&path).filter(|_| !path.is_file()) else { continue };
+            match read_manifest(&path) {
+                Ok(Some(manifest)) => drop(directory.backups.insert(number, Backup { number, path, manifest })),
+                Ok(None) => {}
+                Err(error) => {
+                    let corruption = Corruption::new(&path.join(MANIFEST_FILE), error);
+                    directory.unreadable.insert(number, UnreadableBackup { path, corruption });
+                }
             }
-        };
-        chain.push(backups.swap_remove(index));
-        match chain.last().and_then(|backup| backup.manifest.after) {
-            Some(parent) if chain.len() < limits::BACKUP_CHAIN_MAX => next = parent,
-            Some(_) => bail!(
-                "the chain of incremental backups in {dir_name} is longer than the limit of {}",
-                limits::BACKUP_CHAIN_MAX
-            ),
-            None => return Ok(chain),
         }
+        Ok(directory)
+    }
+
+    /// Opens `path`, which is a backup directory or the subdirectory of one backup. Also returns the number of the
+    /// backup that `path` or `number` selects.
+    pub(crate) fn open(path: &Path, number: Option<u32>) -> anyhow::Result<(Self, Option<u32>)> {
+        if !is_single_backup(path) {
+            return Ok((Self::read(path)?, number));
+        }
+        let name = path.display();
+        let resolved = fs::canonicalize(path).with_context(|| format!("failed to read {name}"))?;
+        let (Some(own_number), Some(dir)) = (number_of(&resolved), resolved.parent()) else {
+            bail!("{name} is a single backup; give the subdirectory its original name, such as 0001");
+        };
+        if let Some(number) = number.filter(|number| *number != own_number) {
+            bail!("{name} is backup {own_number}, not backup {number}; give the directory that contains it");
+        }
+        Ok((Self::read(dir)?, Some(own_number)))
+    }
+
+    /// Returns the highest number that is in use, or 0.
+    pub(super) fn newest_number(&self) -> u32 {
+        self.backups.keys().chain(self.unreadable.keys()).copied().max().unwrap_or(0)
+    }
+
+    /// Returns the backup with this number, which may be unfinished.
+    pub(super) fn get(&self, number: u32) -> anyhow::Result<&Backup> {
+        if let Some(unreadable) = self.unreadable.get(&number) {
+            bail!(
+                "{}; choose another backup with --run, or give the files {}/*.dmb one at a time",
+                unreadable.corruption,
+                unreadable.path.display()
+            );
+        }
+        let dir = self.path.display();
+        let missing = || format!("{dir} contains no backup {number}; see `dynamomini backup list {dir}`");
+        self.backups.get(&number).with_context(missing)
+    }
+
+    /// Returns the error for a directory without a complete backup.
+    pub(super) fn no_complete_backup(&self) -> anyhow::Error {
+        let dir = self.path.display();
+        let action = if self.backups.is_empty() { "create one" } else { "finish the interrupted one" };
+        anyhow!("{dir} contains no complete backup; {action} with `dynamomini backup create {dir}`")
+    }
+
+    /// Returns the backup that `child` builds on, or `None` if `child` is a full backup.
+    pub(super) fn parent(&self, child: &Backup) -> Result<Option<&Backup>, Corruption> {
+        let Some(number) = child.manifest.after else { return Ok(None) };
+        let is_candidate = |backup: &Backup| backup.is_complete() && child.manifest.can_build_on(&backup.manifest);
+        let problem = match self.backups.get(&number) {
+            _ if number >= child.number => "is not an earlier backup",
+            _ if self.unreadable.contains_key(&number) => "has a corrupt or missing manifest",
+            None => "is missing",
+            Some(parent) if !is_candidate(parent) => "is unfinished or belongs to another series",
+            // Releases without manifest checksums always built on the newest candidate. Any other number is corrupt,
+            // and would silently omit the backups in between.
+            Some(_)
+                if !child.manifest.has_checksum
+                    && self.backups.range(number + 1..child.number).any(|(_, other)| is_candidate(other)) =>
+            {
+                "is not its predecessor, so the manifest is corrupt"
+            }
+            Some(parent) => return Ok(Some(parent)),
+        };
+        Err(Corruption::new(&child.path, format!("this incremental backup builds on backup {number}, which {problem}")))
+    }
+
+    /// Follows the parents of `newest` as far as possible.
+    pub(crate) fn chain<'a>(&'a self, newest: &'a Backup) -> Chain<'a> {
+        let (mut backups, mut oldest) = (vec![newest], newest);
+        loop {
+            match self.parent(oldest) {
+                Ok(Some(_)) if backups.len() == limits::BACKUP_CHAIN_MAX => {
+                    let reason = format!("the series has more than {} backups", limits::BACKUP_CHAIN_MAX);
+                    return Chain { backups, gap: Some(Corruption::new(&newest.path, reason)) };
+                }
+                Ok(Some(parent)) => oldest = parent,
+                end => return Chain { backups, gap: end.err() },
+            }
+            backups.push(oldest);
+        }
+    }
+}
+
+fn number_of(path: &Path) -> Option<u32> {
+    path.file_name()?.to_str()?.parse().ok()
+}
+
+/// Returns whether `path` is the subdirectory of one backup.
+pub(super) fn is_single_backup(path: &Path) -> bool {
+    path.join(MANIFEST_FILE).exists()
+}
+
+/// Returns the data files in a backup's subdirectory in key order, without consulting the manifest.
+pub(super) fn data_files(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "dmb"));
+    files.sort();
+    Ok(files)
+}
+
+/// Reads a backup's manifest. Returns `None` if the backup was interrupted before it wrote anything.
+fn read_manifest(path: &Path) -> anyhow::Result<Option<Manifest>> {
+    match text::read_file(&path.join(MANIFEST_FILE), limits::BACKUP_MANIFEST_MAX) {
+        Ok(text) => Ok(Some(Manifest::decode(text.as_bytes())?)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+        Err(_) if data_files(path)?.is_empty() => Ok(None),
+        Err(_) => bail!("the manifest is missing"),
     }
 }

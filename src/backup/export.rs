@@ -6,11 +6,11 @@ use anyhow::Context as _;
 use bytes::Bytes;
 
 use crate::backup::reader::BackupReader;
-use crate::backup::{KeyPosition, jsonl, rdb};
+use crate::backup::{jsonl, rdb, waiting};
 use crate::client::{CausalContext, Client, Found, ScanOptions, Sibling};
 use crate::common::escape::escape;
 use crate::model::collection::Value;
-use crate::model::types::{Consistency, Namespace};
+use crate::model::types::Consistency;
 use crate::model::version::{Siblings, Version};
 
 /// The number of buffered bytes that triggers a write.
@@ -30,9 +30,11 @@ pub(crate) struct ExportReport {
     pub(crate) keys: u64,
     /// The number of keys with siblings, of which a Redis dump received only the latest.
     pub(crate) keys_with_dropped_siblings: u64,
+    /// Whether the reader closed the pipe before the end of the export.
+    pub(crate) is_cut_short: bool,
 }
 
-/// Writes an export to `W`. If the reader closes the pipe, the export stops early without an error.
+/// Writes an export to `W`. If the reader closes the pipe, the export stops early, and its report says so.
 pub(crate) struct Exporter<W> {
     output: W,
     /// `None` for JSON lines.
@@ -55,7 +57,7 @@ impl<W: Write> Exporter<W> {
         r: Option<Consistency>,
     ) -> anyhow::Result<()> {
         let mut scan = client.scan(prefix, ScanOptions { r, ..ScanOptions::default() });
-        while let Some((key, found)) = scan.next().await? {
+        while let Some((key, found)) = waiting::explain(client, scan.next()).await? {
             if !self.add(&key, &found)? {
                 break;
             }
@@ -67,13 +69,10 @@ impl<W: Write> Exporter<W> {
     pub(crate) fn add_backup(
         &mut self,
         reader: &mut BackupReader,
-        namespace: &Namespace,
         prefix: &[u8],
         now_ms: u64,
     ) -> anyhow::Result<()> {
-        let is_selected =
-            |position: &KeyPosition| position.namespace == namespace.as_str() && position.key.starts_with(prefix);
-        while let Some(saved) = reader.next_record(is_selected)? {
+        while let Some(saved) = reader.next_record(prefix)? {
             let found = live_values(&saved.state, now_ms);
             if found.exists() && !self.add(&saved.position.key, &found)? {
                 break;
@@ -110,7 +109,10 @@ impl<W: Write> Exporter<W> {
         let written = self.output.write_all(&self.buffer).and_then(|()| self.output.flush());
         self.buffer.clear();
         match written {
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+ self.report.is_cut_short = true;
+ Ok(false)
+ }
             other => other.map(|()| true).context("failed to write the export"),
         }
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::backup::reader::BackupReader;
 use crate::backup::writer::BackupWriter;
-use crate::backup::{Entry, KeyPosition, ResumePoint};
+use crate::backup::{Entry, KeyPosition, ResumePoint, waiting};
 use crate::client::Client;
 use crate::common::limits;
 use crate::model::record;
@@ -39,6 +39,12 @@ impl Diff {
         while self.previous.peek()?.is_some_and(|position| resume.includes(position)) {
             self.previous.next()?;
         }
+        Ok(())
+    }
+
+    /// Reads the rest of the previous backups. A restore will read all of them, so they must not be corrupt.
+    pub(super) fn finish(mut self) -> anyhow::Result<()> {
+        while self.previous.next()?.is_some() {}
         Ok(())
     }
 
@@ -131,7 +137,7 @@ impl RecordFetcher<'_> {
             let namespace = self.namespace.clone();
             let r = self.r;
             let request = BackupRequest::Read(ReadRequest { namespace, keys: keys.clone(), r });
-            let fetched = match self.client.backup(self.node_index, &request).await? {
+            let fetched = match waiting::explain(self.client, self.client.backup(self.node_index, &request)).await? {
                 BackupReply::Read(fetched) if !fetched.is_empty() && fetched.len() <= keys.len() => fetched,
                 _ => anyhow::bail!("a node responded for different keys; upgrade the node or this program"),
             };

@@ -1,18 +1,20 @@
 //! The JSON lines format, with one key per line. `export` and `scan --json` write it, and `import` and `--batch` read
 //! it.
 
-use std::io::{BufRead, Read};
+use std::fmt;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine, alphabet};
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{IgnoredAny, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::json;
 
 use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, parse_ttl};
+use crate::backup::json_objects::{JsonObjects, RawObject};
+use crate::backup::source::{Content, Source};
 use crate::client::{Found, Sibling};
 use crate::common::limits;
 
@@ -66,17 +68,17 @@ pub(crate) fn scan_object(values: bool, key: &[u8], found: &Found) -> serde_json
     object
 }
 
-/// The byte order mark that some programs write at the start of UTF-8 text.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-
-/// One input line: a write, or a key as printed by `scan --values --json`.
+/// One input object: a write, or a key as printed by `scan --values --json`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
+    #[serde(default, deserialize_with = "key_field")]
     key: Option<String>,
     key_base64: Option<String>,
+    #[serde(default, deserialize_with = "value_field")]
     value: Option<String>,
     value_base64: Option<String>,
+    #[serde(default, deserialize_with = "ttl_field")]
     ttl: Option<String>,
     context: Option<String>,
     siblings: Option<Vec<ExportedSibling>>,
@@ -97,84 +99,92 @@ struct ExportedSibling {
     _hlc: Option<IgnoredAny>,
 }
 
-/// One line of the input, before parsing.
-enum RawLine {
-    Text(Vec<u8>),
-    /// The line exceeded the length limit and was skipped.
-    TooLong,
+/// Deserializes an optional string. For any other type, the error has this description of the expected value.
+struct StringField(&'static str);
+
+impl Visitor<'_> for StringField {
+    type Value = Option<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(Some(text.to_owned()))
+    }
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
 }
 
-/// Reads entries from JSON lines.
-pub(crate) struct JsonLines {
-    reader: Box<dyn BufRead>,
+fn key_field<'de, D: Deserializer<'de>>(field: D) -> Result<Option<String>, D::Error> {
+    field.deserialize_any(StringField("the key as a string; convert it with jq -c '.key |= tostring'"))
+}
+
+fn value_field<'de, D: Deserializer<'de>>(field: D) -> Result<Option<String>, D::Error> {
+    field.deserialize_any(StringField("the value as a string; convert it with jq -c '.value |= tostring'"))
+}
+
+fn ttl_field<'de, D: Deserializer<'de>>(field: D) -> Result<Option<String>, D::Error> {
+    field.deserialize_any(StringField("the ttl as a string with a unit, such as \"3600s\" or \"1h\""))
+}
+
+/// Reads entries from JSON objects.
+pub(crate) struct JsonEntries {
+    objects: JsonObjects,
     name: String,
     ttl: Option<Duration>,
-    now_ms: u64,
-    number: u64,
 }
 
-impl JsonLines {
-    /// Reads from `reader`. `name` identifies the input in error messages, and `ttl` is the default for values that
-    /// have none.
-    pub(crate) fn new(reader: Box<dyn BufRead>, name: String, ttl: Option<Duration>, now_ms: u64) -> Self {
-        Self { reader, name, ttl, now_ms, number: 0 }
-    }
-
-    /// Reads one line. Returns `None` at the end of the input.
-    fn read_line(&mut self) -> anyhow::Result<Option<RawLine>> {
-        let mut line = Vec::new();
-        let mut fits = true;
-        loop {
-            let limit = u64::try_from(limits::BATCH_LINE_MAX).unwrap_or(u64::MAX);
-            let read = self.reader.by_ref().take(limit).read_until(b'\n', &mut line);
-            let read = read.with_context(|| format!("failed to read {}", self.name))?;
-            if read == 0 && line.is_empty() && fits {
-                return Ok(None);
-            }
-            if read == 0 || line.ends_with(b"\n") {
-                return Ok(Some(if fits { RawLine::Text(line) } else { RawLine::TooLong }));
-            }
-            if line.len() >= limits::BATCH_LINE_MAX {
-                fits = false;
-                line.clear();
-            }
+impl JsonEntries {
+    /// Reads from `source`, which must not be a dump. `ttl` is the default for values that have none.
+    pub(crate) fn new(Source { name, content }: Source, ttl: Option<Duration>) -> anyhow::Result<Self> {
+        match content {
+            Content::Json(objects) => Ok(Self { objects, name, ttl }),
+            Content::Dump(_) => bail!("{name} is a Redis dump; use `dynamomini import`"),
         }
     }
 }
 
-impl EntrySource for JsonLines {
-    /// Returns the entry for the next non-blank line.
-    fn next(&mut self) -> anyhow::Result<Option<BatchEntry>> {
-        loop {
-            let Some(line) = self.read_line()? else { return Ok(None) };
-            self.number += 1;
-            let number = self.number;
-            let RawLine::Text(line) = line else {
-                let writes = Err(format!("is longer than {} bytes", limits::BATCH_LINE_MAX));
-                return Ok(Some(BatchEntry::line(number, String::new(), writes)));
-            };
-            let line = line.strip_prefix(BYTE_ORDER_MARK).filter(|_| number == 1).unwrap_or(&line);
-            if line.trim_ascii().is_empty() {
-                continue;
-            }
-
-            let (name, writes) = match serde_json::from_slice::<Line>(line) {
-                Ok(line) => (line.name(), line.writes(self.ttl, self.now_ms)),
-                Err(error) => (String::new(), Err(format!("is invalid: {error}"))),
-            };
-            return Ok(Some(BatchEntry::line(number, name, writes)));
-        }
+impl EntrySource for JsonEntries {
+    fn next(&mut self, now_ms: u64) -> anyhow::Result<Option<BatchEntry>> {
+        let object = self.objects.next().with_context(|| format!("failed to read {}", self.name))?;
+        let Some(RawObject { location, text }) = object else { return Ok(None) };
+        let line = text.ok_or_else(|| format!("is longer than {} bytes", limits::BATCH_LINE_MAX));
+        let (name, writes) = match line.and_then(|text| Line::parse(&text)) {
+            Ok(line) => (line.name(), line.writes(self.ttl, now_ms)),
+            Err(reason) => (String::new(), Err(reason)),
+        };
+        let writes = writes.map_err(|reason| format!("{location} {reason}"));
+        Ok(Some(BatchEntry { number: location.line, name, writes, warning: None }))
     }
 }
 
 impl Line {
+    fn parse(text: &[u8]) -> Result<Self, String> {
+        if !text.starts_with(b"{") {
+            return Err("is not a JSON object".to_owned());
+        }
+        let text = str::from_utf8(text).map_err(|_| "is not UTF-8 text; save the file as UTF-8".to_owned())?;
+        serde_json::from_str(text).map_err(|error| {
+            // The parser's position is relative to the object, and would contradict the line number in the file.
+            let message = error.to_string();
+            let message = message.rsplit_once(" at line ").map_or(&*message, |(message, _)| message);
+            match message.strip_prefix("invalid type: ") {
+                Some(mismatch) => format!("has a field of the wrong type: found {mismatch}"),
+                None => format!("is invalid: {message}"),
+            }
+        })
+    }
+
     fn name(&self) -> String {
         self.key.clone().or_else(|| self.key_base64.clone()).unwrap_or_default()
     }
 
     fn writes(self, default: Option<Duration>, now_ms: u64) -> Result<KeyWrites, String> {
-        let line_ttl =
-            self.ttl.as_deref().map(parse_ttl).transpose().map_err(|invalid| invalid.to_string())?.or(default);
+        let line_ttl = self.ttl.as_deref().map(parse_ttl).transpose();
+        let line_ttl = line_ttl.map_err(|invalid| format!("has an invalid ttl: {invalid}"))?.or(default);
         let context = self.context.as_deref().map(str::parse).transpose();
         let context = context.map_err(|invalid| format!("has an invalid context: {invalid}"))?;
         let values = match self.siblings {
@@ -190,11 +200,26 @@ impl Line {
                 values.filter_map(Result::transpose).collect::<Result<_, _>>()?
             }
         };
+        check_sibling_limits(&values)?;
         Ok(KeyWrites {
             key: decode_field("key", self.key, self.key_base64)?,
             context: context.unwrap_or_default(),
             values,
         })
+    }
+}
+
+/// Rejects siblings that do not fit one key. They are written one at a time, so the cluster would keep the first ones.
+fn check_sibling_limits(siblings: &[TimedValue]) -> Result<(), String> {
+    let lengths = || siblings.iter().map(|sibling| sibling.value.len());
+    let checks = [
+        (siblings.len(), limits::SIBLINGS_MAX, "siblings"),
+        (lengths().max().unwrap_or(0), limits::VALUE_MAX, "bytes in one value"),
+        (lengths().sum(), limits::SIBLINGS_BYTES_MAX, "bytes of siblings"),
+    ];
+    match checks.into_iter().find(|(count, max, _)| count > max) {
+        Some((count, max, unit)) => Err(format!("has {count} {unit}, the limit is {max}")),
+        None => Ok(()),
     }
 }
 
@@ -209,7 +234,7 @@ impl ExportedSibling {
 
 /// Decodes a field that is given as text, as base64, or consistently as both.
 fn decode_field(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
-    let decode = |text: &str| from_base64(text).ok_or_else(|| format!("{field}_base64 is not base64"));
+    let decode = |text: &str| from_base64(text).ok_or_else(|| format!("has a {field}_base64 that is not base64"));
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(base64)) => decode(&base64).map(Bytes::from),
@@ -224,9 +249,11 @@ mod tests {
     use super::*;
     use crate::client::CausalContext;
 
-    fn lines(text: impl Into<Vec<u8>>) -> JsonLines {
-        let reader = Box::new(std::io::Cursor::new(text.into()));
-        JsonLines { reader, name: "test".into(), ttl: Some(Duration::from_secs(9)), now_ms: 1_000, number: 0 }
+    const NOW_MS: u64 = 1_000;
+
+    fn lines(text: impl Into<Vec<u8>>) -> JsonEntries {
+        let source = Source::new(Box::new(std::io::Cursor::new(text.into())), "test".into()).unwrap();
+        JsonEntries::new(source, Some(Duration::from_secs(9))).unwrap()
     }
 
     /// Returns the key and the only value of an entry.
@@ -242,19 +269,19 @@ mod tests {
             "{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key_base64\":\"AP8\",\"value_base64\":\"AQ==\",\"ttl\":\"1h\"}\n\
              {\"key\":\"a\"}\n{\"key\":\"a\",\"value\":\"1\",\"valeu\":1}\nnonsense\n{\"key\":\"z\",\"value\":\"\"}",
         );
-        let (key, value) = single(lines.next().unwrap().unwrap());
+        let (key, value) = single(lines.next(NOW_MS).unwrap().unwrap());
         assert_eq!((&key[..], value.ttl), (&b"a"[..], Some(Duration::from_secs(9))));
-        let second = lines.next().unwrap().unwrap();
+        let second = lines.next(NOW_MS).unwrap().unwrap();
         assert_eq!(second.number, 3);
         let (key, value) = single(second);
         assert_eq!((&key[..], &value.value[..], value.ttl), (&[0, 255][..], &[1][..], Some(Duration::from_secs(3600))));
-        let mut errors = (0..3).map(|_| lines.next().unwrap().unwrap().writes.unwrap_err());
-        assert_eq!(errors.next().unwrap(), "has no value: give value or value_base64");
+        let mut errors = (0..3).map(|_| lines.next(NOW_MS).unwrap().unwrap().writes.unwrap_err());
+        assert_eq!(errors.next().unwrap(), "line 4 has no value: give value or value_base64");
         assert!(errors.next().unwrap().contains("unknown field `valeu`"));
-        assert!(errors.next().unwrap().starts_with("is invalid"));
-        let last = lines.next().unwrap().unwrap();
+        assert!(errors.next().unwrap().starts_with("line 6 is not a JSON object"));
+        let last = lines.next(NOW_MS).unwrap().unwrap();
         assert_eq!((last.number, single(last).1.value.len()), (7, 0));
-        assert!(lines.next().unwrap().is_none());
+        assert!(lines.next(NOW_MS).unwrap().is_none());
     }
 
     #[test]
@@ -266,27 +293,46 @@ mod tests {
              {{\"value_base64\":\"/w==\",\"expires_at\":999}},{{\"value_base64\":\"/w==\",\"expires_at\":null}}]}}\n\
              {{\"key\":\"b\",\"siblings\":[{{\"value\":\"x\",\"value_base64\":\"eQ==\"}}]}}\n{{\"key\":\"c\",\"siblings\":[]}}\n"
         ));
-        let writes = lines.next().unwrap().unwrap().writes.unwrap();
+        let writes = lines.next(NOW_MS).unwrap().unwrap().writes.unwrap();
         let values: Vec<(&[u8], Option<u64>)> =
             writes.values.iter().map(|sibling| (&sibling.value[..], sibling.ttl.map(|ttl| ttl.as_secs()))).collect();
         assert_eq!(values, [(&b"x"[..], Some(2)), (&[255][..], Some(9))]);
-        assert!(lines.next().unwrap().unwrap().writes.unwrap_err().contains("which differ"));
-        assert!(lines.next().unwrap().unwrap().writes.unwrap_err().contains("has no value"));
+        assert!(lines.next(NOW_MS).unwrap().unwrap().writes.unwrap_err().contains("which differ"));
+        assert!(lines.next(NOW_MS).unwrap().unwrap().writes.unwrap_err().contains("has no value"));
     }
 
     #[test]
     fn strips_the_byte_order_mark() {
         let mut lines = lines("\u{feff}{\"key\":\"a\",\"value\":\"1\"}\n\u{feff}{}\n");
-        assert_eq!(&single(lines.next().unwrap().unwrap()).0[..], b"a");
-        assert!(lines.next().unwrap().unwrap().writes.unwrap_err().starts_with("is invalid"));
+        assert_eq!(&single(lines.next(NOW_MS).unwrap().unwrap()).0[..], b"a");
+        assert!(lines.next(NOW_MS).unwrap().unwrap().writes.unwrap_err().starts_with("line 2 is not"));
+    }
+
+    #[test]
+    fn explains_fields_of_the_wrong_type() {
+        let error = |line: &[u8]| lines(line).next(NOW_MS).unwrap().unwrap().writes.unwrap_err();
+        assert_eq!(
+            error(br#"{"key":"a","value":"1","ttl":3600}"#),
+            "line 1 has a field of the wrong type: found integer `3600`, expected the ttl as a string with a unit, \
+             such as \"3600s\" or \"1h\""
+        );
+        assert!(error(br#"{"key":"a","value":{"b":1}}"#).contains("found map, expected the value as a string"));
+        assert!(error(b"{\"key\":\"gr\xf6\xdfe\"}").contains("not UTF-8"));
+    }
+
+    #[test]
+    fn rejects_too_many_siblings_before_writing_any() {
+        let line = json!({"key": "a", "siblings": vec![json!({"value": "x"}); 40]}).to_string();
+        let entry = lines(line).next(NOW_MS).unwrap().unwrap();
+        assert_eq!(entry.writes.unwrap_err(), "line 1 has 40 siblings, the limit is 32");
     }
 
     #[test]
     fn skips_only_the_overlong_line() {
         let long = vec![b'x'; limits::BATCH_LINE_MAX + 10];
-        let mut lines = lines([&long[..], b"\n{\"key\":\"a\",\"value\":\"1\"}\n"].concat());
-        assert!(lines.next().unwrap().unwrap().writes.unwrap_err().starts_with("is longer than"));
-        assert!(lines.next().unwrap().unwrap().writes.is_ok());
-        assert!(lines.next().unwrap().is_none());
+        let mut lines = lines([b"{", &long[..], b"\n{\"key\":\"a\",\"value\":\"1\"}\n"].concat());
+        assert!(lines.next(NOW_MS).unwrap().unwrap().writes.unwrap_err().starts_with("line 1 is longer than"));
+        assert!(lines.next(NOW_MS).unwrap().unwrap().writes.is_ok());
+        assert!(lines.next(NOW_MS).unwrap().is_none());
     }
 }

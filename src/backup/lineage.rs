@@ -4,38 +4,65 @@
 //! records are returning to the cluster that they came from.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use rand::RngExt;
+use tokio::time::{Instant, timeout_at};
 
+use crate::backup::waiting;
 use crate::client::{Client, ClientError};
 use crate::common::env::Env;
+use crate::model::types::NodeName;
 use crate::wire::backup::{BackupReply, BackupRequest};
 
-/// Returns the lineage IDs of the cluster's nodes in hexadecimal, after assigning one to each node that has none.
-pub(super) async fn get_or_assign(env: &Env, client: &Client) -> anyhow::Result<Vec<String>> {
-    let view = client.view();
-    let request_all = async |proposed: Option<u128>| {
-        let members = view.info().members.iter();
-        join_all(members.map(|member| client.backup_at(&member.name, BackupRequest::Lineage(proposed)))).await
-    };
+/// The time for which the other nodes are awaited after the first one has responded.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
 
-    let existing = ids(&request_all(None).await);
-    let proposed = existing.first().copied().unwrap_or_else(|| env.rng("backup").random());
-    let responses = request_all(Some(proposed)).await;
-    let assigned = ids(&responses);
-    if assigned.is_empty()
-        && let Some(error) = responses.into_iter().find_map(Result::err)
-    {
-        return Err(error.into());
-    }
-    Ok(assigned.into_iter().map(|id| format!("{id:032x}")).collect())
+/// The lineage of a cluster, as far as its nodes responded.
+pub(super) struct Lineages {
+    /// The lineage IDs in hexadecimal.
+    pub(super) ids: Vec<String>,
+    /// The members that did not respond.
+    pub(super) unresponsive: Vec<NodeName>,
 }
 
-fn ids(responses: &[Result<BackupReply, ClientError>]) -> BTreeSet<u128> {
-    let id = |response: &Result<BackupReply, ClientError>| match response {
-        Ok(BackupReply::Lineage(id)) => *id,
-        _ => None,
-    };
-    responses.iter().filter_map(id).collect()
+/// Returns the lineage IDs of the cluster's nodes, after assigning one to each node that has none.
+pub(super) async fn get_or_assign(env: &Env, client: &Client) -> anyhow::Result<Lineages> {
+    let mut members: Vec<NodeName> = client.view().info().members.iter().map(|member| member.name.clone()).collect();
+    let (responsive, existing) = waiting::explain(client, request_all(client, &members, None)).await?;
+    let proposed = existing.first().copied().unwrap_or_else(|| env.rng("backup").random());
+    let (_, assigned) = waiting::explain(client, request_all(client, &responsive, Some(proposed))).await?;
+    members.retain(|member| !responsive.contains(member));
+    Ok(Lineages { ids: assigned.iter().map(|id| format!("{id:032x}")).collect(), unresponsive: members })
+}
+
+/// Returns the nodes that responded, and their lineage IDs. Fails only if every node fails.
+async fn request_all(
+    client: &Client,
+    nodes: &[NodeName],
+    proposed: Option<u128>,
+) -> Result<(Vec<NodeName>, BTreeSet<u128>), ClientError> {
+    let request = |node| async move { (node, client.backup_at(node, BackupRequest::Lineage(proposed)).await) };
+    let mut responses: FuturesUnordered<_> = nodes.iter().map(request).collect();
+    let (mut responsive, mut ids, mut first_error) = (Vec::new(), BTreeSet::new(), None);
+    let mut deadline = None;
+    loop {
+        let next = match deadline {
+            Some(deadline) => timeout_at(deadline, responses.next()).await.ok().flatten(),
+            None => responses.next().await,
+        };
+        match next {
+            Some((node, Ok(reply))) => {
+                deadline.get_or_insert_with(|| Instant::now() + STRAGGLER_TIMEOUT);
+                responsive.push(NodeName::clone(node));
+                if let BackupReply::Lineage(Some(id)) = reply {
+                    ids.insert(id);
+                }
+            }
+            Some((_, Err(error))) => first_error = first_error.or(Some(error)),
+            None => return first_error.filter(|_| responsive.is_empty()).map_or(Ok((responsive, ids)), Err),
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::block::FileDigest;
 use crate::backup::order::KeyPosition;
 use crate::model::types::{Bucket, ClusterName, Namespace, Partitions};
 use crate::wire::blob::Blob;
@@ -11,12 +12,20 @@ use crate::wire::rpc::ScanCursor;
 pub const MANIFEST_FILE: &str = "manifest.json";
 /// The format version that this release writes.
 const VERSION: u32 = 1;
+/// The start of the checksum field, which is the last field and covers everything before it. Earlier releases ignore
+/// the field, and do not write it.
+const CHECKSUM_FIELD: &str = "\"checksum\":";
 
 /// An error from decoding a manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
     #[error("the manifest is corrupt: {0}")]
     Corrupt(#[from] serde_json::Error),
+    #[error("the manifest is corrupt: checksum mismatch")]
+    ChecksumMismatch,
+    /// A manifest without a checksum does not have exactly the expected fields.
+    #[error("the manifest is corrupt: a field is missing or unknown")]
+    UnexpectedFields,
     /// The manifest was written in a newer format version.
     #[error("format version {0} is newer than the supported version {VERSION}; use a later release to read it")]
     NewerVersion(u32),
@@ -41,6 +50,11 @@ impl BackupMetadata {
     /// Returns whether the source cluster has any of these lineage IDs.
     pub fn shares_lineage(&self, lineages: &[String]) -> bool {
         self.lineages.iter().any(|lineage| lineages.contains(lineage))
+    }
+
+    /// Returns whether two backups come from the same cluster, and therefore order and encode their records alike.
+    pub fn is_same_cluster(&self, other: &Self) -> bool {
+        self.shares_lineage(&other.lineages) && self.cluster == other.cluster && self.partitions == other.partitions
     }
 }
 
@@ -121,12 +135,21 @@ pub struct Manifest {
     pub next: Option<ResumePoint>,
     /// The data files, in key order.
     pub files: Vec<DataFile>,
+    /// False if the manifest was decoded from an earlier release's file, which has no checksum.
+    #[serde(skip)]
+    pub has_checksum: bool,
 }
 
 impl Manifest {
     /// Creates the manifest of a new, empty backup.
     pub fn new(metadata: BackupMetadata, scope: Scope, after: Option<u32>) -> Self {
-        Self { version: VERSION, metadata, scope, after, ended_ms: None, next: None, files: Vec::new() }
+        let files = Vec::new();
+        Self { version: VERSION, metadata, scope, after, ended_ms: None, next: None, files, has_checksum: true }
+    }
+
+    /// Returns whether this backup has the same cluster and scope as `earlier`.
+    pub fn can_build_on(&self, earlier: &Self) -> bool {
+        self.scope == earlier.scope && self.metadata.is_same_cluster(&earlier.metadata)
     }
 
     /// Returns the number of keys with records.
@@ -144,25 +167,44 @@ impl Manifest {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Encodes the manifest as pretty-printed JSON.
+    /// Encodes the manifest as pretty-printed JSON with a checksum.
     pub fn encode(&self) -> Vec<u8> {
-        let mut text = serde_json::to_vec_pretty(self).expect("serializing a manifest to memory cannot fail");
-        text.push(b'\n');
-        text
+        let object = serde_json::to_string_pretty(self).expect("serializing a manifest to memory cannot fail");
+        let fields = format!("{},\n  ", object.strip_suffix("\n}").unwrap_or(&object));
+        format!("{fields}{CHECKSUM_FIELD} \"{}\"\n}}\n", checksum(fields.as_bytes())).into_bytes()
     }
 
     /// Decodes a manifest.
     ///
     /// # Errors
-    /// Returns a [`ManifestError`] if the manifest is malformed or has a newer format version.
+    /// Returns a [`ManifestError`] if the manifest is corrupt or has a newer format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
-        struct VersionOnly {
+        struct Envelope {
             form: u32,
+            checksum: Option<String>,
         }
-        match serde_json::from_slice::<VersionOnly>(bytes)?.form {
-            version if version > VERSION => Err(ManifestError::NewerVersion(version)),
-            _ => Ok(serde_json::from_slice(bytes)?),
+        let Envelope { form, checksum: recorded } = serde_json::from_slice(bytes)?;
+        if form > VERSION {
+            return Err(ManifestError::NewerVersion(form));
         }
+        let manifest = Self { has_checksum: recorded.is_some(), ..serde_json::from_slice(bytes)? };
+        if let Some(recorded) = recorded {
+            let field = bytes.windows(CHECKSUM_FIELD.len()).rposition(|window| window == CHECKSUM_FIELD.as_bytes());
+            if recorded != checksum(&bytes[..field.unwrap_or(0)]) {
+                return Err(ManifestError::ChecksumMismatch);
+            }
+        } else if serde_json::to_value(&manifest)? != serde_json::from_slice::<serde_json::Value>(bytes)? {
+            // A corrupt field name would otherwise be ignored. Losing `after` makes an incremental backup look full.
+            return Err(ManifestError::UnexpectedFields);
+        }
+        Ok(manifest)
     }
+}
+
+/// Returns the SHA-256 of a text without its whitespace, so that the checksum survives a change of line endings.
+fn checksum(text: &[u8]) -> String {
+    let mut digest = FileDigest::default();
+    text.split(u8::is_ascii_whitespace).for_each(|word| digest.add(word));
+    digest.into_hex()
 }

@@ -6,30 +6,42 @@
 //! | Modules | Purpose |
 //! |---|---|
 //! | `block`, `manifest`, `order` | The backup format. These modules do no I/O. |
-//! | `directory`, `writer`, `reader` | Backups on disk, including chains of incremental backups. |
-//! | `create`, `incremental`, `restore`, `verify`, `lineage` | The backup jobs. |
-//! | `jsonl`, [`rdb`] | The export formats: JSON lines and Redis dumps. |
+//! | `directory`, `writer`, `data_file` | Backups on disk. |
+//! | `choose`, `reader` | The backups that a restore reads, merged into one sequence of keys. |
+//! | `create`, `plan`, `incremental`, `restore`, `verify`, `lineage` | The backup jobs. |
+//! | `source`, `format`, `json_objects` | Opening an input file and detecting its format. |
+//! | `jsonl`, `dump`, [`rdb`] | The export formats: JSON and Redis dumps. |
 //! | `export`, `import`, `batch`, `chunk_timeout` | The export and import jobs. |
+//! | `progress`, `waiting`, `namespaces` | Progress reports, explanations of long waits, and checks of namespaces. |
 
 pub(crate) mod batch;
 mod block;
+pub(crate) mod choose;
 pub(crate) mod chunk_timeout;
 pub(crate) mod create;
+pub(crate) mod data_file;
 pub(crate) mod directory;
+pub(crate) mod dump;
 pub(crate) mod export;
+mod format;
 pub(crate) mod import;
 mod incremental;
+mod json_objects;
 pub(crate) mod jsonl;
 mod lineage;
 mod manifest;
+pub(crate) mod namespaces;
 mod order;
+mod plan;
 pub(crate) mod progress;
 pub mod rdb;
 pub(crate) mod reader;
 pub(crate) mod restore;
+pub(crate) mod source;
 #[cfg(test)]
 mod tests;
 pub(crate) mod verify;
+mod waiting;
 pub(crate) mod writer;
 
 pub use block::{

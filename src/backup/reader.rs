@@ -1,110 +1,21 @@
-//! Reads backups: the blocks of one file, and the merged key sequence of a chain of incremental backups.
+//! Reads a backup as one sorted sequence of keys, by merging a chain of incremental backups.
 
 use std::collections::VecDeque;
-use std::fs::File;
-use std::io;
-use std::io::{BufReader, Read};
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 
-use crate::backup::directory::Backup;
-use crate::backup::{
-    BLOCK_HEADER_LEN, BackupMetadata, BlockHeader, BlockKind, Entry, FILE_HEADER_LEN, FileDigest, FormatError,
-    KeyPosition, check_file_header, decode_entries, directory, merge_step,
-};
+use crate::backup::choose::{ChosenBackup, choose, no_such_namespace};
+use crate::backup::data_file::{Corruption, DataReader};
+use crate::backup::directory::{Backup, BackupDirectory, data_files};
+use crate::backup::{BackupMetadata, Entry, KeyPosition, merge_step};
 use crate::common::escape::escape;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
+use crate::model::types::Namespace;
 use crate::model::version::Siblings;
-
-/// Reads the blocks of one file.
-pub(super) struct BlockReader {
-    input: Box<dyn Read + Send>,
-    name: String,
-    /// The checksum of the bytes read so far.
-    digest: FileDigest,
-    /// The number of bytes read so far.
-    pub(super) bytes: u64,
-    has_header: bool,
-}
-
-impl BlockReader {
-    fn new(input: impl Read + Send + 'static, name: String) -> Self {
-        Self {
-            input: Box::new(BufReader::new(input)),
-            name,
-            digest: FileDigest::default(),
-            bytes: 0,
-            has_header: false,
-        }
-    }
-
-    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
-        let file = File::open(path).with_context(|| format!("failed to read {}", path.display()))?;
-        Ok(Self::new(file, path.display().to_string()))
-    }
-
-    /// Reads exactly `count` bytes. Returns `None` if the file ends first.
-    fn read_exact(&mut self, count: usize) -> anyhow::Result<Option<Vec<u8>>> {
-        let mut bytes = Vec::new();
-        let limit = u64::try_from(count)?;
-        let read = self.input.by_ref().take(limit).read_to_end(&mut bytes);
-        read.with_context(|| format!("failed to read {}", self.name))?;
-        self.digest.add(&bytes);
-        self.bytes += u64::try_from(bytes.len())?;
-        Ok((bytes.len() == count).then_some(bytes))
-    }
-
-    /// Reads the next block. The outer error is an I/O error, and the inner error is corruption.
-    pub(super) fn next(&mut self) -> anyhow::Result<Result<(BlockKind, Bytes), FormatError>> {
-        if !std::mem::replace(&mut self.has_header, true) {
-            let header = self.read_exact(FILE_HEADER_LEN)?.and_then(|header| header.try_into().ok());
-            if let Err(error) = header.ok_or(FormatError::Truncated).and_then(|header| check_file_header(&header)) {
-                return Ok(Err(error));
-            }
-        }
-        let header = self.read_exact(BLOCK_HEADER_LEN)?.and_then(|header| header.try_into().ok());
-        let header = match header.ok_or(FormatError::Truncated).and_then(|header| BlockHeader::decode(&header)) {
-            Ok(header) => header,
-            Err(error) => return Ok(Err(error)),
-        };
-        let Some(body) = self.read_exact(header.stored_len)? else { return Ok(Err(FormatError::Truncated)) };
-        Ok(header.decode_body(body.into()).map(|body| (header.kind, body)))
-    }
-
-    /// Reads the metadata in the first block.
-    fn read_metadata(&mut self) -> anyhow::Result<BackupMetadata> {
-        let metadata = match self.next()? {
-            Ok((BlockKind::Metadata, body)) => serde_json::from_slice(&body).map_err(|error| anyhow!(error)),
-            Ok(_) => Err(anyhow!("the file has no metadata block")),
-            Err(error) => Err(anyhow!(error)),
-        };
-        metadata.with_context(|| format!("failed to open the backup in {}", self.name))
-    }
-
-    /// Reads the rest of the file, and returns its size and SHA-256.
-    pub(super) fn digest(mut self) -> io::Result<(u64, String)> {
-        let mut buffer = vec![0; 64 * 1024];
-        loop {
-            match self.input.read(&mut buffer)? {
-                0 => return Ok((self.bytes, self.digest.into_hex())),
-                read => {
-                    self.digest.add(&buffer[..read]);
-                    self.bytes += read as u64;
-                }
-            }
-        }
-    }
-}
-
-/// Corrupt or unreadable data in a backup.
-pub(crate) struct Corruption {
-    /// The affected file or key.
-    pub(crate) file: String,
-    pub(crate) reason: String,
-}
 
 /// A key with its record, as read from a backup.
 pub(crate) struct SavedRecord {
@@ -117,119 +28,197 @@ pub(crate) struct SavedRecord {
     pub(crate) state: Siblings,
 }
 
-/// The keys of one backup in the chain, in order.
+/// The parts of a backup directory to read.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ReadOptions<'a> {
+    /// The backup's number. By default, each namespace is read from the newest backup that contains it.
+    pub(crate) number: Option<u32>,
+    /// The only namespace to read.
+    pub(crate) namespace: Option<&'a Namespace>,
+    /// Whether corrupt data is skipped instead of causing an error.
+    pub(crate) force: bool,
+}
+
+/// The reaction to corrupt data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OnCorruption {
+    /// Record the corruption and continue.
+    Skip,
+    /// Fail with a message that suggests `--force`.
+    SuggestForce,
+    /// Fail with the [`Corruption`] itself.
+    Fail,
+}
+
+/// The keys of one backup in a chain, in order.
 struct Layer {
-    files: VecDeque<PathBuf>,
-    current: Option<BlockReader>,
+    /// The remaining data files. Each is opened when the iterator reaches it.
+    files: Box<dyn Iterator<Item = Result<DataReader, Corruption>> + Send>,
+    /// The namespaces to read, or `None` for all.
+    namespaces: Option<Vec<Namespace>>,
+    current: Option<DataReader>,
     buffered: VecDeque<(KeyPosition, Entry)>,
 }
 
-/// Reads a chain of backups as one sorted sequence, in which the newest entry for each key wins.
+impl Layer {
+    fn new(
+        files: impl Iterator<Item = Result<DataReader, Corruption>> + Send + 'static,
+        namespaces: Option<&[Namespace]>,
+    ) -> Self {
+        let namespaces = namespaces.map(<[Namespace]>::to_vec);
+        Self { files: Box::new(files), namespaces, current: None, buffered: VecDeque::new() }
+    }
+
+    fn of_backup(backup: &Backup, namespaces: Option<&[Namespace]>) -> Self {
+        let Backup { path, manifest, .. } = backup.clone();
+        let open = move |file| DataReader::open_listed(&path, &manifest.metadata, &file);
+        Self::new(backup.manifest.files.clone().into_iter().map(open), namespaces)
+    }
+
+    /// Buffers at least one key, unless the layer is exhausted. After an error, another call continues.
+    fn fill(&mut self) -> Result<(), Corruption> {
+        while self.buffered.is_empty() {
+            let Some(current) = &mut self.current else {
+                let Some(file) = self.files.next() else { break };
+                self.current = Some(file?);
+                continue;
+            };
+            let is_selected = |(position, _): &(KeyPosition, Entry)| {
+                let names = self.namespaces.as_ref();
+                names.is_none_or(|names| names.iter().any(|name| name.as_str() == position.namespace))
+            };
+            match current.next_block()? {
+                Some(entries) => self.buffered.extend(entries.into_iter().filter(is_selected)),
+                None => self.current = None,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads backups as one sorted sequence, in which the newest entry for each key wins.
 pub(crate) struct BackupReader {
-    /// The metadata of the newest backup.
+    /// The metadata of the newest backup, with the namespaces that are read.
     pub(crate) metadata: BackupMetadata,
     /// The hash function of the source cluster.
     pub(crate) hash: ClusterHash,
-    /// The backups, newest first.
-    layers: Vec<Layer>,
-    /// Whether corrupt data is skipped instead of causing an error.
-    force: bool,
+    /// The backup directory. `None` for a single file.
+    pub(crate) directory: Option<PathBuf>,
+    /// The backups that were chosen from the directory, newest first.
+    pub(crate) chosen: Vec<ChosenBackup>,
+    /// The numbers of newer backups that were not chosen because they are unfinished.
+    pub(crate) unfinished: Vec<u32>,
     /// The corrupt data skipped so far.
     pub(crate) corruptions: Vec<Corruption>,
+    /// The backups of all chains, newest first within each chain.
+    layers: Vec<Layer>,
+    on_corruption: OnCorruption,
 }
 
 impl BackupReader {
-    /// Opens backup `number` (by default the latest) in a backup directory, a single backup file, or standard input for
-    /// `-`.
-    pub(crate) fn open(path: &Path, number: Option<u32>, force: bool) -> anyhow::Result<Self> {
+    /// Opens a backup directory, the subdirectory of one backup, a single backup file, or standard input for `-`.
+    pub(crate) fn open(path: &Path, options: ReadOptions<'_>) -> anyhow::Result<Self> {
+        let on_corruption = if options.force { OnCorruption::Skip } else { OnCorruption::SuggestForce };
         if path.is_dir() {
-            return Ok(Self::from_chain(&directory::chain(path, number)?, force));
+            return Self::open_directory(path, options, on_corruption);
         }
-        if number.is_some() {
+        if options.number.is_some() {
             bail!("--run requires a backup directory, but {} is not a directory", path.display());
         }
-        let mut blocks = match path == Path::new("-") {
-            true => BlockReader::new(io::stdin(), "standard input".to_owned()),
-            false => BlockReader::open(path)?,
-        };
-        let metadata = blocks.read_metadata()?;
-        let layer = Layer { files: VecDeque::new(), current: Some(blocks), buffered: VecDeque::new() };
-        Ok(Self::new(metadata, vec![layer], force))
+        let file = DataReader::open(path)?;
+        let mut metadata = file.metadata.clone();
+        if let Some(namespace) = options.namespace {
+            if !metadata.namespaces.contains(namespace) {
+                return Err(no_such_namespace(namespace, &metadata.namespaces));
+            }
+            metadata.namespaces = vec![namespace.clone()];
+        }
+        let layer = Layer::new(std::iter::once(Ok(file)), Some(&metadata.namespaces));
+        Ok(Self::new(metadata, vec![layer], on_corruption))
     }
 
-    /// Opens a non-empty chain of backups, given newest first.
-    pub(super) fn from_chain(backups: &[Backup], force: bool) -> Self {
-        let layer = |backup: &Backup| Layer {
-            files: backup.manifest.files.iter().map(|file| backup.path.join(&file.name)).collect(),
-            current: None,
-            buffered: VecDeque::new(),
-        };
-        Self::new(backups[0].manifest.metadata.clone(), backups.iter().map(layer).collect(), force)
+    fn open_directory(path: &Path, options: ReadOptions<'_>, on_corruption: OnCorruption) -> anyhow::Result<Self> {
+        let (directory, number) = BackupDirectory::open(path, options.number)?;
+        let chosen = choose(&directory, number, options.namespace)?;
+        let mut metadata = chosen[0].backup.manifest.metadata.clone();
+        metadata.namespaces = chosen.iter().flat_map(|chosen| chosen.namespaces.clone()).collect();
+        metadata.namespaces.sort();
+        let mut reader = Self::new(metadata, Vec::new(), on_corruption);
+
+        if number.is_none() {
+            let oldest = chosen[chosen.len() - 1].backup.number;
+            let newer = (Bound::Excluded(oldest), Bound::Unbounded);
+            // An unreadable backup may hold newer data than the chosen ones.
+            for (_, unreadable) in directory.unreadable.range(newer) {
+                if !options.force {
+                    bail!("{}; choose an earlier backup with --run, such as --run {oldest}", unreadable.corruption);
+                }
+                reader.corruptions.push(unreadable.corruption.clone());
+            }
+            let unfinished = directory.backups.range(newer).filter(|(_, backup)| !backup.is_complete());
+            reader.unfinished = unfinished.map(|(number, _)| *number).collect();
+        }
+        for chosen in &chosen {
+            reader.add_chain(&directory, chosen)?;
+        }
+        Ok(Self { directory: Some(directory.path), chosen, ..reader })
     }
 
-    fn new(metadata: BackupMetadata, layers: Vec<Layer>, force: bool) -> Self {
+    /// Adds the layers of a chosen backup and of the backups that it builds on.
+    fn add_chain(&mut self, directory: &BackupDirectory, chosen: &ChosenBackup) -> anyhow::Result<()> {
+        // The older backups of the chain may contain namespaces that were dropped since.
+        let namespaces = Some(&chosen.namespaces[..]);
+        let chain = directory.chain(&chosen.backup);
+        self.layers.extend(chain.backups.iter().map(|backup| Layer::of_backup(backup, namespaces)));
+        let Some(gap) = chain.gap else { return Ok(()) };
+        self.handle(gap)?;
+
+        // Data files describe themselves, so they are readable without their manifest. The backups before them are
+        // unknown.
+        let parent = chain.backups.last().and_then(|oldest| directory.unreadable.get(&oldest.manifest.after?));
+        match parent.map(|parent| data_files(&parent.path).map_err(|error| Corruption::new(&parent.path, error))) {
+            Some(Ok(files)) => {
+                self.layers.push(Layer::new(files.into_iter().map(|file| DataReader::open(&file)), namespaces));
+            }
+            Some(Err(corruption)) => self.handle(corruption)?,
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Opens every entry of a non-empty chain, given newest first. Corrupt data fails with a [`Corruption`].
+    pub(super) fn from_chain(backups: &[&Backup]) -> Self {
+        let layers = backups.iter().map(|backup| Layer::of_backup(backup, None)).collect();
+        Self::new(backups[0].manifest.metadata.clone(), layers, OnCorruption::Fail)
+    }
+
+    fn new(metadata: BackupMetadata, layers: Vec<Layer>, on_corruption: OnCorruption) -> Self {
         let hash = ClusterHash::new(&metadata.cluster);
-        Self { metadata, hash, layers, force, corruptions: Vec::new() }
+        let (chosen, unfinished, corruptions) = (Vec::new(), Vec::new(), Vec::new());
+        Self { metadata, hash, directory: None, chosen, unfinished, corruptions, layers, on_corruption }
     }
 
     /// Buffers at least one key for each layer that is not exhausted.
     fn fill(&mut self) -> anyhow::Result<()> {
         for index in 0..self.layers.len() {
-            while self.layers[index].buffered.is_empty() && self.read_block(index)? {}
+            while let Err(corruption) = self.layers[index].fill() {
+                self.handle(corruption)?;
+            }
         }
         Ok(())
     }
 
-    /// Reads the next block of a layer. Returns false once the layer is exhausted.
-    fn read_block(&mut self, index: usize) -> anyhow::Result<bool> {
-        let layer = &mut self.layers[index];
-        let mut blocks = match layer.current.take() {
-            Some(blocks) => blocks,
-            None => {
-                let Some(path) = layer.files.pop_front() else { return Ok(false) };
-                match BlockReader::open(&path) {
-                    Ok(blocks) => blocks,
-                    Err(error) => return self.skip_corrupt(path.display().to_string(), format!("{error:#}")),
-                }
+    fn handle(&mut self, corruption: Corruption) -> anyhow::Result<()> {
+        match self.on_corruption {
+            OnCorruption::Skip => {
+                self.corruptions.push(corruption);
+                Ok(())
             }
-        };
-        let name = blocks.name.clone();
-        let block = match blocks.next() {
-            Ok(block) => block,
-            Err(error) => return self.skip_corrupt(name, format!("{error:#}")),
-        };
-        let corruption = match block {
-            Ok((BlockKind::End, _)) => return Ok(true),
-            Ok((BlockKind::Metadata, _)) => None,
-            Ok((BlockKind::Records, body)) => match decode_entries(&body) {
-                Ok(entries) => {
-                    let with_position = |entry: Entry| {
-                        Some((KeyPosition::new(&self.hash, self.metadata.partitions, &entry.key.0)?, entry))
-                    };
-                    layer.buffered.extend(entries.into_iter().filter_map(with_position));
-                    None
-                }
-                Err(corruption) => Some(corruption),
-            },
-            Err(corruption) => Some(corruption),
-        };
-        // After a corrupt body the next header can still be found. Any other error abandons the rest of the file.
-        if corruption.as_ref().is_none_or(|corruption| *corruption == FormatError::CorruptBlock) {
-            layer.current = Some(blocks);
+            OnCorruption::SuggestForce => {
+                Err(anyhow!("{corruption}; choose another backup with --run, or skip unreadable data with --force"))
+            }
+            OnCorruption::Fail => Err(corruption.into()),
         }
-        match corruption {
-            None => Ok(true),
-            Some(corruption) => self.skip_corrupt(name, corruption.to_string()),
-        }
-    }
-
-    /// Records corrupt data with `force`, and fails otherwise. Returns true, because more data may follow.
-    fn skip_corrupt(&mut self, file: String, reason: String) -> anyhow::Result<bool> {
-        if !self.force {
-            bail!("{file}: {reason}; use --force to skip unreadable data");
-        }
-        self.corruptions.push(Corruption { file, reason });
-        Ok(true)
     }
 
     /// Returns the position of the next key without consuming it.
@@ -238,17 +227,17 @@ impl BackupReader {
         Ok(self.layers.iter().filter_map(|layer| layer.buffered.front()).map(|(position, _)| position).min())
     }
 
-    /// Returns the next record whose key matches `filter`.
-    pub(crate) fn next_record(&mut self, filter: impl Fn(&KeyPosition) -> bool) -> anyhow::Result<Option<SavedRecord>> {
+    /// Returns the next record whose key starts with `prefix`.
+    pub(crate) fn next_record(&mut self, prefix: &[u8]) -> anyhow::Result<Option<SavedRecord>> {
         while let Some((position, entry)) = self.next()? {
-            let Some(record) = entry.record.filter(|_| filter(&position)) else { continue };
+            let Some(record) = entry.record.filter(|_| position.key.starts_with(prefix)) else { continue };
             match record::decode(&self.hash, &entry.key, &record.0) {
                 Ok(state) => {
                     return Ok(Some(SavedRecord { position, storage_key: entry.key.0, record: record.0, state }));
                 }
                 Err(error) => {
-                    let key = format!("key {} in namespace {}", escape(&position.key), position.namespace);
-                    self.skip_corrupt(key, error.to_string())?;
+                    let file = format!("key {} in namespace {}", escape(&position.key), position.namespace);
+                    self.handle(Corruption { file, reason: error.to_string() })?;
                 }
             }
         }

@@ -6,18 +6,18 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::backup::progress::{Progress, fraction_before};
 use crate::backup::reader::{BackupReader, SavedRecord};
-use crate::backup::{BackupMetadata, KeyPosition, ResumePoint, lineage};
+use crate::backup::{KeyPosition, ResumePoint, lineage, namespaces, waiting};
 use crate::client::Client;
 use crate::common::env::Env;
 use crate::common::limits;
@@ -36,27 +36,19 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// The backup and the keys to restore. A checkpoint applies only to a restore with the same selection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Selection {
-    /// The backup's number, or `None` for the latest.
-    #[serde(rename = "run")]
-    pub(crate) number: Option<u32>,
+    /// The numbers of the backups.
+    pub(crate) numbers: Vec<u32>,
     pub(crate) namespace: Option<Namespace>,
     pub(crate) prefix: Vec<u8>,
-    /// The backup's start time, which identifies it even if `number` is `None`.
+    /// The start time of the newest backup, which identifies it even if its number is reused.
     #[serde(rename = "begun_ms")]
     pub(crate) started_ms: u64,
     /// Whether to restore keys that the original cluster appears to have deleted and garbage-collected.
     #[serde(default)]
     pub(crate) include_deleted: bool,
-}
-
-impl Selection {
-    fn contains_namespace(&self, namespace: &str) -> bool {
-        self.namespace.as_ref().is_none_or(|selected| selected.as_str() == namespace)
-    }
-
-    fn contains(&self, position: &KeyPosition) -> bool {
-        self.contains_namespace(&position.namespace) && position.key.starts_with(&self.prefix)
-    }
+    /// Whether corrupt data is skipped. A restore that must be complete cannot resume from one that skipped data.
+    #[serde(default)]
+    pub(crate) force: bool,
 }
 
 /// The result of a restore.
@@ -66,29 +58,32 @@ pub(crate) struct RestoreReport {
     pub(crate) bytes: u64,
     /// The number of keys that were not restored because the cluster has deleted them since the backup.
     pub(crate) deleted_since: u64,
+    /// Whether an interrupted restore was resumed. The counts omit the keys that it had restored.
+    pub(crate) resumed: bool,
 }
 
-/// Restores the selected keys from `reader` with the write quorum `w`, calling `on_progress` after each batch. The
-/// checkpoint is kept in `checkpoint_dir`; without one, the restore cannot be resumed.
+/// Restores the selected keys from `reader` with the write quorum `w`, calling `on_progress` after each batch. A
+/// restore from a single file has no directory for a checkpoint, and cannot be resumed.
 pub(crate) async fn restore(
     env: &Env,
     client: &Client,
     w: Option<Consistency>,
     reader: &mut BackupReader,
     selection: &Selection,
-    checkpoint_dir: Option<&Path>,
     mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
 ) -> anyhow::Result<RestoreReport> {
     let metadata = reader.metadata.clone();
-    check_namespaces(client, &metadata, selection)?;
-    let lineages = lineage::get_or_assign(env, client).await?;
+    namespaces::require_targets(client, &metadata.namespaces)?;
+    let lineages = lineage::get_or_assign(env, client).await?.ids;
     let same_cluster = metadata.shares_lineage(&lineages);
 
     // The name includes the lineage, so that restores into different clusters do not share a checkpoint.
     let name = format!("restoring-{}.json", lineages.first().map_or("", String::as_str));
-    let mut checkpoint = Checkpoint { path: checkpoint_dir.map(|dir| dir.join(name)), selection, last_restored: None };
+    let path = reader.directory.as_ref().map(|dir| dir.join(name));
+    let mut checkpoint = Checkpoint { path, selection, last_restored: None };
+    let mut report = RestoreReport::default();
     if let Some(resume) = checkpoint.load()? {
-        tracing::info!("resuming an interrupted restore");
+        report.resumed = true;
         while reader.peek()?.is_some_and(|position| resume.includes(position)) {
             reader.next()?;
         }
@@ -107,16 +102,14 @@ pub(crate) async fn restore(
             bail!("a node sent an unexpected response type; upgrade the node or this program");
         };
         let deleted_since = u64::from(left_out);
-        anyhow::Ok((last, RestoreReport { keys: sent - deleted_since, bytes, deleted_since }))
+        anyhow::Ok((last, RestoreReport { keys: sent - deleted_since, bytes, deleted_since, resumed: false }))
     });
 
-    let mut report = RestoreReport::default();
     let result = async {
         // `buffered` yields results in order, so every key up to `last` has been restored.
         let mut results = std::pin::pin!(requests.buffered(CONCURRENCY));
         let mut saved_at = Instant::now();
-        while let Some(result) = results.next().await {
-            let (last, batch) = result?;
+        while let Some((last, batch)) = waiting::explain(client, results.try_next()).await? {
             report.keys += batch.keys;
             report.bytes += batch.bytes;
             report.deleted_since += batch.deleted_since;
@@ -138,23 +131,6 @@ pub(crate) async fn restore(
         Err(_) => checkpoint.save()?,
     }
     result.map(|()| report)
-}
-
-/// Checks that the selected namespaces exist in both the backup and the cluster, before anything is written.
-fn check_namespaces(client: &Client, metadata: &BackupMetadata, selection: &Selection) -> anyhow::Result<()> {
-    if let Some(name) = selection.namespace.as_ref().filter(|name| !metadata.namespaces.contains(name)) {
-        bail!("the backup has no namespace {name}");
-    }
-    let view = client.view();
-    let selected = metadata.namespaces.iter().filter(|name| selection.contains_namespace(name.as_str()));
-    let missing: Vec<&str> = selected.filter(|name| view.policy(name).is_none()).map(Namespace::as_str).collect();
-    if !missing.is_empty() {
-        bail!(
-            "the cluster has no namespace {}; add it to every node's configuration, or select another with --namespace",
-            missing.join(", ")
-        );
-    }
-    Ok(())
 }
 
 /// The contents of a checkpoint file.
@@ -254,7 +230,7 @@ impl Batcher<'_> {
         if let Some(carried_over) = self.carried_over.take() {
             return Ok(Some(carried_over));
         }
-        let Some(saved) = self.reader.next_record(|position| self.selection.contains(position))? else {
+        let Some(saved) = self.reader.next_record(&self.selection.prefix)? else {
             return Ok(None);
         };
         let SavedRecord { position, storage_key, record, state } = saved;

@@ -1,97 +1,86 @@
-//! Verifies backups without a cluster: block and record checksums, key order, and the manifest's record of each file.
+//! Verifies backups without a cluster: manifests, the links between backups, and every block and record.
 
 use std::path::Path;
 
-use anyhow::bail;
+use anyhow::ensure;
 
-use crate::backup::directory::Backup;
-use crate::backup::reader::{BackupReader, BlockReader, Corruption};
-use crate::backup::{BlockKind, DataFile, EntryCounts, KeyPosition, decode_entries, directory};
+use crate::backup::data_file::{Corruption, DataReader};
+use crate::backup::directory::{Backup, BackupDirectory};
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 
 /// The result of a verification.
 #[derive(Default)]
 pub(crate) struct VerifyReport {
-    pub(crate) files: usize,
+    pub(crate) backups: u64,
+    pub(crate) files: u64,
     pub(crate) keys: u64,
-    pub(crate) corruptions: Vec<Corruption>,
+    /// Corrupt files, and backups that are unfinished or cannot be restored.
+    pub(crate) problems: Vec<Corruption>,
 }
 
-/// Verifies all backups in a directory, a single backup file, or standard input for `-`.
-pub(crate) fn verify(path: &Path) -> anyhow::Result<VerifyReport> {
-    if path.is_dir() { verify_directory(path) } else { verify_stream(path) }
-}
-
-fn verify_directory(dir: &Path) -> anyhow::Result<VerifyReport> {
+/// Verifies a backup directory, the subdirectory of one backup, a single backup file, or standard input for `-`. With
+/// `number`, only that backup and the backups that it builds on are verified.
+///
+/// # Errors
+/// Fails if there is no backup to verify.
+pub(crate) fn verify(path: &Path, number: Option<u32>) -> anyhow::Result<VerifyReport> {
     let mut report = VerifyReport::default();
-    let backups = directory::list(dir)?;
-    let is_complete = |number| backups.iter().any(|backup| backup.number == number && backup.is_complete());
-    for backup in &backups {
-        if let Some(parent) = backup.manifest.after.filter(|parent| !is_complete(*parent)) {
-            let reason = format!("this incremental backup builds on backup {parent}, which is missing");
-            report.corruptions.push(Corruption { file: backup.path.display().to_string(), reason });
+    if !path.is_dir() {
+        ensure!(number.is_none(), "--run requires a backup directory, but {} is not a directory", path.display());
+        report.backups = 1;
+        report.add_file(path, Ok(DataReader::open(path)?));
+        return Ok(report);
+    }
+
+    let (directory, number) = BackupDirectory::open(path, number)?;
+    let backups = match number {
+        Some(number) => directory.chain(directory.get(number)?).backups,
+        None if directory.newest_number() == 0 => return Err(directory.no_complete_backup()),
+        None => {
+            report.problems.extend(directory.unreadable.values().map(|backup| backup.corruption.clone()));
+            directory.backups.values().collect()
         }
-        for file in &backup.manifest.files {
-            report.files += 1;
-            let path = backup.path.join(&file.name);
-            match verify_file(backup, &path, file) {
-                Ok(keys) => report.keys += keys,
-                Err(error) => {
-                    let reason = format!("{error:#}");
-                    report.corruptions.push(Corruption { file: path.display().to_string(), reason });
-                }
-            }
+    };
+    for backup in backups {
+        if !backup.is_complete() {
+            let reason = "the backup is unfinished; unless it is still running, repeat `backup create` to finish it";
+            report.problems.push(Corruption::new(&backup.path, reason));
         }
+        report.problems.extend(directory.parent(backup).err());
+        report.add_backup(backup);
     }
     Ok(report)
 }
 
-/// Verifies one data file, and returns its number of keys.
-fn verify_file(backup: &Backup, path: &Path, file: &DataFile) -> anyhow::Result<u64> {
-    let metadata = &backup.manifest.metadata;
-    let hash = ClusterHash::new(&metadata.cluster);
-    let mut blocks = BlockReader::open(path)?;
-    let mut previous = None;
-    let mut counts = EntryCounts::default();
-    loop {
-        match blocks.next()?? {
-            (BlockKind::Metadata, _) => {}
-            (BlockKind::Records, body) => {
-                for entry in decode_entries(&body)? {
-                    let position = KeyPosition::new(&hash, metadata.partitions, &entry.key.0);
-                    if position.is_none() || position <= previous {
-                        bail!("the keys are out of order");
-                    }
-                    previous = position;
-                    match &entry.record {
-                        Some(record) => {
-                            record::check(&hash, &entry.key, &record.0)?;
-                            counts.keys += 1;
-                        }
-                        None => counts.gone += 1,
-                    }
-                }
-            }
-            (BlockKind::End, body) => {
-                if serde_json::from_slice::<EntryCounts>(&body)? != counts {
-                    bail!("the number of keys does not match the file's end marker");
-                }
-                break;
-            }
+impl VerifyReport {
+    /// Verifies the data files of a backup.
+    pub(super) fn add_backup(&mut self, Backup { path, manifest, .. }: &Backup) {
+        self.backups += 1;
+        for file in &manifest.files {
+            self.add_file(&path.join(&file.name), DataReader::open_listed(path, &manifest.metadata, file));
         }
     }
-    if blocks.digest()? != (file.bytes, file.sha256.clone()) {
-        bail!("the file's size or SHA-256 does not match the manifest");
+
+    fn add_file(&mut self, path: &Path, reader: Result<DataReader, Corruption>) {
+        self.files += 1;
+        match reader.and_then(|reader| count_keys(path, reader)) {
+            Ok(keys) => self.keys += keys,
+            Err(corruption) => self.problems.push(corruption),
+        }
     }
-    Ok(counts.keys)
 }
 
-fn verify_stream(path: &Path) -> anyhow::Result<VerifyReport> {
-    let mut reader = BackupReader::open(path, None, true)?;
+/// Checks every record of a data file, and returns the number of records.
+fn count_keys(path: &Path, mut reader: DataReader) -> Result<u64, Corruption> {
+    let hash = ClusterHash::new(&reader.metadata.cluster);
     let mut keys = 0;
-    while reader.next_record(|_| true)?.is_some() {
-        keys += 1;
+    while let Some(entries) = reader.next_block()? {
+        for (_, entry) in entries {
+            let Some(record) = entry.record else { continue };
+            record::decode(&hash, &entry.key, &record.0).map_err(|error| Corruption::new(path, error))?;
+            keys += 1;
+        }
     }
-    Ok(VerifyReport { files: 1, keys, corruptions: reader.corruptions })
+    Ok(keys)
 }

@@ -169,6 +169,9 @@ impl DirWriter {
     pub(super) fn new(dir: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
         let files = Self { dir, manifest, current: None };
         files.save()?;
+        // Make the name of the new subdirectory durable.
+        let parent = files.dir.join("..");
+        File::open(parent).and_then(|parent| parent.sync_all()).with_context(|| format!("failed to sync {}", files.dir_name()))?;
         Ok(files)
     }
 

@@ -1,40 +1,30 @@
 //! The input and output of `set --batch` and `put --batch`.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader, IsTerminal};
+use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use serde_json::json;
 
 use crate::backup::batch::{BatchEntry, WriteMode, next_chunk, write_chunk};
-use crate::backup::jsonl::JsonLines;
+use crate::backup::jsonl::JsonEntries;
+use crate::backup::source::Source;
 use crate::cli::write::Detail;
 use crate::cli::{Context, output};
 use crate::client::{Client, Written};
 use crate::common::escape::escape;
 
-/// Opens a file, or standard input for `-`. Returns the reader and a name for error messages.
-pub(crate) fn open(file: &Path) -> anyhow::Result<(Box<dyn BufRead>, String)> {
-    if file == Path::new("-") {
-        return Ok((Box::new(BufReader::new(std::io::stdin())), "standard input".to_owned()));
-    }
-    let handle = File::open(file).with_context(|| format!("failed to read {}", file.display()))?;
-    Ok((Box::new(BufReader::new(handle)), file.display().to_string()))
-}
-
 /// Opens a batch file. `ttl` is the default for values that have none.
-pub(crate) fn open_lines(context: &Context, file: &Path, ttl: Option<Duration>) -> anyhow::Result<JsonLines> {
-    let (reader, name) = open(file)?;
-    Ok(JsonLines::new(reader, name, ttl, context.env.wall_ms()))
+pub(crate) fn open_lines(file: &Path, ttl: Option<Duration>) -> anyhow::Result<JsonEntries> {
+    JsonEntries::new(Source::open(file)?, ttl)
 }
 
 /// Writes all lines, and prints a result for each.
 pub(crate) async fn run(
     context: &Context,
     client: &Client,
-    mut lines: JsonLines,
+    mut lines: JsonEntries,
     mode: &WriteMode,
     detail: Detail,
 ) -> anyhow::Result<()> {
@@ -42,7 +32,7 @@ pub(crate) async fn run(
     let mut succeeded = 0_u64;
     let mut failed = 0_u64;
     loop {
-        let chunk = next_chunk(&mut lines)?;
+        let chunk = next_chunk(&context.env, &mut lines)?;
         if chunk.is_empty() {
             break;
         }

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use crate::backup::jsonl::from_base64;
 use crate::cli::{Context, Usage, program};
 use crate::client::{Client, ClientError, Hedging};
+use crate::config::merge::Inputs;
 use crate::config::settings::CLIENT;
-use crate::config::{ClientConfig, ClientFlags, HostChecks, load_client};
+use crate::config::{ClientConfig, ClientFlags, ConfigError, HostChecks, load_client};
 use crate::model::types::{Invalid, Namespace, NodeName};
 use crate::net::TlsMaterial;
 
@@ -39,6 +40,23 @@ impl Connect {
     pub(crate) fn parsed_flag<T: FromStr<Err = Invalid>>(&self, setting: &str) -> Result<Option<T>, Usage> {
         let given = self.flags.flags.iter().find(|(key, _)| key == setting);
         given.map(|(_, text)| text.parse()).transpose().map_err(|invalid: Invalid| Usage(invalid.to_string()))
+    }
+
+    /// Returns the namespace from the flag, the environment or the configuration file, for subcommands that need no
+    /// cluster. The file is optional, and may be incomplete.
+    pub(crate) fn configured_namespace(&self) -> anyhow::Result<Namespace> {
+        if let Some(namespace) = self.namespace()? {
+            return Ok(namespace);
+        }
+        let inputs = match self.flags.clone().inputs() {
+            Err(ConfigError::NotFound { .. }) => Inputs::from_process(),
+            inputs => inputs?,
+        };
+        let checked = load_client(&inputs, HostChecks::None, 0);
+        if checked.merged.unparsable || checked.merged.rejected.contains("namespace") {
+            return Ok(checked.into_result()?.namespace);
+        }
+        Ok(checked.merged.parsed("namespace").unwrap_or_default())
     }
 
     /// Formats the connection flags for a suggested command. Each flag is preceded by a space.

@@ -3,19 +3,24 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use anyhow::ensure;
 use serde_json::json;
 
 use crate::backup::export::{ExportFormat, ExportReport, Exporter};
-use crate::backup::reader::BackupReader;
+use crate::backup::namespaces;
+use crate::backup::reader::{BackupReader, ReadOptions};
+use crate::cli::backup::describe_sources;
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::out_file::OutFile;
 use crate::cli::{Context, output};
+use crate::common::escape::join;
 
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Writes JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, it writes a dump that Redis can \
-load instead. `import` reads both formats. A Redis dump holds only the latest sibling of each key.
+    after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, it writes a dump that Redis can \
+load instead. `import` reads both formats. A Redis dump holds only the latest sibling of each key. Only its owner can read \
+FILE.
 
 With --backup, the keys are read from a backup without contacting a cluster, including keys that have since been deleted.
 
@@ -38,7 +43,7 @@ pub(crate) struct Args {
     /// Read the keys from this backup directory or backup file.
     #[arg(long, value_name = "DIR")]
     backup: Option<PathBuf>,
-    /// The number of the backup to read. Defaults to the latest.
+    /// The number of the backup to read. Defaults to the newest backup that contains the namespace.
     #[arg(long, value_name = "NUMBER", requires = "backup")]
     run: Option<u32>,
     /// Skip corrupt parts of the backup.
@@ -57,34 +62,49 @@ impl Args {
         let is_rdb = rdb || file.extension().is_some_and(|extension| extension == "rdb");
         let format = if is_rdb { ExportFormat::Rdb } else { ExportFormat::JsonLines };
 
-        let mut out_file = (file != Path::new("-")).then(|| OutFile::create(&file)).transpose()?;
+        let mut out_file = (file != Path::new("-")).then(|| OutFile::create_private(&file)).transpose()?;
         let mut stdout = std::io::stdout();
         let writer: &mut dyn Write = match &mut out_file {
             Some(out_file) => out_file.file(),
             None => &mut stdout,
         };
         let mut exporter = Exporter::new(writer, format);
-        if let Some(path) = backup {
+        let is_namespace_explicit = connect.namespace()?.is_some();
+        let (namespace, mut others) = if let Some(path) = backup {
             context.init_logging()?;
-            let namespace = connect.namespace()?.unwrap_or_default();
-            let mut reader = BackupReader::open(&path, run, force)?;
-            exporter.add_backup(&mut reader, &namespace, &prefix, context.env.wall_ms())?;
-            for corruption in &reader.corruptions {
-                output::note(&format!("skipped {}: {}", corruption.file, corruption.reason));
+            let namespace = connect.configured_namespace()?;
+            let mut reader = BackupReader::open(&path, ReadOptions { number: run, namespace: Some(&namespace), force })?;
+            exporter.add_backup(&mut reader, &prefix, context.env.wall_ms())?;
+            if !context.output.is_json() || !reader.corruptions.is_empty() {
+                output::note(describe_sources(&reader).trim_end());
             }
+            let others = reader.chosen.first().map(|chosen| chosen.backup.manifest.metadata.namespaces.clone());
+            (namespace, others.unwrap_or_default())
         } else {
-            connect.run(context, async |client, config| exporter.add_cluster(client, prefix, config.r).await)?;
-        }
+            connect.run(context, async |client, config| {
+                namespaces::require_source(client, &config.namespace)?;
+                exporter.add_cluster(client, prefix, config.r).await?;
+                Ok((config.namespace.clone(), namespaces::existing(client)))
+            })?
+        };
+        others.retain(|other| *other != namespace);
 
-        let ExportReport { keys, keys_with_dropped_siblings } = exporter.finish()?;
+        let ExportReport { keys, keys_with_dropped_siblings, is_cut_short } = exporter.finish()?;
         if keys_with_dropped_siblings > 0 {
             let affected = output::count(keys_with_dropped_siblings, "key");
             output::note(&format!("exported only the latest sibling of {affected}"));
         }
+        if !is_namespace_explicit && !others.is_empty() && !context.output.is_json() {
+            output::note(&format!("exported only namespace {namespace}; use --namespace to export {}", join(&others)));
+        }
         // On standard output, a summary would become part of the export.
         let Some(out_file) = out_file else { return Ok(()) };
+        ensure!(!is_cut_short, "failed to write {}: the reader closed the pipe", file.display());
         out_file.finish()?;
-        let value = json!({"done": true, "keys": keys, "several": keys_with_dropped_siblings});
+        let value = json!({
+            "done": true, "keys": keys, "several": keys_with_dropped_siblings, "namespace": namespace,
+            "other_namespaces": others,
+        });
         context.output.print(&value, |_| format!("{} exported to {}\n", output::count(keys, "key"), file.display()))
     }
 }

@@ -1,7 +1,7 @@
 //! `dynamomini get`: reads keys.
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     /// The keys to read.
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// Write the value to this file instead of standard output.
+    /// Write the value byte for byte to this file, or to standard output for -.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Select one sibling by its number in the list.
@@ -70,6 +70,9 @@ impl Args {
         if keys.len() > 1 && (out.is_some() || sibling.is_some() || explain || only_context) {
             let text = "--out, --sibling, --explain and --context require a single key";
             return Err(crate::cli::Usage(text.to_owned()).into());
+        }
+        if context.output.is_json() && out.as_deref() == Some(Path::new("-")) {
+            return Err(crate::cli::Usage("--json and --out - cannot both write to standard output".to_owned()).into());
         }
         let bytes = keys.iter().map(|key| encoding.decode(key)).collect::<Result<Vec<Bytes>, _>>()?;
         let flags = format!("{}{}", connect.to_flags(), encoding.to_flag());
@@ -118,6 +121,7 @@ fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKey
         (None, _) => None,
     };
     match (selected, &options.out) {
+        (Some(sibling), Some(file)) if file == Path::new("-") => output.bytes(&sibling.value),
         (Some(sibling), Some(file)) => out_file::replace(file, &sibling.value),
         (None, Some(_)) => bail!("the key has {} siblings: choose one with --sibling", found.siblings.len()),
         _ if output.is_json() || options.only_context => Ok(()),

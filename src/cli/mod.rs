@@ -137,7 +137,7 @@ enum Command {
     Backup(backup::Args),
     /// Export keys and values as JSON lines or as a Redis dump.
     Export(export::Args),
-    /// Import keys and values from JSON lines or from a Redis dump.
+    /// Import keys and values from JSON or from a Redis dump.
     Import(import::Args),
     /// Benchmark a cluster, or load and verify a test data set.
     Bench(Box<bench::Args>),

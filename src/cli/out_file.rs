@@ -2,11 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{AtFlags, CWD, FallocateFlags, Mode, OFlags, fallocate, linkat};
 use rustix::io::Errno;
 
 /// An output file. If it is dropped before [`OutFile::finish`], the temporary file is deleted.
@@ -15,11 +16,21 @@ pub(crate) struct OutFile {
     target: PathBuf,
     /// The temporary file, or `None` if the target can only be written in place.
     temp: Option<PathBuf>,
+    /// Whether the temporary file gets its name only when it is finished, so that a killed process leaves nothing.
+    is_unnamed: bool,
+}
+
+/// The permissions of an output file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    /// The permissions of the replaced file, or else the default of the umask.
+    Inherited,
+    OwnerOnly,
 }
 
 /// Replaces the contents of a file.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let mut out = match OutFile::open(path) {
+    let mut out = match OutFile::open(path, Access::Inherited) {
         // The file may be writable even though its directory is not.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
             return overwrite(path, bytes, bytes.len() as u64).with_context(|| write_error(path));
@@ -31,34 +42,41 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 impl OutFile {
-    pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
-        Self::open(path).with_context(|| write_error(path))
+    /// Creates a file that only its owner can read and write.
+    pub(crate) fn create_private(path: &Path) -> anyhow::Result<Self> {
+        Self::open(path, Access::OwnerOnly).with_context(|| write_error(path))
     }
 
-    fn open(path: &Path) -> io::Result<Self> {
+    fn open(path: &Path, access: Access) -> io::Result<Self> {
         let existing = fs::metadata(path).ok();
+        let mode = if access == Access::OwnerOnly { 0o600 } else { 0o666 };
         // These paths may refer to a file that the shell opened for appending.
         let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd"].iter().any(|name| path.starts_with(name));
         if is_descriptor || existing.as_ref().map_or(path.is_symlink(), |existing| !existing.is_file()) {
-            let file = File::options().append(true).create(true).open(path)?;
-            return Ok(Self { file, target: path.to_owned(), temp: None });
+            let file = File::options().append(true).create(true).mode(mode).open(path)?;
+            return Ok(Self { file, target: path.to_owned(), temp: None, is_unnamed: false });
         }
 
         // Resolve symbolic links, so that the rename replaces the link's target.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let temp = target.with_added_extension(format!("draft-{}", std::process::id()));
         // Process IDs repeat in containers, so a killed process may have left this file. If the removal fails, so does
-        // the `open` below.
+        // creating the file again.
         drop(fs::remove_file(&temp));
-        let mode = if existing.is_some() { 0o600 } else { 0o666 };
-        let file = File::options().write(true).create_new(true).mode(mode).open(&temp)?;
-        let out = Self { file, target, temp: Some(temp) };
+        let mode = if existing.is_some() { 0o600 } else { mode };
+        let (file, is_unnamed) = match create_unnamed(&temp, mode) {
+            Some(file) => (file, true),
+            None => (File::options().write(true).create_new(true).mode(mode).open(&temp)?, false),
+        };
+        let out = Self { file, target, temp: Some(temp), is_unnamed };
 
         if let Some(existing) = existing {
             // Only root can change the owner. If the group cannot be kept either, drop the group's permissions.
             let set_owner = |owner| fchown(&out.file, owner, Some(existing.gid())).is_ok();
             let mask = if set_owner(Some(existing.uid())) || set_owner(None) { 0o777 } else { 0o707 };
-            out.file.set_permissions(fs::Permissions::from_mode(existing.mode() & mask))?;
+            if access == Access::Inherited {
+                out.file.set_permissions(fs::Permissions::from_mode(existing.mode() & mask))?;
+            }
         }
         Ok(out)
     }
@@ -69,7 +87,14 @@ impl OutFile {
 
     pub(crate) fn finish(self) -> anyhow::Result<()> {
         let Some(temp) = &self.temp else { return Ok(()) };
-        let result = match self.file.sync_all().and_then(|()| fs::rename(temp, &self.target)) {
+        let install = || {
+            self.file.sync_all()?;
+            if self.is_unnamed {
+                linkat(CWD, descriptor_path(&self.file), CWD, temp, AtFlags::SYMLINK_FOLLOW)?;
+            }
+            fs::rename(temp, &self.target)
+        };
+        let result = match install() {
             // A file that is a mount point, as in a container, cannot be renamed over.
             Err(error) if error.kind() == ErrorKind::ResourceBusy => {
                 File::open(temp).and_then(|temp| overwrite(&self.target, &temp, temp.metadata()?.len()))
@@ -87,6 +112,19 @@ impl Drop for OutFile {
             drop(fs::remove_file(temp));
         }
     }
+}
+
+/// Creates a file without a name in the directory of `path`. Returns `None` if that is not possible, as on NFS.
+fn create_unnamed(path: &Path, mode: u32) -> Option<File> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(dir, flags, Mode::from_raw_mode(mode)).ok()?);
+    // Naming the file later requires /proc.
+    descriptor_path(&file).exists().then_some(file)
+}
+
+fn descriptor_path(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// Overwrites a file in place. Space is allocated first, so that a full disk leaves the old contents intact.
@@ -130,15 +168,27 @@ mod tests {
     fn new_file_appears_only_when_finished() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("all.jsonl");
-        drop(OutFile::create(&path).unwrap());
+        drop(OutFile::create_private(&path).unwrap());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a temporary file was left behind");
 
-        let mut out = OutFile::create(&path).unwrap();
+        let mut out = OutFile::create_private(&path).unwrap();
         out.file().write_all(b"new").unwrap();
-        assert!(!path.exists());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a killed process would leave a file behind");
         out.finish().unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
-        assert!(OutFile::create(&dir.path().join("none/all.jsonl")).is_err());
+        assert!(OutFile::create_private(&dir.path().join("none/all.jsonl")).is_err());
+    }
+
+    #[test]
+    fn private_files_are_readable_only_by_their_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let (new, old) = (dir.path().join("new"), dir.path().join("old"));
+        fs::write(&old, "old").unwrap();
+        fs::set_permissions(&old, fs::Permissions::from_mode(0o644)).unwrap();
+        for path in [new, old] {
+            OutFile::create_private(&path).unwrap().finish().unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        }
     }
 
     #[test]
@@ -162,7 +212,7 @@ mod tests {
         fs::write(&path, "old").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
 
-        let mut abandoned = OutFile::create(&path).unwrap();
+        let mut abandoned = OutFile::create_private(&path).unwrap();
         abandoned.file().write_all(b"half").unwrap();
         assert_eq!(abandoned.file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
         drop(abandoned);

@@ -82,9 +82,10 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Replaces the progress line on standard error, which must be a terminal. Empty text clears the line.
+/// Replaces the progress line on standard error, which must be a terminal. Empty text clears the line. The cursor
+/// stays at the start of the line, so that a log message overwrites the text.
 pub(crate) fn progress(text: &str) {
-    let _ = write!(std::io::stderr(), "\r\u{1b}[K{text}");
+    let _ = write!(std::io::stderr(), "\r\u{1b}[K{text}\r");
 }
 
 /// Formats a number with a noun whose plural ends in "s", as in "1 key" and "2 keys".

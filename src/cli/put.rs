@@ -71,7 +71,7 @@ impl Args {
         let ttl = input.ttl;
         let sloppy = input.quorum.sloppy();
         if let Some(file) = &input.batch {
-            let lines = batch::open_lines(context, file, ttl)?;
+            let lines = batch::open_lines(file, ttl)?;
             return connect.run(context, async |client, config| {
                 let mode = WriteMode::Put(PutOptions { w: config.w, sloppy, ..PutOptions::default() });
                 batch::run(context, client, lines, &mode, detail).await

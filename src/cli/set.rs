@@ -46,7 +46,7 @@ impl Args {
         let ttl = input.ttl;
         let sloppy = input.quorum.sloppy();
         if let Some(file) = &input.batch {
-            let lines = batch::open_lines(context, file, ttl)?;
+            let lines = batch::open_lines(file, ttl)?;
             return connect.run(context, async |client, config| {
                 let mode = WriteMode::Set(SetOptions::default().w(config.w).sloppy(sloppy));
                 batch::run(context, client, lines, &mode, detail).await

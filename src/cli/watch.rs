@@ -14,6 +14,7 @@ use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::{Context, Usage, out_file, output, scan};
 use crate::client::{Change, Client, Resume, Watch, WatchOptions};
 use crate::common::escape::escape;
+use crate::common::{limits, text};
 
 /// How long after a change the resume token is saved again. By then every node has reported the change, so a resumed
 /// watch does not repeat it.
@@ -79,7 +80,7 @@ impl Args {
 
 /// Reads the resume token from a state file. Returns `None` if the file does not exist.
 fn load(file: &Path) -> anyhow::Result<Option<Resume>> {
-    let text = match std::fs::read_to_string(file) {
+    let text = match text::read_file(file, limits::CONFIG_FILE_MAX) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         text => text.with_context(|| format!("failed to read {}", file.display()))?,
     };

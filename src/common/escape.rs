@@ -1,4 +1,4 @@
-//! Formats arbitrary bytes, such as keys, for people to read.
+//! Formats arbitrary bytes, such as keys, and lists of names for people to read.
 
 /// Formats bytes as a single line of text. Backslashes, control characters and invalid UTF-8 are escaped as `\\`, `\t`,
 /// `\n`, `\u{7f}` or `\xff`.
@@ -16,6 +16,11 @@ pub fn escape(bytes: &[u8]) -> String {
         }
     }
     text
+}
+
+/// Formats names as a comma-separated list.
+pub fn join<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
+    names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

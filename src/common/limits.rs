@@ -184,6 +184,8 @@ pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum length of a line in an import file. It allows for a key with the maximum size of siblings, encoded both with
 /// six-byte JSON escapes and in base64.
 pub const BATCH_LINE_MAX: usize = 8 * (SIBLINGS_BYTES_MAX + KEY_MAX) + RECORD_OVERHEAD_MAX;
+/// Length of an overlong line after which an import stops searching for its end.
+pub const BATCH_LINE_SKIPPED_MAX: usize = 4 * BATCH_LINE_MAX;
 /// Maximum number of keys in a scan page.
 pub const SCAN_PAGE_MAX: usize = 1_000;
 /// Size after which a scan page ends early.
@@ -206,8 +208,11 @@ pub const BACKUP_FILE_BYTES: u64 = 64 * 1024 * 1024;
 pub const BACKUP_MANIFEST_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum length of a chain of incremental backups. After that, a full backup is required.
 pub const BACKUP_CHAIN_MAX: usize = 1_000;
-/// Maximum size of a key with its value in a Redis dump. This is Redis's limit for a string.
-pub const RDB_ENTRY_MAX: usize = 512 * 1024 * 1024;
+/// Maximum memory for decoding one key of a Redis dump. It allows for the largest value with the most members, so a key
+/// that needs more cannot be stored and is skipped.
+pub const RDB_ENTRY_MAX: usize = 4 * VALUE_MAX;
+/// Maximum number of databases in a Redis dump.
+pub const RDB_DATABASES_MAX: usize = 1024 * 1024;
 
 // Storage engines.
 
@@ -589,6 +594,8 @@ pub const SYNC_CONCURRENT_PAGES_MAX: usize = 4;
 
 /// Maximum size of a configuration file.
 pub const CONFIG_FILE_MAX: u64 = 1024 * 1024;
+/// Maximum size of the file `redis.users`.
+pub const USERS_FILE_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum validity of an issued certificate, in days.
 pub const CERTIFICATE_DAYS_MAX: u32 = 36_500;
 /// Maximum number of host names and addresses in a node certificate, in addition to the node's name.

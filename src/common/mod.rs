@@ -10,3 +10,4 @@ pub mod limits;
 #[cfg(feature = "server")]
 pub(crate) mod log_limiter;
 pub mod meter;
+pub mod text;

@@ -2,14 +2,13 @@
 //!
 //! This module checks syntax, unknown keys and individual values. Constraints between values are checked elsewhere.
 
-use std::fs::File;
-use std::io::Read;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::common::limits;
+use crate::common::{limits, text};
 use crate::config::problem::{Problem, Source};
 use crate::config::settings::{Catalogue, Kind, NAMESPACE_DEFAULT, closest};
 use crate::config::value::{Value, from_toml};
@@ -47,23 +46,14 @@ pub fn read(catalogue: &'static Catalogue, path: &Path) -> Document {
 
 fn read_text(path: &Path) -> Result<String, Problem> {
     let location = path.display().to_string();
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(limits::CONFIG_FILE_MAX + 1).read_to_end(&mut bytes));
-    read.map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
-            Problem::at(&location, "file not found", "correct the path, or create the file")
+    text::read_file(path, limits::CONFIG_FILE_MAX).map_err(|error| match error.kind() {
+        ErrorKind::NotFound => Problem::at(location, "file not found", "correct the path, or create the file"),
+        ErrorKind::FileTooLarge => {
+            let message = format!("is larger than {} bytes", limits::CONFIG_FILE_MAX);
+            Problem::at(location, message, "check that the path points to a configuration file")
         }
-        _ => Problem::at(&location, format!("cannot be read: {error}"), "correct the path or the file's permissions"),
-    })?;
-
-    if bytes.len() as u64 > limits::CONFIG_FILE_MAX {
-        let message = format!("is larger than {} bytes", limits::CONFIG_FILE_MAX);
-        return Err(Problem::at(location, message, "check that the path points to a configuration file"));
-    }
-
-    String::from_utf8(bytes).map_err(|error| {
-        let message = format!("is not UTF-8 text (byte {})", error.utf8_error().valid_up_to());
-        Problem::at(location, message, "save it as UTF-8")
+        ErrorKind::InvalidData => Problem::at(location, error.to_string(), "save it as UTF-8"),
+        _ => Problem::at(location, format!("cannot be read: {error}"), "correct the path or the file's permissions"),
     })
 }
 

@@ -3,8 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::{fs, io};
+use std::io;
 
+use crate::common::{limits, text};
 use crate::config;
 use crate::config::NodeConfig;
 use crate::config::node::{Durability, EngineConfig, GossipConfig, Preset};
@@ -157,17 +158,18 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
 /// Reads the Redis password and certificates from their files. Called again later, so that they can be rotated.
 fn redis_secrets(redis: &config::redis::RedisConfig) -> io::Result<(Option<String>, RedisTls)> {
     let read = |path: &Path| {
-        fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+        let text = text::read_file(path, limits::PEM_FILE_MAX);
+        text.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     };
     let password = match &redis.password_file {
-        Some(path) => Some(Secret::from_file_contents(&String::from_utf8_lossy(&read(path)?))),
+        Some(path) => Some(Secret::from_file_contents(&read(path)?)),
         None => redis.password.clone(),
     };
     let identity = match &redis.identity {
-        Some((cert, key)) => Some(RedisTlsIdentity { certificate: read(cert)?, key: read(key)? }),
+        Some((cert, key)) => Some(RedisTlsIdentity { certificate: read(cert)?.into(), key: read(key)?.into() }),
         None => None,
     };
-    let tls = RedisTls { ca: redis.ca.as_deref().map(read).transpose()?, identity };
+    let tls = RedisTls { ca: redis.ca.as_deref().map(read).transpose()?.map(Into::into), identity };
     Ok((password.map(|password| password.expose().to_owned()), tls))
 }
 
@@ -191,7 +193,7 @@ mod tests {
             prefix: String::new(),
         };
         for password in ["first", "second"] {
-            fs::write(file.path(), format!("{password}\n")).unwrap();
+            std::fs::write(file.path(), format!("\u{feff}{password}\r\n")).unwrap();
             assert_eq!(redis_secrets(&redis).unwrap().0.as_deref(), Some(password));
         }
     }

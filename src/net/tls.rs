@@ -52,7 +52,7 @@ pub struct PemFile<'a> {
 
 impl PemFile<'_> {
     fn text(&self) -> String {
-        separate_blocks(&String::from_utf8_lossy(self.bytes))
+        separate_blocks(&crate::common::text::decode_lossy(self.bytes))
     }
 }
 

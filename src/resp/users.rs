@@ -14,6 +14,7 @@ use parking_lot::RwLock;
 use ring::digest;
 use tokio::sync::Notify;
 
+use crate::common::{limits, text};
 use crate::net::certs::subject::parse_grant;
 use crate::net::{Grants, Identity};
 
@@ -68,7 +69,7 @@ impl Users {
     /// # Errors
     /// Fails if the file is unreadable or a line is invalid.
     pub fn load(path: &Path) -> Result<Self, UsersError> {
-        let text = std::fs::read_to_string(path);
+        let text = text::read_file(path, limits::USERS_FILE_MAX);
         text.map_err(|error| UsersError::Unreadable(path.display().to_string(), error))?.parse()
     }
 

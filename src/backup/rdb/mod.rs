@@ -1,17 +1,51 @@
-//! Redis dump files (RDB). Strings, hashes, sets, lists and sorted sets are read in the encodings used by Redis 2.6 to
-//! 8 and Valkey, and written in the simplest encoding. Streams and module values are reported and skipped.
+//! Redis dump files (RDB). Strings, hashes, sets, lists and sorted sets are read in the encodings used up to Redis 8.8
+//! and Valkey 9.1, and written in the simplest encoding. Streams, arrays and module values are reported and skipped.
 //!
-//! This module does no I/O. The caller supplies more input whenever the parser returns [`RdbError::Truncated`].
+//! This module does no I/O. The caller supplies the dump as an iterator of chunks. Start reading at [`Parser`].
 
+mod input;
 mod packed;
 mod read;
+mod skip;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod write;
 
-pub use read::{DumpValue, Item, Parser, RdbError};
+pub use input::Chunks;
+pub use read::{DumpKey, DumpValue, DumpVersion, ExpiringField, Item, Parser};
 pub use write::Writer;
 
+/// An error from parsing a dump.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RdbError {
+    /// The caller failed to supply the next chunk.
+    #[error("{0}")]
+    Input(String),
+    #[error("the dump is truncated")]
+    Truncated,
+    /// The input does not start with an RDB header.
+    #[error("not a Redis dump")]
+    NotADump,
+    /// The dump is malformed.
+    #[error("the dump is corrupt")]
+    Corrupt,
+    #[error("the dump is corrupt: checksum mismatch")]
+    ChecksumMismatch,
+    #[error("unexpected data follows the end of the dump; import one dump at a time")]
+    TrailingData,
+    /// The file is an append-only file or its base. Importing only the dump in it would lose all later commands.
+    #[error(
+        "this is a Redis append-only file or a part of one, which cannot be imported; create a dump with `BGSAVE` or \
+         `redis-cli --rdb dump.rdb`"
+    )]
+    AppendOnlyFile,
+    /// The dump has a type byte that this release does not know.
+    #[error("the dump ({1}) has an entry of unknown type {0}; dumps up to Redis 8.8 and Valkey 9.1 are supported")]
+    UnknownType(u8, String),
+}
+
+/// The memory that each string or member of a value is assumed to need in addition to its bytes.
+const MEMBER_COST: u64 = 32;
 /// The magic bytes that precede the version digits.
 const MAGIC: &[u8; 5] = b"REDIS";
 /// The magic bytes used since Valkey 9.
@@ -21,6 +55,8 @@ const HEADER_LEN: usize = 9;
 
 /// Opcodes, which introduce file metadata or attributes of the next key.
 mod opcode {
+    pub(super) const KEY_METADATA: u8 = 0xf3;
+    pub(super) const VALKEY_SLOT_IMPORT: u8 = 0xf3;
     pub(super) const SLOT_INFO: u8 = 0xf4;
     pub(super) const FUNCTION: u8 = 0xf5;
     pub(super) const MODULE: u8 = 0xf7;
@@ -43,6 +79,7 @@ mod value_type {
     pub(super) const HASH: u8 = 4;
     pub(super) const SORTED_SET: u8 = 5;
     pub(super) const MODULE: u8 = 7;
+    pub(super) const HASH_ZIPMAP: u8 = 9;
     pub(super) const LIST_ZIPLIST: u8 = 10;
     pub(super) const SET_INTSET: u8 = 11;
     pub(super) const SORTED_SET_ZIPLIST: u8 = 12;
@@ -58,6 +95,9 @@ mod value_type {
     pub(super) const VALKEY_HASH_EXPIRING: u8 = 22;
     pub(super) const HASH_EXPIRING: u8 = 24;
     pub(super) const HASH_LISTPACK_EXPIRING: u8 = 25;
+    pub(super) const STREAM_4: u8 = 26;
+    pub(super) const STREAM_5: u8 = 27;
+    pub(super) const ARRAY: u8 = 28;
 }
 
 /// The Redis variant of CRC-64, used for the checksum at the end of a file.

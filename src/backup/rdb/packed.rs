@@ -1,21 +1,27 @@
-//! Decoders for Redis's compact encodings: ziplists, listpacks, intsets and LZF-compressed strings.
+//! Decoders for Redis's compact encodings: ziplists, listpacks, intsets, zipmaps and LZF-compressed strings.
 //!
-//! Every decoder returns `None` on malformed input.
+//! Every decoder returns `None` on malformed input, and stops after [`MEMBERS_MAX`] members.
 
 use bytes::Bytes;
 
+use crate::backup::rdb::MEMBER_COST;
+use crate::common::limits;
+
+/// The number of members that exceeds the memory budget of a key. Such a value is skipped, so decoding can stop.
+const MEMBERS_MAX: u64 = limits::RDB_ENTRY_MAX as u64 / MEMBER_COST + 1;
+
 /// A forward cursor over a byte buffer.
-pub(super) struct Cursor<'a> {
+struct Cursor<'a> {
     buffer: &'a Bytes,
     position: usize,
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn new(buffer: &'a Bytes, position: usize) -> Self {
+    fn new(buffer: &'a Bytes, position: usize) -> Self {
         Self { buffer, position }
     }
 
-    pub(super) fn take(&mut self, count: usize) -> Option<Bytes> {
+    fn take(&mut self, count: usize) -> Option<Bytes> {
         let end = self.position.checked_add(count).filter(|end| *end <= self.buffer.len())?;
         let taken = self.buffer.slice(self.position..end);
         self.position = end;
@@ -51,7 +57,7 @@ fn text(number: i64) -> Bytes {
 pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
     let mut cursor = Cursor::new(packed, 10);
     let mut members = Vec::new();
-    loop {
+    for _ in 0..MEMBERS_MAX {
         // Skip the length of the previous entry, or stop at the end marker.
         match cursor.byte()? {
             0xff => return (cursor.position == packed.len()).then_some(members),
@@ -80,13 +86,14 @@ pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
             }),
         });
     }
+    Some(members)
 }
 
 /// Decodes a listpack, the encoding used since Redis 7.
 pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
     let mut cursor = Cursor::new(packed, 6);
     let mut members = Vec::new();
-    loop {
+    for _ in 0..MEMBERS_MAX {
         let start = cursor.position;
         let head = cursor.byte()?;
         let short =
@@ -115,9 +122,30 @@ pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
         });
         // Skip the trailing entry length (seven bits per byte), which exists for reverse traversal.
         let length = cursor.position - start;
-        let width = [128, 16_383, 2_097_151, 268_435_455].iter().filter(|limit| length >= **limit).count() + 1;
-        cursor.take(width)?;
+        let width = (1..5).take_while(|digits| length >> (7 * digits) > 0).count() + 1;
+        // Older servers pad the lengths 2^14 - 1, 2^21 - 1 and 2^28 - 1 with a leading zero byte.
+        let padding = usize::from(packed.get(cursor.position) == Some(&0));
+        cursor.take(padding + width)?;
     }
+    Some(members)
+}
+
+/// Decodes a zipmap, the encoding of small hashes before Redis 2.6.
+pub(super) fn zipmap(packed: &Bytes) -> Option<Vec<Bytes>> {
+    let mut cursor = Cursor::new(packed, 1);
+    let mut members = Vec::new();
+    for index in 0..MEMBERS_MAX {
+        let length = match cursor.byte()? {
+            0xff => return (cursor.position == packed.len()).then_some(members),
+            0xfe => cursor.length(4)?,
+            length => length.into(),
+        };
+        // Fields and values alternate, and only values are followed by unused space.
+        let unused = if index % 2 == 1 { cursor.byte()? } else { 0 };
+        members.push(cursor.take(length)?);
+        cursor.take(unused.into())?;
+    }
+    Some(members)
 }
 
 /// Decodes an intset.
@@ -125,7 +153,7 @@ pub(super) fn intset(packed: &Bytes) -> Option<Vec<Bytes>> {
     let mut cursor = Cursor::new(packed, 0);
     let (width, count) = (cursor.length(4)?, cursor.length(4)?);
     let fits = [2, 4, 8].contains(&width) && packed.len() == 8 + width.checked_mul(count)?;
-    fits.then(|| (0..count).map(|_| cursor.integer(width).map(text)).collect())?
+    fits.then(|| (0..MEMBERS_MAX).take(count).map(|_| cursor.integer(width).map(text)).collect())?
 }
 
 /// Decompresses an LZF string whose uncompressed size is `length`.

@@ -3,30 +3,36 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::packed::{decompress_lzf, intset, listpack, ziplist};
+use super::packed::{decompress_lzf, intset, listpack, ziplist, zipmap};
 use super::*;
+use crate::common::limits;
 use crate::model::collection::{Value, by_score};
 
-/// Parses all keys and the end marker of a dump, supplying the input in chunks of `chunk_len` bytes.
+/// Dumps that real servers wrote. `fixtures/create` has the commands.
+pub(crate) const REDIS_8: &[u8] = include_bytes!("fixtures/redis-8.8.rdb");
+pub(crate) const VALKEY_9: &[u8] = include_bytes!("fixtures/valkey-9.1.rdb");
+pub(crate) const AOF_BASE: &[u8] = include_bytes!("fixtures/redis-8.8-aof-base.rdb");
+
+/// The checksum that means that none was computed.
+const NO_CHECKSUM: &[u8] = &[0; 8];
+
+fn read_chunks(chunks: impl Iterator<Item = Bytes> + 'static) -> Result<Vec<Item>, RdbError> {
+    let mut parser = Parser::new(Box::new(chunks.map(Ok)))?;
+    std::iter::from_fn(|| parser.next_item().transpose()).collect()
+}
+
+/// Parses a dump, supplying the input in chunks of `chunk_len` bytes.
 fn read(dump: &[u8], chunk_len: usize) -> Result<Vec<Item>, RdbError> {
-    let mut reader = Parser::default();
-    let mut items = Vec::new();
-    let mut from = 0;
-    let mut available = chunk_len;
-    loop {
-        match reader.next(&Bytes::copy_from_slice(&dump[from..dump.len().min(available)])) {
-            Ok((item @ Item::End(_), _)) => {
-                items.push(item);
-                return Ok(items);
-            }
-            Ok((item, consumed)) => {
-                from += consumed;
-                items.extend(Some(item).filter(|item| *item != Item::Metadata));
-            }
-            Err(RdbError::Truncated) if available < dump.len() => available += chunk_len,
-            Err(error) => return Err(error),
-        }
-    }
+    let chunks: Vec<Bytes> = dump.chunks(chunk_len).map(Bytes::copy_from_slice).collect();
+    read_chunks(chunks.into_iter())
+}
+
+fn values(items: Vec<Item>) -> Vec<DumpValue> {
+    items.into_iter().filter_map(|item| if let Item::Key(key) = item { Some(key.value) } else { None }).collect()
+}
+
+fn string(text: &'static str) -> DumpValue {
+    DumpValue::Value(Value::String(text.into()))
 }
 
 fn texts(members: Option<Vec<Bytes>>) -> Vec<String> {
@@ -52,30 +58,87 @@ fn decodes_compact_encodings() {
     assert_eq!(texts(listpack(&Bytes::from_static(pack))), ["127", "-1", "hi", "-32768", "100000", "x"]);
     let set = b"\x02\0\0\0\x02\0\0\0\xff\xff\x01\0";
     assert_eq!(texts(intset(&Bytes::from_static(set))), ["-1", "1"]);
+    let map = b"\x02\x01a\x02\x01hi?\x01b\x00\x00\xff";
+    assert_eq!(texts(zipmap(&Bytes::from_static(map))), ["a", "hi", "b", ""]);
     assert_eq!(decompress_lzf(b"\x00a\xe0\x01\x00", 11).unwrap(), "aaaaaaaaaaa");
     assert_eq!(decompress_lzf(b"\x00a\xe0\x01\x00", 10), None);
     assert_eq!(decompress_lzf(b"\x00a\x20\x05", 4), None, "the back-reference points before the start");
 }
 
 #[test]
+fn listpack_accepts_both_widths_of_a_boundary_length() {
+    // With its five-byte header, the entry is 16,383 bytes long.
+    let element = "x".repeat(16_378);
+    for trailer in [&b"\x7f\xff"[..], b"\x00\xff\xff"] {
+        let pack = [b"\0\0\0\0\0\0\xf0\xfa\x3f\0\0", element.as_bytes(), trailer, b"\x07\x01\xff"].concat();
+        assert_eq!(texts(listpack(&pack.into())), [&element, "7"]);
+    }
+}
+
+#[test]
 fn skips_unsupported_values() {
-    let module = b"\x07\x01m\x05\x02\x07\x05\x01x\x00";
+    let module = b"\x07\x01m\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x07\x05\x01x\x00";
     let stream = b"\x0f\x01s\x01\x01k\x01p\x01\x02\x03\x01\x01g\x04\x05\x00\x01\x01c12345678\x01abcdefghijklmnop";
-    let dump = [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], stream, b"\x00\x01k\xc0\xfe\xff12345678"].concat();
+    let dump = [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], stream, b"\x00\x01k\xc0\xfe\xff", NO_CHECKSUM].concat();
     let items = read(&dump, 7).unwrap();
-    let value_of = |item: &Item| match item {
-        Item::Key { database: 3, value, .. } => Some(value.clone()),
-        _ => None,
-    };
-    let values: Vec<DumpValue> = items.iter().filter_map(value_of).collect();
-    let last = DumpValue::Value(Value::String("-2".into()));
-    assert_eq!(values, [DumpValue::Unsupported("module value"), DumpValue::Unsupported("stream"), last]);
-    let hash = read(b"VALKEY080\x16\x01h\x01\x01f\x01v\xff\xff\xff\xff\xff\xff\xff\xff\xff12345678", 100).unwrap();
-    let value = DumpValue::Value(Value::Hash(vec![("f".into(), "v".into())]));
-    assert!(matches!(&hash[0], Item::Key { value: found, .. } if *found == value), "{hash:?}");
-    assert_eq!(read(b"REDIS0011\x63\x01k", 100), Err(RdbError::UnknownType(0x63)));
+    assert!(items.iter().all(|item| matches!(item, Item::Key(DumpKey { database: 3, .. }))));
+    let unsupported = |description: &str| DumpValue::Unsupported(description.to_owned());
+    assert_eq!(values(items), [unsupported("of the module type ReJSON-RL"), unsupported("a stream"), string("-2")]);
     assert_eq!(read(b"RADIS0011", 100), Err(RdbError::NotADump));
     assert_eq!(read(&dump[..dump.len() - 1], 100), Err(RdbError::Truncated));
+}
+
+#[test]
+fn opcode_243_depends_on_the_server() {
+    let key = [b"\x00\x01k\x01v\xff", NO_CHECKSUM].concat();
+    for start in [&b"REDIS0013\xf3\x01name\x05\x02xy\x00"[..], b"VALKEY080\xf3\x03job\x01\x05\x09"] {
+        let items = read(&[start, &key].concat(), 3).unwrap();
+        assert!(matches!(items[0], Item::Other(_)));
+        assert_eq!(values(items), [string("v")]);
+    }
+}
+
+#[test]
+fn unknown_type_error_names_the_server() {
+    let error = read(b"REDIS0099\xfa\x09redis-ver\x0599.10\x63", 100).unwrap_err().to_string();
+    assert!(error.starts_with("the dump (RDB version 99, written by Redis 99.10) has an entry of unknown type 99"));
+    assert!(matches!(read(b"VALKEY080\x18", 100), Err(RdbError::UnknownType(24, _))));
+}
+
+#[test]
+fn validates_the_end_of_a_dump() {
+    let with_tail = |tail: &[u8]| read(&[REDIS_8, tail].concat(), 100).map(drop);
+    assert_eq!(with_tail(b""), Ok(()));
+    assert_eq!(with_tail(&[b'e'; 40]), Ok(()), "the marker of a diskless transfer");
+    assert_eq!(with_tail(&[b'e'; 41]), Err(RdbError::TrailingData));
+    assert_eq!(with_tail(REDIS_8), Err(RdbError::TrailingData));
+    assert_eq!(with_tail(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n"), Err(RdbError::AppendOnlyFile));
+    assert_eq!(values(read(b"REDIS0004\x00\x01k\x01v\xff", 100).unwrap()), [string("v")], "no checksum before version 5");
+
+    let mut corrupt = REDIS_8.to_vec();
+    *corrupt.last_mut().unwrap() ^= 1;
+    assert_eq!(read(&corrupt, 100), Err(RdbError::ChecksumMismatch));
+}
+
+#[test]
+fn append_only_files_fail_before_the_first_key() {
+    for file in [AOF_BASE, b"REDIS0009\xfa\x0caof-preamble\xc0\x01\x00\x01k\x01v"] {
+        let mut parser = Parser::new(Box::new([Ok(Bytes::from_static(file))].into_iter())).unwrap();
+        assert_eq!(parser.next_item(), Err(RdbError::AppendOnlyFile));
+    }
+}
+
+#[test]
+fn skips_oversized_values_and_continues() {
+    // The value is a list of strings, each of which fits the budget.
+    let count = u8::try_from(limits::RDB_ENTRY_MAX / (1 << 20) + 1).unwrap();
+    let element = Bytes::from([&b"\x80\x00\x10\x00\x00"[..], &vec![7; 1 << 20]].concat());
+    let start = Bytes::from([&b"REDIS0009\x01\x01l"[..], &[count]].concat());
+    // This string claims to decompress to 4 GiB.
+    let bomb = b"\x00\x01b\xc3\x01\x80\xff\xff\xff\xff\x00";
+    let end = Bytes::from([bomb, &b"\x00\x01k\x01v\xff"[..], NO_CHECKSUM].concat());
+    let chunks = [start].into_iter().chain(std::iter::repeat_n(element, count.into())).chain([end]);
+    assert_eq!(values(read_chunks(chunks).unwrap()), [DumpValue::TooLarge, DumpValue::TooLarge, string("v")]);
 }
 
 fn bytes() -> impl Strategy<Value = Bytes> {
@@ -106,11 +169,8 @@ proptest! {
             dump.extend(writer.take());
         }
         dump.extend(writer.end());
-        let mut crc = Crc::default();
-        crc.add(&dump[..dump.len() - 8]);
-        let key = |(key, value, expires_at)| Item::Key { database: 0, key, value: DumpValue::Value(value), expires_at };
-        let mut expected: Vec<Item> = keys.into_iter().map(key).collect();
-        expected.push(Item::End(crc.value()));
+        let key = |(key, value, expires_at)| Item::Key(DumpKey { database: 0, key, value: DumpValue::Value(value), expires_at });
+        let expected: Vec<Item> = keys.into_iter().map(key).collect();
         prop_assert_eq!(read(&dump, chunk_len).unwrap(), expected);
     }
 
@@ -119,6 +179,15 @@ proptest! {
         let dump = [&b"REDIS0009"[..], &[type_byte, 1, b'k'], &rest].concat();
         drop(read(&dump, 1_000));
         let packed = Bytes::from(rest);
-        drop((ziplist(&packed), listpack(&packed), intset(&packed), decompress_lzf(&packed, 1_000)));
+        drop((ziplist(&packed), listpack(&packed), intset(&packed), zipmap(&packed), decompress_lzf(&packed, 1_000)));
+    }
+
+    #[test]
+    fn mutated_dumps_are_rejected(is_valkey: bool, index: prop::sample::Index, flip in 1..=u8::MAX) {
+        let mut dump = if is_valkey { VALKEY_9 } else { REDIS_8 }.to_vec();
+        // A version below 5 would disable the checksum, which is then rejected as trailing data.
+        let index = index.index(dump.len());
+        dump[index] ^= flip;
+        prop_assert!(read(&dump, 64).is_err());
     }
 }

@@ -9,11 +9,13 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::backup::Scope;
-use crate::backup::create::{BackupJob, BackupReport, Destination};
+use crate::backup::create::{BackupReport, Destination, create};
+use crate::cli::backup::format_time;
 use crate::cli::backup::progress::ProgressDisplay;
 use crate::cli::connect::Connect;
 use crate::cli::{Context, output};
 use crate::common::env::millis;
+use crate::common::escape::join;
 use crate::common::meter::quantity;
 
 /// Arguments of `backup create`.
@@ -22,7 +24,8 @@ use crate::common::meter::quantity;
     after_help = "Saves each key once, with its siblings, causal context, tombstone and expiry. The cluster keeps serving, and nodes \
 pace the backup like their other background work. A backup is not a snapshot: different keys are read at different times.
 
-If DIR already contains a backup of this cluster, only the changes since then are saved. An interrupted backup resumes when you \
+If DIR already contains a backup of this cluster, only the changes since then are saved. If the earlier backups \
+are corrupt, a full backup is created instead. An interrupted backup resumes when you \
 repeat the command. Requires an administrator certificate.
 
 Examples:
@@ -30,6 +33,7 @@ Examples:
   dynamomini backup create /mnt/backups --full
   dynamomini backup create - | ssh elsewhere 'cat > cluster.dmb'"
 )]
+#[command(mut_arg("namespace", |arg| arg.help("Back up only this namespace. By default, all namespaces are backed up")))]
 pub(super) struct Args {
     /// The backup directory, which is created if necessary, or - to write a single file to standard output.
     #[arg(value_name = "DIR")]
@@ -56,10 +60,11 @@ impl Args {
         };
 
         let (report, elapsed) = connect.run(context, async |client, config| {
-            let job = BackupJob::start(&context.env, client, scope, destination).await?;
             let mut display = ProgressDisplay::new(context, !to_stdout);
             let mut interrupt = signal(SignalKind::interrupt())?;
-            let result = job.run(config.r, interrupt.recv(), |progress| display.update(progress)).await;
+            let on_progress = |progress| display.update(progress);
+            let job = create(&context.env, client, scope.clone(), destination, config.r, interrupt.recv(), on_progress);
+            let result = Box::pin(job).await;
             let elapsed = display.finish();
             Ok((result?, elapsed))
         })?;
@@ -67,24 +72,43 @@ impl Args {
         let value = json!({
             "done": true, "run": report.number, "after": report.parent, "keys": report.size.keys,
             "gone": report.size.removed, "bytes": report.size.bytes, "took_ms": millis(elapsed),
+            "namespaces": report.metadata.namespaces, "resumed": report.resumed, "unresponsive": report.unresponsive,
         });
-        let text = summary_text(&path, &report, elapsed);
+        let text = summary_text(&path, &scope, &report, elapsed);
         // If the backup itself went to standard output, the summary goes to standard error.
         match (to_stdout, context.output.is_json()) {
             (true, true) => output::note(&value.to_string()),
-            (true, false) => output::note(&text),
+            (true, false) => output::note(text.trim_end()),
             (false, _) => context.output.print(&value, |_| text)?,
         }
         Ok(())
     }
 }
 
-fn summary_text(dir: &Path, report: &BackupReport, elapsed: Duration) -> String {
+fn summary_text(dir: &Path, scope: &Scope, report: &BackupReport, elapsed: Duration) -> String {
     let name = report.number.map_or_else(String::new, |number| format!("backup {number} in {}: ", dir.display()));
     let keys = output::count(report.size.keys, "key");
     let contents = match report.parent {
         Some(parent) => format!("{keys} changed and {} removed since backup {parent}", report.size.removed),
         None => keys,
     };
-    format!("{name}{contents}, {}, {:.1} s", quantity::bytes(report.size.bytes), elapsed.as_secs_f64())
+    let scope = match scope {
+        Scope::All => String::new(),
+        Scope::Namespace(namespace) => format!("only namespace {namespace}, "),
+    };
+    let size = quantity::bytes(report.size.bytes);
+    let mut text = format!("{name}{scope}{contents}, {size}, {:.1} s\n", elapsed.as_secs_f64());
+    if report.resumed {
+        text.push_str(&format!(
+            "resumed a backup that started at {}; create another backup to include all changes since then\n",
+            format_time(report.metadata.begun_ms)
+        ));
+    }
+    if !report.unresponsive.is_empty() {
+        text.push_str(&format!(
+            "no response from {}; writes that only fallback nodes hold are not in the backup\n",
+            join(&report.unresponsive)
+        ));
+    }
+    text
 }

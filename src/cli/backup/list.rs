@@ -1,20 +1,23 @@
 //! `dynamomini backup list`: lists the backups in a directory.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::backup::directory::{Backup, list};
+use crate::backup::Scope;
+use crate::backup::directory::{Backup, BackupDirectory};
+use crate::cli::backup::format_time;
 use crate::cli::table::row;
 use crate::cli::{Context, table};
 use crate::common::meter::quantity;
-use crate::net::certs::describe::format_date;
 
 /// Arguments of `backup list`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "KIND is `full`, `since N` for an incremental backup that builds on backup N, or `unfinished`. Any complete backup can \
-be restored, provided that the backups it builds on still exist.
+    after_help = "KIND is `full`, `since N` for an incremental backup that builds on backup N, `unfinished`, or `corrupt` if the \
+manifest cannot be read. NAMESPACES is `all`, or the only namespace that was backed up. The reason why a backup cannot be restored \
+is printed below the table. Only manifests are read; `backup verify` also checks the data.
 
 Examples:
   dynamomini backup list /mnt/backups
@@ -28,39 +31,66 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let backups = list(&self.dir)?;
-        let value: Vec<serde_json::Value> = backups.iter().map(object).collect();
-        context.output.print(&json!({ "backups": value }), |_| text(&backups))
+        let (directory, _) = BackupDirectory::open(&self.dir, None)?;
+        let backups: Vec<_> = directory.backups.values().map(|backup| object(&directory, backup)).collect();
+        let damaged = directory.unreadable.iter().map(|(number, backup)| {
+            json!({"run": number, "file": backup.corruption.file, "why": backup.corruption.reason})
+        });
+        context.output.print(&json!({"backups": backups, "damaged": damaged.collect::<Vec<_>>()}), |_| text(&directory))
     }
 }
 
-fn object(backup: &Backup) -> serde_json::Value {
+fn object(directory: &BackupDirectory, backup: &Backup) -> serde_json::Value {
     let manifest = &backup.manifest;
     json!({
         "run": backup.number, "after": manifest.after, "complete": backup.is_complete(), "cluster": manifest.metadata.cluster,
         "namespaces": manifest.metadata.namespaces, "begun_ms": manifest.metadata.begun_ms, "ended_ms": manifest.ended_ms,
         "keys": manifest.keys(), "gone": manifest.removed(), "bytes": manifest.bytes(), "files": manifest.files.len(),
+        "all_namespaces": manifest.scope == Scope::All,
+        "restorable": backup.is_complete() && directory.chain(backup).gap.is_none(),
     })
 }
 
-fn text(backups: &[Backup]) -> String {
-    let mut rows = vec![row(["RUN", "STARTED", "KIND", "KEYS", "REMOVED", "SIZE", "CLUSTER"])];
-    rows.extend(backups.iter().map(|backup| {
-        let manifest = &backup.manifest;
-        let kind = match manifest.after {
-            _ if !backup.is_complete() => "unfinished".to_owned(),
-            Some(after) => format!("since {after}"),
-            None => "full".to_owned(),
-        };
-        row([
-            &backup.number.to_string(),
-            &format_date(i64::try_from(manifest.metadata.begun_ms / 1_000).unwrap_or(i64::MAX)),
-            &kind,
-            &manifest.keys().to_string(),
-            &manifest.removed().to_string(),
-            &quantity::bytes(manifest.bytes()),
-            manifest.metadata.cluster.as_str(),
-        ])
-    }));
-    table::table(&rows)
+fn text(directory: &BackupDirectory) -> String {
+    let mut rows = BTreeMap::new();
+    let mut problems = BTreeMap::new();
+    for (number, backup) in &directory.backups {
+        rows.insert(number, backup_row(backup));
+        problems.extend(directory.chain(backup).gap.map(|gap| (number, gap)));
+    }
+    for (number, backup) in &directory.unreadable {
+        rows.insert(number, row([&number.to_string(), "-", "corrupt"]));
+        problems.insert(number, backup.corruption.clone());
+    }
+    if rows.is_empty() {
+        return format!("{} contains no backups\n", directory.path.display());
+    }
+
+    let header = row(["RUN", "STARTED", "KIND", "NAMESPACES", "KEYS", "REMOVED", "SIZE", "CLUSTER"]);
+    let mut text = table::table(&[header].into_iter().chain(rows.into_values()).collect::<Vec<_>>());
+    text.extend(problems.iter().map(|(number, problem)| format!("backup {number} cannot be restored: {problem}\n")));
+    text
+}
+
+fn backup_row(backup: &Backup) -> Vec<String> {
+    let manifest = &backup.manifest;
+    let kind = match manifest.after {
+        _ if !backup.is_complete() => "unfinished".to_owned(),
+        Some(after) => format!("since {after}"),
+        None => "full".to_owned(),
+    };
+    let scope = match &manifest.scope {
+        Scope::All => "all".to_owned(),
+        Scope::Namespace(namespace) => format!("only {namespace}"),
+    };
+    row([
+        &backup.number.to_string(),
+        &format_time(manifest.metadata.begun_ms),
+        &kind,
+        &scope,
+        &manifest.keys().to_string(),
+        &manifest.removed().to_string(),
+        &quantity::bytes(manifest.bytes()),
+        manifest.metadata.cluster.as_str(),
+    ])
 }

@@ -8,8 +8,12 @@ mod verify;
 
 use serde_json::{Value, json};
 
-use crate::backup::reader::Corruption;
+use crate::backup::data_file::Corruption;
+use crate::backup::reader::BackupReader;
 use crate::cli::Context;
+use crate::common::escape::join;
+use crate::model::types::Namespace;
+use crate::net::certs::describe::format_date;
 
 /// Arguments of `backup`.
 #[derive(Debug, clap::Args)]
@@ -25,7 +29,7 @@ enum Command {
     Create(create::Args),
     /// List the backups in a directory.
     List(list::Args),
-    /// Check backups for corruption.
+    /// Check that backups are complete and not corrupt.
     Verify(verify::Args),
     /// Restore a backup into the same or another cluster.
     Restore(restore::Args),
@@ -40,6 +44,29 @@ impl Args {
             Command::Restore(args) => args.run(context),
         }
     }
+}
+
+fn format_time(unix_ms: u64) -> String {
+    format_date(i64::try_from(unix_ms / 1_000).unwrap_or(i64::MAX))
+}
+
+/// Describes the backups that `reader` has read and everything that it has skipped, one item per line.
+pub(super) fn describe_sources(reader: &BackupReader) -> String {
+    let source = |name: &str, begun_ms: u64, namespaces: &[Namespace]| {
+        let noun = if namespaces.len() == 1 { "namespace" } else { "namespaces" };
+        format!("from {name} of {}: {noun} {}\n", format_time(begun_ms), join(namespaces))
+    };
+    let mut text = String::new();
+    for chosen in &reader.chosen {
+        let name = format!("backup {}", chosen.backup.number);
+        text.push_str(&source(&name, chosen.backup.manifest.metadata.begun_ms, &chosen.namespaces));
+    }
+    if reader.chosen.is_empty() {
+        text.push_str(&source("the backup", reader.metadata.begun_ms, &reader.metadata.namespaces));
+    }
+    text.extend(reader.unfinished.iter().map(|number| format!("skipped backup {number}, which is unfinished\n")));
+    text.extend(reader.corruptions.iter().map(|corruption| format!("skipped {corruption}\n")));
+    text
 }
 
 fn corruptions_json(corruptions: &[Corruption]) -> Value {

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::backup::reader::BackupReader;
+use crate::backup::reader::{BackupReader, ReadOptions};
 use crate::backup::restore::{RestoreReport, Selection, restore};
-use crate::cli::backup::corruptions_json;
+use crate::cli::backup::{corruptions_json, describe_sources};
 use crate::cli::backup::progress::ProgressDisplay;
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::{Context, output};
@@ -19,6 +19,8 @@ use crate::common::env::millis;
 Newer data is never overwritten: if the backup and the cluster hold concurrent values, they become siblings. Keys that were \
 deleted from the original cluster after the backup stay deleted there; use `dynamomini export --backup` to recover them.
 
+Each namespace is restored from the newest complete backup that contains it, and the output names those backups.
+
 An interrupted restore from a directory resumes when you repeat the command. Requires an administrator certificate.
 
 Examples:
@@ -27,11 +29,12 @@ Examples:
   dynamomini backup restore /mnt/backups --prefix cart:
   ssh elsewhere 'cat cluster.dmb' | dynamomini backup restore -"
 )]
+#[command(mut_arg("namespace", |arg| arg.help("Restore only this namespace. By default, all namespaces are restored")))]
 pub(super) struct Args {
     /// A backup directory, a file written by `backup create -`, or - for standard input.
     #[arg(value_name = "DIR")]
     path: PathBuf,
-    /// The number of the backup to restore. Defaults to the latest.
+    /// The number of the backup to restore. Defaults to the newest backup of each namespace.
     #[arg(long, value_name = "NUMBER")]
     run: Option<u32>,
     /// Restore only the keys with this prefix.
@@ -54,36 +57,41 @@ impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { path, run: number, prefix, force, include_deleted, encoding, connect } = self;
         let namespace = connect.namespace()?;
-        let mut reader = BackupReader::open(&path, number, force)?;
+        let mut reader = BackupReader::open(&path, ReadOptions { number, namespace: namespace.as_ref(), force })?;
         let prefix = encoding.decode(&prefix)?.to_vec();
-        let selection = Selection { number, namespace, prefix, started_ms: reader.metadata.begun_ms, include_deleted };
-        let checkpoint_dir = path.is_dir().then_some(path.as_path());
+        let started_ms = reader.metadata.begun_ms;
+        let numbers = reader.chosen.iter().map(|chosen| chosen.backup.number).collect();
+        let selection = Selection { numbers, namespace, prefix, started_ms, include_deleted, force };
 
         let (report, elapsed) = connect.run(context, async |client, config| {
             let mut display = ProgressDisplay::new(context, true);
             let on_progress = |progress| display.update(progress);
-            let result =
-                restore(&context.env, client, config.w, &mut reader, &selection, checkpoint_dir, on_progress).await;
+            let result = Box::pin(restore(&context.env, client, config.w, &mut reader, &selection, on_progress)).await;
             let elapsed = display.finish();
             Ok((result?, elapsed))
         })?;
 
-        let RestoreReport { keys, bytes, deleted_since } = report;
+        let RestoreReport { keys, bytes, deleted_since, resumed } = report;
+        let runs = reader.chosen.iter().map(|chosen| json!({"run": chosen.backup.number, "namespaces": chosen.namespaces}));
         let value = json!({
             "done": true, "keys": keys, "bytes": bytes, "left_out": deleted_since,
-            "damaged": corruptions_json(&reader.corruptions), "took_ms": millis(elapsed),
+            "damaged": corruptions_json(&reader.corruptions), "took_ms": millis(elapsed), "resumed": resumed,
+            "namespaces": reader.metadata.namespaces, "runs": runs.collect::<Vec<_>>(), "unfinished": reader.unfinished,
         });
         context.output.print(&value, |_| {
             let mut text = format!("{} restored in {:.1} s\n", output::count(keys, "key"), elapsed.as_secs_f64());
+            text.push_str(&describe_sources(&reader));
+            if resumed {
+                text.push_str("resumed an interrupted restore, whose keys are not counted\n");
+            } else if keys + deleted_since == 0 && !selection.prefix.is_empty() {
+                text.push_str("no key in the backup has this prefix\n");
+            }
             if deleted_since > 0 {
                 let keys = output::count(deleted_since, "key");
                 text.push_str(&format!(
                     "skipped {keys} that the cluster has deleted since the backup; if data was lost instead, repeat \
                      the restore with --include-deleted\n"
                 ));
-            }
-            for corruption in &reader.corruptions {
-                text.push_str(&format!("skipped {}: {}\n", corruption.file, corruption.reason));
             }
             text
         })

@@ -1,4 +1,4 @@
-//! `dynamomini backup verify`: checks backups for corruption.
+//! `dynamomini backup verify`: checks that backups are complete and not corrupt.
 
 use std::path::PathBuf;
 
@@ -13,42 +13,43 @@ use crate::cli::{AlreadyReported, Context, output};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Reads every file and verifies the checksum of each block and record. In a directory, each file is also compared \
-with the SHA-256 in its manifest. Corrupt files are listed, and the exit status is then 1. No cluster is needed.
+with the SHA-256 in its manifest. No cluster is needed.
+
+The exit status is 1 if there is no backup, or if a backup is corrupt, is unfinished or builds on a missing one.
 
 Examples:
   dynamomini backup verify /mnt/backups
+  dynamomini backup verify /mnt/backups --run 3
   dynamomini backup verify cluster.dmb"
 )]
 pub(super) struct Args {
     /// A backup directory, a file written by `backup create -`, or - for standard input.
     #[arg(value_name = "DIR")]
     path: PathBuf,
+    /// Verify only this backup and the backups that it builds on.
+    #[arg(long, value_name = "NUMBER")]
+    run: Option<u32>,
 }
 
 impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
         context.init_logging()?;
-        let VerifyReport { files, keys, corruptions } = verify(&self.path)?;
+        let VerifyReport { backups, files, keys, problems } = verify(&self.path, self.run)?;
         let value = json!({
-            "whole": corruptions.is_empty(), "files": files, "keys": keys, "damaged": corruptions_json(&corruptions),
+            "whole": problems.is_empty(), "backups": backups, "files": files, "keys": keys,
+            "damaged": corruptions_json(&problems),
         });
         context.output.print(&value, |_| {
-            if corruptions.is_empty() {
-                return format!(
-                    "verified {} with {}\n",
-                    output::count(files as u64, "file"),
-                    output::count(keys, "key")
-                );
+            if !problems.is_empty() {
+                return problems.iter().map(|problem| format!("{problem}\n")).collect();
             }
-            corruptions.iter().map(|corruption| format!("{}: {}\n", corruption.file, corruption.reason)).collect()
+            let (files, keys) = (output::count(files, "file"), output::count(keys, "key"));
+            format!("verified {} with {keys} in {files}\n", output::count(backups, "backup"))
         })?;
-        match corruptions.len() {
+        match problems.len() as u64 {
             0 => Ok(()),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
-            problems => bail!(
-                "found {}; `backup restore --force` skips unreadable data",
-                output::count(problems as u64, "problem")
-            ),
+            count => bail!("verification failed with {}", output::count(count, "problem")),
         }
     }
 }

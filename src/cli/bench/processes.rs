@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::Deserialize;
 
 use crate::cli::bench::random;
+use crate::common::{limits, text};
 
 /// The file that `dev` maintains while its cluster is running.
 const CLUSTER_FILE: &str = "cluster.json";
@@ -50,8 +51,8 @@ pub(super) struct ResourceUsage {
 /// Returns the local processes of the dev cluster that a client configuration belongs to.
 pub(super) fn dev_cluster_processes(client_config: &Path) -> Vec<NodeProcess> {
     let file = client_config.with_file_name(CLUSTER_FILE);
-    let Ok(text) = fs::read(&file) else { return Vec::new() };
-    let cluster = match serde_json::from_slice::<DevClusterFile>(&text) {
+    let Ok(text) = text::read_file(&file, limits::CONFIG_FILE_MAX) else { return Vec::new() };
+    let cluster = match serde_json::from_str::<DevClusterFile>(&text) {
         Ok(cluster) => cluster,
         Err(error) => {
             tracing::warn!(file = %file.display(), %error, "failed to parse the dev cluster file; node resource usage will not be reported");

@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::common::{limits, text};
 use crate::cli::dev::add_request::AddResponse;
 use crate::cli::dev::directory::AddedNode;
 use crate::cli::dev::files::{ClusterFile, NodeEntry};
@@ -17,7 +18,6 @@ use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::{add_request, directory, files, ready};
 use crate::cli::{Context, cluster, output, program};
 use crate::client::Client;
-use crate::common::limits;
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::model::types::Zone;
 use crate::placement::layout::{Change, Role};
@@ -73,7 +73,7 @@ impl Args {
     async fn add(&self, context: &Context, paths: &ClusterPaths) -> anyhow::Result<()> {
         check_running(paths)?;
         let entry = self.request_node(paths).await?;
-        let text = fs::read_to_string(paths.cluster_json()).context("cluster.json")?;
+        let text = text::read_file(&paths.cluster_json(), limits::CONFIG_FILE_MAX).context("cluster.json")?;
         let file: ClusterFile = serde_json::from_str(&text).context("cluster.json")?;
         let identity = files::admin(paths);
         let client =

@@ -9,6 +9,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::dev::{ClusterOptions, Storage};
+use crate::common::{limits, text};
 use crate::storage::lock::{Lock, LockError};
 
 /// The spec file, which also marks the directory as a dev cluster.
@@ -183,7 +184,7 @@ fn lock(root: &Path) -> anyhow::Result<Lock> {
 
 fn read(root: &Path) -> anyhow::Result<Option<Spec>> {
     let path = root.join(SPEC);
-    let text = match fs::read_to_string(&path) {
+    let text = match text::read_file(&path, limits::CONFIG_FILE_MAX) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| path.display().to_string()),

@@ -1,10 +1,9 @@
 //! Reads small user-specified files, with a size limit and a permission check for secrets.
 
-use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::common::limits;
+use crate::common::{limits, text};
 
 /// The reason why a file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +60,7 @@ fn read(path: &Path, private: bool) -> Result<String, FileError> {
     };
 
     // Read the mode and the contents from one open handle, so that both belong to the same file.
-    let mut file = std::fs::File::open(path).map_err(io_error)?;
+    let file = std::fs::File::open(path).map_err(io_error)?;
     let metadata = file.metadata().map_err(io_error)?;
     if !metadata.is_file() {
         return Err(file_error(format!("{path_text} is not a file"), "specify a regular file"));
@@ -88,9 +87,7 @@ fn read(path: &Path, private: bool) -> Result<String, FileError> {
         return Err(file_error(format!("{path_text} is larger than {} bytes", limits::PEM_FILE_MAX), "check the path"));
     }
 
-    let mut text = String::new();
-    file.by_ref().take(limits::PEM_FILE_MAX).read_to_string(&mut text).map_err(io_error)?;
-    Ok(text)
+    text::read(file, limits::PEM_FILE_MAX).map_err(io_error)
 }
 
 #[cfg(test)]

@@ -3,24 +3,15 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::*;
+use crate::backup::tests::metadata;
+use crate::backup::*;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
-use crate::model::types::{Bucket, ClusterName, Namespace, Partitions};
+use crate::model::types::{Bucket, Namespace};
 use crate::wire::blob::Blob;
 
 fn entry(key: &str, record: Option<&[u8]>) -> Entry {
     Entry { key: Blob::copy(key.as_bytes()), record: record.map(Blob::copy) }
-}
-
-pub(super) fn metadata() -> BackupMetadata {
-    BackupMetadata {
-        cluster: ClusterName::new("demo").unwrap(),
-        lineages: vec!["ff".to_owned()],
-        partitions: Partitions::new(16).unwrap(),
-        namespaces: vec![Namespace::default()],
-        begun_ms: 7,
-    }
 }
 
 fn decode_block(block: &[u8]) -> Result<(BlockKind, Bytes), FormatError> {
@@ -45,8 +36,23 @@ fn format_is_pinned() {
     let text = String::from_utf8(manifest.encode()).unwrap();
     let compact: String = text.split_whitespace().collect();
     let pinned = "{\"form\":1,\"cluster\":\"demo\",\"lineages\":[\"ff\"],\"partitions\":16,\"namespaces\":[\"default\"],\
-                  \"begun_ms\":7,\"scope\":\"all\",\"after\":3,\"ended_ms\":null,\"next\":null,\"files\":[]}";
+                  \"begun_ms\":7,\"scope\":\"all\",\"after\":3,\"ended_ms\":null,\"next\":null,\"files\":[],\
+                  \"checksum\":\"89ea7e5b3b9a8cd0fbbfa696b0ec3c3201d6a76dce29fd8cf632deb94abf76ff\"}";
     assert_eq!(compact, pinned);
+}
+
+#[test]
+fn no_bit_flip_changes_a_manifest_unnoticed() {
+    let mut manifest = Manifest::new(metadata(), Scope::All, Some(3));
+    manifest.files.push(DataFile { name: "000001.dmb".into(), bytes: 99, sha256: "ab".into(), keys: 5, gone: 1 });
+    let encoded = manifest.encode();
+    for bit in 0..8 * encoded.len() {
+        let mut corrupt = encoded.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(!Manifest::decode(&corrupt).is_ok_and(|decoded| decoded != manifest), "bit {bit}");
+    }
+    let with_crlf = String::from_utf8(encoded).unwrap().replace('\n', "\r\n");
+    assert_eq!(Manifest::decode(with_crlf.as_bytes()).unwrap(), manifest);
 }
 
 #[test]

@@ -1,0 +1,82 @@
+//! Chooses the backups that a restore or an export reads.
+//!
+//! A directory may mix backups of all namespaces with backups of single namespaces. Each namespace is read from the
+//! newest complete backup that contains it, so a narrow backup never hides the other namespaces.
+
+use std::collections::BTreeSet;
+
+use anyhow::{anyhow, bail};
+
+use crate::backup::Scope;
+use crate::backup::directory::{Backup, BackupDirectory};
+use crate::common::escape::join;
+use crate::model::types::Namespace;
+
+/// A backup, and the namespaces that are read from it.
+#[derive(Clone)]
+pub(crate) struct ChosenBackup {
+    pub(crate) backup: Backup,
+    pub(crate) namespaces: Vec<Namespace>,
+}
+
+/// Returns the backups to read, newest first. The result is never empty.
+///
+/// `number` selects a backup instead of the newest ones, and `namespace` selects one namespace instead of all.
+pub(super) fn choose(
+    directory: &BackupDirectory,
+    number: Option<u32>,
+    namespace: Option<&Namespace>,
+) -> anyhow::Result<Vec<ChosenBackup>> {
+    let dir = directory.path.display();
+    let candidates: Vec<&Backup> = match number.map(|number| directory.get(number)).transpose()? {
+        Some(backup) if backup.is_complete() => vec![backup],
+        Some(backup) => bail!("backup {} in {dir} is unfinished; choose another with --run", backup.number),
+        None => directory.backups.values().rev().filter(|backup| backup.is_complete()).collect(),
+    };
+    let Some(newest) = candidates.first() else {
+        let newest_unreadable = directory.unreadable.keys().next_back();
+        let error = newest_unreadable.and_then(|number| directory.get(*number).err());
+        return Err(error.unwrap_or_else(|| directory.no_complete_backup()));
+    };
+
+    if let Some(namespace) = namespace {
+        let found = candidates.iter().find(|backup| backup.manifest.metadata.namespaces.contains(namespace));
+        let Some(&backup) = found else {
+            let names = candidates.iter().flat_map(|backup| &backup.manifest.metadata.namespaces);
+            return Err(no_such_namespace(namespace, names));
+        };
+        return Ok(vec![ChosenBackup { backup: backup.clone(), namespaces: vec![namespace.clone()] }]);
+    }
+
+    let mut chosen: Vec<ChosenBackup> = Vec::new();
+    for &backup in &candidates {
+        let mut namespaces = backup.manifest.metadata.namespaces.clone();
+        namespaces.retain(|name| !chosen.iter().any(|newer| newer.namespaces.contains(name)));
+        if chosen.is_empty() || !namespaces.is_empty() {
+            if !backup.manifest.metadata.is_same_cluster(&newest.manifest.metadata) && !chosen.is_empty() {
+                bail!(
+                    "backup {} in {dir} lacks the namespaces {}, and backup {} is from another cluster; choose one \
+                     with --run",
+                    newest.number,
+                    join(&namespaces),
+                    backup.number
+                );
+            }
+            chosen.push(ChosenBackup { backup: backup.clone(), namespaces });
+        }
+        // A namespace that only older backups contain had been dropped by then.
+        if backup.manifest.scope == Scope::All {
+            break;
+        }
+    }
+    Ok(chosen)
+}
+
+/// Returns the error for a namespace that is not among the `available` ones of a backup.
+pub(super) fn no_such_namespace<'a>(
+    namespace: &Namespace,
+    available: impl IntoIterator<Item = &'a Namespace>,
+) -> anyhow::Error {
+    let available: BTreeSet<&Namespace> = available.into_iter().collect();
+    anyhow!("the backup has no namespace {namespace}; it has {}", join(available))
+}

@@ -1,0 +1,175 @@
+//! Converts the keys of a Redis dump to writes, and records everything that the conversion skips or changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::BufRead;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+
+use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue};
+use crate::backup::rdb::{DumpKey, DumpValue, ExpiringField, Item, Parser, RdbError};
+use crate::client::CausalContext;
+use crate::common::limits;
+use crate::model::collection::Value;
+
+/// The parts of a dump that were not converted to writes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct DumpOmissions {
+    /// The number of keys in each database other than the selected one.
+    pub(crate) other_databases: BTreeMap<u64, u64>,
+    /// The number of hash fields that had expired.
+    pub(crate) expired_fields: u64,
+    /// The kinds of server state in the dump other than keys, such as "function libraries".
+    pub(crate) other_state: BTreeSet<&'static str>,
+}
+
+/// Reads the keys of one database from a Redis dump.
+pub(super) struct DumpEntries {
+    parser: Parser,
+    name: String,
+    database: u64,
+    /// The number of keys returned so far.
+    count: u64,
+    pub(super) omissions: DumpOmissions,
+}
+
+impl DumpEntries {
+    /// Reads the dump's header. `name` identifies the input in error messages.
+    pub(super) fn new(mut input: Box<dyn BufRead>, name: String, database: u64) -> anyhow::Result<Self> {
+        let chunks = std::iter::from_fn(move || match input.fill_buf().map(Bytes::copy_from_slice) {
+            Ok(chunk) => {
+                input.consume(chunk.len());
+                (!chunk.is_empty()).then_some(Ok(chunk))
+            }
+            Err(error) => Some(Err(RdbError::Input(error.to_string()))),
+        });
+        let parser = Parser::new(Box::new(chunks)).with_context(|| format!("failed to read {name}"))?;
+        Ok(Self { parser, name, database, count: 0, omissions: DumpOmissions::default() })
+    }
+
+    fn entry(&mut self, DumpKey { key, value, mut expires_at, .. }: DumpKey, now_ms: u64) -> BatchEntry {
+        let mut warning = None;
+        let value = match value {
+            _ if expires_at.is_some_and(|time| time <= now_ms) => Ok(None),
+            DumpValue::Value(value) => Ok(Some(value)),
+            DumpValue::ExpiringHash(mut fields) => {
+                let count = fields.len();
+                fields.retain(|field| field.expires_at.is_none_or(|time| time > now_ms));
+                self.omissions.expired_fields += (count - fields.len()) as u64;
+                expires_at = hash_expiry(&fields, expires_at);
+                warning = outliving_fields_warning(&fields, expires_at);
+                Ok(Some(Value::Hash(fields.into_iter().map(|field| (field.name, field.value)).collect())))
+            }
+            DumpValue::Unsupported(kind) => Err(format!("the value is {kind}, which is not supported")),
+            DumpValue::TooLarge => Err(format!(
+                "the value exceeds the limit of {} bytes or {} members",
+                limits::VALUE_MAX,
+                limits::COLLECTION_MEMBERS_MAX
+            )),
+        };
+
+        let ttl = expires_at.map(|time| Duration::from_millis(time.saturating_sub(now_ms)));
+        let name = String::from_utf8_lossy(&key).into_owned();
+        let writes = value.and_then(|value| {
+            // Like Redis, treat a collection without members as a missing key.
+            let encoded = value.filter(|value| !value.is_empty()).map(|value| value.encode()).transpose();
+            let values = encoded.map_err(|error| error.to_string())?.map(|value| TimedValue { value, ttl });
+            Ok(KeyWrites { key, context: CausalContext::default(), values: values.into_iter().collect() })
+        });
+        self.count += 1;
+        BatchEntry { number: self.count, name, writes, warning }
+    }
+}
+
+/// Returns the time at which Redis would delete a hash: when the key expires, or when its last field does.
+fn hash_expiry(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<u64> {
+    let last_field = fields.iter().try_fold(0, |latest, field| Some(field.expires_at?.max(latest)));
+    [last_field, key_expiry].into_iter().flatten().min()
+}
+
+/// Returns a warning if some fields would have expired before their hash. Only whole keys can expire here.
+fn outliving_fields_warning(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<String> {
+    let expires_early = |field: &&ExpiringField| field.expires_at.is_some_and(|time| time < key_expiry.unwrap_or(u64::MAX));
+    let count = fields.iter().filter(expires_early).count();
+    (count > 0).then(|| format!("dropped the expiry time of {count} of {} fields; only whole keys expire", fields.len()))
+}
+
+impl EntrySource for DumpEntries {
+    fn next(&mut self, now_ms: u64) -> anyhow::Result<Option<BatchEntry>> {
+        while let Some(item) = self.parser.next_item().with_context(|| format!("failed to read {}", self.name))? {
+            match item {
+                Item::Key(key) if key.database == self.database => return Ok(Some(self.entry(key, now_ms))),
+                Item::Key(key) => {
+                    let databases = &mut self.omissions.other_databases;
+                    *databases.entry(key.database).or_default() += 1;
+                    let max = limits::RDB_DATABASES_MAX;
+                    anyhow::ensure!(databases.len() <= max, "{} has more than {max} databases", self.name);
+                }
+                Item::Other(kind) => drop(self.omissions.other_state.insert(kind)),
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::rdb::tests::{REDIS_8, VALKEY_9};
+
+    /// A time between the two expiry times in the fixtures.
+    const NOW_MS: u64 = 4_500_000_000_000;
+    const REMAINING: Option<Duration> = Some(Duration::from_millis(500_000_000_000));
+
+    fn read(dump: &'static [u8], database: u64) -> (BTreeMap<String, BatchEntry>, DumpOmissions) {
+        let mut source = DumpEntries::new(Box::new(dump), "dump.rdb".to_owned(), database).unwrap();
+        let entries = std::iter::from_fn(|| source.next(NOW_MS).unwrap()).map(|entry| (entry.name.clone(), entry));
+        (entries.collect(), source.omissions)
+    }
+
+    /// Returns an entry's value and TTL, or `None` if the key has expired.
+    fn value(entry: &BatchEntry) -> Option<(Value, Option<Duration>)> {
+        let TimedValue { value, ttl } = entry.writes.as_ref().unwrap().values.first()?;
+        Some((Value::decode(value).unwrap(), *ttl))
+    }
+
+    #[test]
+    fn reads_dumps_of_redis_8_and_valkey_9() {
+        for dump in [REDIS_8, VALKEY_9] {
+            let (entries, omissions) = read(dump, 0);
+            let lasting = |value| Some((value, None));
+            assert_eq!(value(&entries["text"]), lasting(Value::String("hello".into())));
+            assert_eq!(value(&entries["numbers"]), lasting(Value::Set(vec!["1".into(), "70000".into()])));
+            let scores = vec![(f64::NEG_INFINITY, "b".into()), (1.5, "a".into())];
+            assert_eq!(value(&entries["scores"]), lasting(Value::SortedSet(scores)));
+            assert_eq!(value(&entries["list"]), lasting(Value::List(vec!["x".repeat(16_378).into(), "last".into()])));
+            assert_eq!(value(&entries["expired"]), None);
+            assert_eq!(entries["stream"].writes.as_ref().unwrap_err(), "the value is a stream, which is not supported");
+            assert_eq!(omissions.other_databases, [(3, 1)].into());
+            assert_eq!(omissions.other_state, ["function libraries"].into());
+            assert_eq!(read(dump, 3).0.into_keys().collect::<Vec<_>>(), ["other"]);
+        }
+        let (entries, _) = read(REDIS_8, 0);
+        for (key, kind) in [("array", "an array"), ("ring", "an array"), ("vectors", "the module type vectorset")] {
+            assert!(entries[key].writes.as_ref().unwrap_err().contains(kind), "{key}");
+        }
+    }
+
+    #[test]
+    fn omits_expired_fields_and_reports_dropped_expiry_times() {
+        for dump in [REDIS_8, VALKEY_9] {
+            let (entries, omissions) = read(dump, 0);
+            for key in ["small", "large"] {
+                let Some((Value::Hash(fields), None)) = value(&entries[key]) else { panic!("{key} is not a hash") };
+                let names: BTreeSet<&[u8]> = fields.iter().map(|(name, _)| &name[..]).collect();
+                assert_eq!(names, [&b"keep"[..], b"later"].into());
+                assert!(entries[key].warning.as_ref().unwrap().starts_with("dropped the expiry time of 1 of 2 fields"));
+            }
+            assert_eq!(value(&entries["all-gone"]), None);
+            // If all fields expire at the same time, the key's TTL preserves the behavior.
+            assert_eq!((value(&entries["all-later"]).unwrap().1, &entries["all-later"].warning), (REMAINING, &None));
+            assert_eq!(omissions.expired_fields, 3);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Imports JSON or a Redis dump into a cluster, overwriting each key.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::time::Instant;
+
+use crate::backup::batch::{self, EntrySource, WriteMode};
+use crate::backup::chunk_timeout::ChunkTimeout;
+use crate::backup::dump::{DumpEntries, DumpOmissions};
+use crate::backup::jsonl::JsonEntries;
+use crate::backup::source::{Content, Source};
+use crate::backup::waiting;
+use crate::client::{Client, SetOptions};
+use crate::common::env::Env;
+use crate::model::types::Consistency;
+
+/// The result of an import, or its progress so far.
+#[derive(Debug, Default)]
+pub(crate) struct ImportReport {
+    pub(crate) written: u64,
+    pub(crate) expired: u64,
+    pub(crate) failed: u64,
+    /// The number of written keys that differ from the input.
+    pub(crate) changed: u64,
+    /// The number of written keys without a TTL, to which the namespace's default TTL applies.
+    pub(crate) without_ttl: u64,
+    pub(crate) omissions: DumpOmissions,
+}
+
+/// An event that an import reports to its caller.
+pub(crate) enum ImportEvent<'a> {
+    /// A key was not imported. The import continues. `key` is empty if the input has no readable key.
+    KeyFailed { key: &'a str, error: &'a str },
+    /// A key was imported, but differs from the input.
+    KeyChanged { key: &'a str, warning: &'a str },
+    /// A chunk of keys was processed.
+    Progress(&'a ImportReport),
+}
+
+/// The keys of an input.
+pub(crate) struct ImportEntries(Format);
+
+enum Format {
+    Json(JsonEntries),
+    Dump(DumpEntries),
+}
+
+impl ImportEntries {
+    /// Starts reading `source`. `database` selects a database if the source is a Redis dump.
+    pub(crate) fn new(source: Source, database: u64) -> anyhow::Result<Self> {
+        Ok(Self(match source.content {
+            Content::Dump(input) => Format::Dump(DumpEntries::new(input, source.name, database)?),
+            Content::Json(_) => Format::Json(JsonEntries::new(source, None)?),
+        }))
+    }
+
+    pub(crate) fn is_dump(&self) -> bool {
+        matches!(self.0, Format::Dump(_))
+    }
+
+    fn source(&mut self) -> &mut dyn EntrySource {
+        match &mut self.0 {
+            Format::Json(json) => json,
+            Format::Dump(dump) => dump,
+        }
+    }
+
+    fn into_omissions(self) -> DumpOmissions {
+        match self.0 {
+            Format::Json(_) => DumpOmissions::default(),
+            Format::Dump(dump) => dump.omissions,
+        }
+    }
+
+    /// Reads the whole input without writing anything, calling `on_key` with the number of keys so far.
+    ///
+    /// # Errors
+    /// Fails if an import would stop before the end of the input. Invalid keys do not stop an import.
+    pub(crate) fn check(mut self, mut on_key: impl FnMut(u64)) -> anyhow::Result<DumpOmissions> {
+        let mut keys = 0;
+        while self.source().next(0)?.is_some() {
+            keys += 1;
+            on_key(keys);
+        }
+        Ok(self.into_omissions())
+    }
+}
+
+/// Writes all keys of `entries` with the write quorum `w`. `request_timeout` is the normal timeout, which
+/// [`ChunkTimeout`] extends while the cluster is overloaded.
+pub(crate) async fn import(
+    env: &Env,
+    client: &Client,
+    w: Option<Consistency>,
+    request_timeout: Duration,
+    mut entries: ImportEntries,
+    mut on_event: impl FnMut(ImportEvent<'_>) -> anyhow::Result<()>,
+) -> anyhow::Result<ImportReport> {
+    let mut report = ImportReport::default();
+    let chunk_timeout = ChunkTimeout::default();
+    loop {
+        let chunk = batch::next_chunk(env, entries.source()).with_context(|| match report.written {
+            0 => "nothing was imported".to_owned(),
+            written => format!("the import stopped after {written} keys"),
+        })?;
+        if chunk.is_empty() {
+            break;
+        }
+
+        let timeout = chunk_timeout.next(request_timeout);
+        let mode = WriteMode::Set(SetOptions::default().w(w).timeout(timeout));
+        let started = Instant::now();
+        let outcomes = waiting::explain_delay(client, batch::write_chunk(client, &mode, &chunk)).await;
+        chunk_timeout.record(started.elapsed(), timeout);
+
+        for (entry, outcome) in chunk.iter().zip(outcomes) {
+            match outcome {
+                Ok(Some(_)) => {
+                    report.written += 1;
+                    let mut values = entry.writes.iter().flat_map(|writes| &writes.values);
+                    report.without_ttl += u64::from(values.any(|value| value.ttl.is_none()));
+                    if let Some(warning) = &entry.warning {
+                        report.changed += 1;
+                        on_event(ImportEvent::KeyChanged { key: &entry.name, warning })?;
+                    }
+                }
+                Ok(None) => report.expired += 1,
+                Err(error) => {
+                    report.failed += 1;
+                    on_event(ImportEvent::KeyFailed { key: &entry.name, error: &error })?;
+                }
+            }
+        }
+        on_event(ImportEvent::Progress(&report))?;
+    }
+    Ok(ImportReport { omissions: entries.into_omissions(), ..report })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,73 @@
+//! Decides whether the next backup in a directory resumes an interrupted one, is incremental, or is full.
+
+use anyhow::Context as _;
+
+use crate::backup::directory::{Backup, BackupDirectory};
+use crate::backup::reader::BackupReader;
+use crate::backup::verify::VerifyReport;
+use crate::backup::{BackupMetadata, Manifest, Scope, writer};
+use crate::common::limits;
+
+/// The next backup in a directory.
+pub(super) struct Plan {
+    pub(super) number: u32,
+    pub(super) manifest: Manifest,
+    /// The backups that an incremental backup builds on.
+    pub(super) previous: Option<BackupReader>,
+}
+
+/// Plans a backup, and deletes the unfinished backups that it supersedes.
+///
+/// The newest backup is resumed if it is unfinished, intact and of the same data, unless it is incremental and `full`
+/// is set. Otherwise a new backup builds on the newest complete one with the same cluster and scope, provided that its
+/// series can be restored and has not reached the length limit.
+pub(super) fn plan(
+    directory: &BackupDirectory,
+    metadata: BackupMetadata,
+    scope: Scope,
+    full: bool,
+) -> anyhow::Result<Plan> {
+    let mut manifest = Manifest::new(metadata, scope, None);
+    let newest = directory.newest_number();
+    let resumable = directory.backups.get(&newest).filter(|backup| can_resume(directory, backup, &manifest, full));
+
+    // An unfinished backup of data that the new one does not cover is kept, so that `verify` still reports it.
+    for backup in directory.backups.values().filter(|backup| !backup.is_complete()) {
+        let is_covered = manifest.scope == Scope::All || manifest.scope == backup.manifest.scope;
+        if is_covered && resumable.is_none_or(|resumed| resumed.number != backup.number) {
+            writer::remove(&backup.path)?;
+        }
+    }
+    if let Some(backup) = resumable {
+        let ancestors = &directory.chain(backup).backups[1..];
+        let previous = (!ancestors.is_empty()).then(|| BackupReader::from_chain(ancestors));
+        return Ok(Plan { number: newest, manifest: backup.manifest.clone(), previous });
+    }
+
+    let mut candidates = directory.backups.values().rev().filter(|backup| !full && backup.is_complete());
+    let mut previous = None;
+    if let Some(parent) = candidates.find(|backup| manifest.can_build_on(&backup.manifest)) {
+        let chain = directory.chain(parent);
+        if let Some(gap) = chain.gap {
+            tracing::warn!("{gap}; will create a full backup");
+        } else if chain.backups.len() < limits::BACKUP_CHAIN_MAX {
+            manifest.after = Some(parent.number);
+            previous = Some(BackupReader::from_chain(&chain.backups));
+        }
+    }
+    let number = newest.checked_add(1).with_context(|| format!("no backup number follows {newest}"))?;
+    Ok(Plan { number, manifest, previous })
+}
+
+fn can_resume(directory: &BackupDirectory, backup: &Backup, requested: &Manifest, full: bool) -> bool {
+    let is_intact = || {
+        let mut report = VerifyReport::default();
+        report.add_backup(backup);
+        report.problems.is_empty() && directory.chain(backup).gap.is_none()
+    };
+    !backup.is_complete()
+        && requested.can_build_on(&backup.manifest)
+        && requested.metadata.namespaces == backup.manifest.metadata.namespaces
+        && (backup.manifest.after.is_none() || !full)
+        && is_intact()
+}

@@ -1,0 +1,179 @@
+//! Decodes the primitives of a dump (numbers, lengths and strings) from a sequence of chunks, in bounded memory.
+
+use bytes::{Buf, Bytes};
+
+use crate::backup::rdb::packed::decompress_lzf;
+use crate::backup::rdb::{Crc, MEMBER_COST, RdbError};
+use crate::common::limits;
+
+/// The chunks of a dump, or the error that ended the input.
+pub type Chunks = Box<dyn Iterator<Item = Result<Bytes, RdbError>>>;
+
+/// The first field of a string.
+enum StringHeader {
+    Length(u64),
+    /// The number of a special encoding: an integer or LZF.
+    Encoding(u8),
+}
+
+/// A dump that is being read.
+///
+/// Each key has a memory budget. Once a key has exceeded the budget, its strings are consumed without being stored, so
+/// that the parser reaches the next key regardless of the value's size.
+pub(super) struct Input {
+    chunks: Chunks,
+    current: Bytes,
+    /// The checksum of the consumed bytes.
+    pub(super) crc: Crc,
+    /// The remaining budget in bytes, or `None` once it was exceeded.
+    budget: Option<u64>,
+}
+
+impl Input {
+    pub(super) fn new(chunks: Chunks) -> Self {
+        Self { chunks, current: Bytes::new(), crc: Crc::default(), budget: None }
+    }
+
+    pub(super) fn reset_budget(&mut self) {
+        self.budget = Some(limits::RDB_ENTRY_MAX as u64);
+    }
+
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.budget.is_none()
+    }
+
+    /// Deducts `bytes` from the budget, and returns whether they fit.
+    pub(super) fn charge(&mut self, bytes: u64) -> bool {
+        self.budget = self.budget.and_then(|budget| budget.checked_sub(bytes));
+        self.budget.is_some()
+    }
+
+    pub(super) fn is_at_end(&mut self) -> Result<bool, RdbError> {
+        while self.current.is_empty() {
+            let Some(chunk) = self.chunks.next() else { return Ok(true) };
+            self.current = chunk?;
+        }
+        Ok(false)
+    }
+
+    /// Passes the next `count` bytes to `sink`, in one or more parts.
+    fn consume(&mut self, mut count: u64, mut sink: impl FnMut(&[u8])) -> Result<(), RdbError> {
+        while count > 0 {
+            if self.is_at_end()? {
+                return Err(RdbError::Truncated);
+            }
+            let length = self.current.len().min(usize::try_from(count).unwrap_or(usize::MAX));
+            self.crc.add(&self.current[..length]);
+            sink(&self.current[..length]);
+            self.current.advance(length);
+            count -= length as u64;
+        }
+        Ok(())
+    }
+
+    pub(super) fn skip(&mut self, count: u64) -> Result<(), RdbError> {
+        self.consume(count, |_| {})
+    }
+
+    /// Reads `count` bytes. The caller must have bounded `count`.
+    pub(super) fn bytes(&mut self, count: u64) -> Result<Bytes, RdbError> {
+        let mut bytes = Vec::new();
+        self.consume(count, |part| bytes.extend_from_slice(part))?;
+        Ok(bytes.into())
+    }
+
+    pub(super) fn byte(&mut self) -> Result<u8, RdbError> {
+        let mut byte = 0;
+        self.consume(1, |part| byte = part[0])?;
+        Ok(byte)
+    }
+
+    /// Reads an unsigned little-endian integer of `width` bytes, at most 8.
+    pub(super) fn number(&mut self, width: u64) -> Result<u64, RdbError> {
+        (0..width).try_fold(0, |number, index| Ok(number | u64::from(self.byte()?) << (8 * index)))
+    }
+
+    fn string_header(&mut self) -> Result<StringHeader, RdbError> {
+        let first = self.byte()?;
+        Ok(match (first >> 6, first & 0x3f) {
+            (0, rest) => StringHeader::Length(rest.into()),
+            (1, rest) => StringHeader::Length(u64::from(rest) << 8 | u64::from(self.byte()?)),
+            // Unlike all other numbers, long lengths are big-endian.
+            (2, 0) => StringHeader::Length(self.number(4)?.swap_bytes() >> 32),
+            (2, 1) => StringHeader::Length(self.number(8)?.swap_bytes()),
+            (3, encoding) => StringHeader::Encoding(encoding),
+            _ => return Err(RdbError::Corrupt),
+        })
+    }
+
+    pub(super) fn length(&mut self) -> Result<u64, RdbError> {
+        match self.string_header()? {
+            StringHeader::Length(length) => Ok(length),
+            StringHeader::Encoding(_) => Err(RdbError::Corrupt),
+        }
+    }
+
+    pub(super) fn skip_lengths(&mut self, count: usize) -> Result<(), RdbError> {
+        (0..count).try_for_each(|_| self.length().map(drop))
+    }
+
+    /// Reads a string. The result is empty if the string exceeds the budget.
+    pub(super) fn string(&mut self) -> Result<Bytes, RdbError> {
+        match self.string_header()? {
+            StringHeader::Length(length) if self.charge(length.saturating_add(MEMBER_COST)) => self.bytes(length),
+            StringHeader::Length(length) => self.skip(length).map(|()| Bytes::new()),
+            StringHeader::Encoding(encoding @ 0..=2) => {
+                self.charge(MEMBER_COST);
+                let width = 1 << encoding;
+                let unused_bits = 64 - 8 * width;
+                Ok(((self.number(width)? << unused_bits).cast_signed() >> unused_bits).to_string().into())
+            }
+            StringHeader::Encoding(3) => {
+                let (compressed_len, length) = (self.length()?, self.length()?);
+                if !self.charge(compressed_len.max(length).saturating_add(MEMBER_COST)) {
+                    return self.skip(compressed_len).map(|()| Bytes::new());
+                }
+                let length = usize::try_from(length).map_err(|_| RdbError::Corrupt)?;
+                decompress_lzf(&self.bytes(compressed_len)?, length).ok_or(RdbError::Corrupt)
+            }
+            StringHeader::Encoding(_) => Err(RdbError::Corrupt),
+        }
+    }
+
+    pub(super) fn skip_string(&mut self) -> Result<(), RdbError> {
+        let budget = self.budget.take();
+        self.string()?;
+        self.budget = budget;
+        Ok(())
+    }
+
+    /// Reads a count, and then calls `element` that many times.
+    pub(super) fn repeat(&mut self, mut element: impl FnMut(&mut Self) -> Result<(), RdbError>) -> Result<(), RdbError> {
+        (0..self.length()?).try_for_each(|_| element(self))
+    }
+
+    /// Reads a count followed by that many elements. The result is incomplete if the elements exceed the budget.
+    pub(super) fn list<T>(
+        &mut self,
+        mut element: impl FnMut(&mut Self) -> Result<T, RdbError>,
+    ) -> Result<Vec<T>, RdbError> {
+        // The count is untrusted, so do not preallocate.
+        let mut elements = Vec::new();
+        self.repeat(|input| {
+            let element = element(input)?;
+            elements.extend((!input.is_over_budget()).then_some(element));
+            Ok(())
+        })?;
+        Ok(elements)
+    }
+
+    /// Reads a string in a compact encoding. The result is empty if its members exceed the budget.
+    pub(super) fn packed(&mut self, decode: fn(&Bytes) -> Option<Vec<Bytes>>) -> Result<Vec<Bytes>, RdbError> {
+        let packed = self.string()?;
+        if self.is_over_budget() {
+            return Ok(Vec::new());
+        }
+        let members = decode(&packed).ok_or(RdbError::Corrupt)?;
+        Ok(if self.charge(members.len() as u64 * MEMBER_COST) { members } else { Vec::new() })
+    }
+}

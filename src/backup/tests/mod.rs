@@ -1,0 +1,17 @@
+//! Tests of the backup format and of backup directories. Neither needs a cluster.
+
+mod directory;
+mod format;
+
+use crate::backup::BackupMetadata;
+use crate::model::types::{ClusterName, Namespace, Partitions};
+
+pub(super) fn metadata() -> BackupMetadata {
+    BackupMetadata {
+        cluster: ClusterName::new("demo").unwrap(),
+        lineages: vec!["ff".to_owned()],
+        partitions: Partitions::new(16).unwrap(),
+        namespaces: vec![Namespace::default()],
+        begun_ms: 7,
+    }
+}

@@ -1,0 +1,74 @@
+//! Explains long waits for a cluster, by naming the nodes that do not respond.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::client::{Client, ClientError};
+use crate::common::escape::join;
+use crate::common::meter::quantity;
+use crate::model::types::NodeName;
+
+/// The delay of the first warning.
+const FIRST_WARNING: Duration = Duration::from_secs(5);
+/// The interval between later warnings.
+const WARNING_INTERVAL: Duration = Duration::from_secs(20);
+/// The time within which a node must respond to a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Awaits a request, and logs a warning with the likely cause for as long as the request is slow.
+pub(super) async fn explain_delay<T>(client: &Client, request: impl Future<Output = T>) -> T {
+    // The warnings are boxed only once the request has to wait, which keeps this future small and cheap.
+    let warnings = async { Box::pin(warn_periodically(client)).await };
+    tokio::select! {
+        biased;
+        output = request => output,
+        never = warnings => match never {},
+    }
+}
+
+/// Like [`explain_delay`], and also adds the unresponsive nodes to an error. A failed request names at most the nodes
+/// of one partition.
+pub(super) async fn explain<T, E: Into<anyhow::Error>>(
+    client: &Client,
+    request: impl Future<Output = Result<T, E>>,
+) -> anyhow::Result<T> {
+    let error: anyhow::Error = match explain_delay(client, request).await {
+        Ok(output) => return Ok(output),
+        Err(error) => error.into(),
+    };
+    if !error.downcast_ref().is_some_and(ClientError::is_retryable) {
+        return Err(error);
+    }
+    match &Box::pin(unresponsive_nodes(client)).await[..] {
+        [] => Err(error),
+        nodes => Err(error.context(format!("no response from {}", join(nodes)))),
+    }
+}
+
+async fn warn_periodically(client: &Client) -> Infallible {
+    let started = Instant::now();
+    sleep(FIRST_WARNING).await;
+    loop {
+        let nodes = unresponsive_nodes(client).await;
+        let waited = quantity::span(started.elapsed());
+        if nodes.is_empty() {
+            tracing::warn!("waiting for the cluster for {waited}; all nodes respond, but may be busy or catching up");
+        } else {
+            tracing::warn!("waiting for a quorum for {waited}; no response from {}", join(&nodes));
+        }
+        sleep(WARNING_INTERVAL).await;
+    }
+}
+
+/// Returns the members that do not respond to a status request. A rejection counts as a response.
+async fn unresponsive_nodes(client: &Client) -> Vec<NodeName> {
+    let view = client.view();
+    let probe = async |name: &NodeName| match timeout(PROBE_TIMEOUT, client.status(name)).await {
+        Ok(Ok(_) | Err(ClientError::Rejected(_))) => None,
+        Ok(Err(_)) | Err(_) => Some(name.clone()),
+    };
+    join_all(view.info().members.iter().map(|member| probe(&member.name))).await.into_iter().flatten().collect()
+}
