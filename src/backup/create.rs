@@ -8,6 +8,7 @@
 //!    is saved in the manifest.
 //! 4. If an earlier backup of the series turns out to be corrupt, the job starts over as a full backup.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::Path;
 use std::pin::{Pin, pin};
@@ -24,7 +25,7 @@ use crate::backup::{BackupMetadata, Entry, ResumePoint, Scope, lineage, namespac
 use crate::client::Client;
 use crate::common::env::Env;
 use crate::model::record;
-use crate::model::types::{Consistency, NodeName};
+use crate::model::types::{Consistency, Namespace, NodeName};
 use crate::storage;
 use crate::storage::lock::Lock;
 use crate::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
@@ -52,6 +53,8 @@ pub(crate) struct BackupReport {
     pub(crate) resumed: bool,
     /// The members that did not respond when the backup started.
     pub(crate) unresponsive: Vec<NodeName>,
+    /// The namespaces that were not backed up because only some nodes have them.
+    pub(crate) omitted: BTreeSet<Namespace>,
 }
 
 /// Backs up `scope`, reading with the quorum `r` and calling `on_progress` between pages.
@@ -75,7 +78,13 @@ pub(crate) async fn create(
     let lineages = lineage::get_or_assign(env, client).await?;
     let view = client.view();
     let (cluster, partitions) = (view.info().cluster.clone(), view.info().partitions);
-    let metadata = BackupMetadata { cluster, lineages: lineages.ids, partitions, namespaces, begun_ms: env.wall_ms() };
+    let settings = namespaces.iter().filter_map(|name| Some((name.clone(), view.policy(name)?.clone()))).collect();
+    let omitted = match scope {
+        Scope::All => namespaces::configured_elsewhere(client, &lineages.unresponsive).await,
+        Scope::Namespace(_) => BTreeSet::new(),
+    };
+    let begun_ms = env.wall_ms();
+    let metadata = BackupMetadata { cluster, lineages: lineages.ids, partitions, namespaces, begun_ms, settings };
 
     let mut interrupt = pin!(interrupt);
     let report = match destination {
@@ -98,7 +107,7 @@ pub(crate) async fn create(
             }
         }
     };
-    Ok(BackupReport { unresponsive: lineages.unresponsive, ..report })
+    Ok(BackupReport { unresponsive: lineages.unresponsive, omitted, ..report })
 }
 
 /// Creates the backup directory if necessary, and keeps other processes from writing to it.
@@ -218,6 +227,7 @@ impl BackupJob {
             size: self.writer.size(),
             resumed: self.resume.is_some(),
             unresponsive: Vec::new(),
+ omitted: BTreeSet::new(),
         })
     }
 }

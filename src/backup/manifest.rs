@@ -1,10 +1,12 @@
 //! The backup manifest, stored as JSON so that operators can read it.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::backup::block::FileDigest;
 use crate::backup::order::KeyPosition;
-use crate::model::types::{Bucket, ClusterName, Namespace, Partitions};
+use crate::model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ScanCursor;
 
@@ -44,6 +46,9 @@ pub struct BackupMetadata {
     pub namespaces: Vec<Namespace>,
     /// The start time, in milliseconds since the Unix epoch.
     pub begun_ms: u64,
+    /// The settings of the namespaces, with which a restore can create them. Release b06a88b did not record them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<Namespace, NamespacePolicy>,
 }
 
 impl BackupMetadata {

@@ -1,10 +1,15 @@
 //! Checks the namespaces of a job against the cluster before the job reads or writes anything.
 
-use anyhow::bail;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use futures_util::future::join_all;
 
 use crate::client::Client;
 use crate::common::escape::join;
-use crate::model::types::Namespace;
+use crate::model::types::{Namespace, NamespacePolicy, NodeName};
+use crate::placement::catalog::{CatalogChange, NamespaceSettings};
 
 /// Returns the cluster's namespaces in sorted order.
 pub(crate) fn existing(client: &Client) -> Vec<Namespace> {
@@ -20,16 +25,88 @@ pub(crate) fn require_source(client: &Client, name: &Namespace) -> anyhow::Resul
     Ok(())
 }
 
-/// Checks that the namespaces that are about to be written exist.
-pub(crate) fn require_targets(client: &Client, names: &[Namespace]) -> anyhow::Result<()> {
-    let existing = existing(client);
-    let missing: Vec<&Namespace> = names.iter().filter(|name| !existing.contains(name)).collect();
-    if !missing.is_empty() {
-        let commands: String = missing.iter().map(|name| format!("\n  dynamomini namespace create {name}")).collect();
-        bail!(
-            "the cluster has no namespace {}, and nothing was written; select another with --namespace, or run:{commands}",
-            join(missing)
-        );
+/// Returns the namespaces that the client does not know, but that some node has in its configuration file.
+pub(super) async fn configured_elsewhere(client: &Client, unresponsive: &[NodeName]) -> BTreeSet<Namespace> {
+    let view = client.view();
+    let nodes = view.info().members.iter().map(|member| &member.name).filter(|name| !unresponsive.contains(name));
+    let mut found = BTreeSet::new();
+    for response in join_all(nodes.map(|node| client.namespaces_on(node))).await {
+        match response {
+            Ok(report) => {
+                let configured = report.namespaces.into_iter().filter(|info| !info.is_in_catalog);
+                found.extend(configured.map(|info| info.name).filter(|name| view.policy(name).is_none()));
+            }
+            // Nodes of earlier releases cannot list their namespaces.
+            Err(error) => tracing::info!(%error, "failed to list the namespaces of a node"),
+        }
     }
-    Ok(())
+    found
+}
+
+/// Checks that the namespaces that are about to be written exist. The error has the commands that create the missing
+/// ones, with the settings in `saved`.
+pub(crate) fn require_targets(
+    client: &Client,
+    names: &[Namespace],
+    saved: &BTreeMap<Namespace, NamespacePolicy>,
+) -> anyhow::Result<()> {
+    let view = client.view();
+    let missing: Vec<&Namespace> = names.iter().filter(|name| view.policy(name).is_none()).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    // A new namespace inherits from the default namespace, so only the differences need flags.
+    let inherited = view.policy(&Namespace::default()).map(flags).unwrap_or_default();
+    let command = |name: &&Namespace| {
+        let own = saved.get(*name).map(flags).unwrap_or_default();
+        let differences: String = own.into_iter().filter(|flag| !inherited.contains(flag)).collect();
+        format!("\n  dynamomini namespace create {name}{differences}")
+    };
+    let commands: String = missing.iter().map(command).collect();
+    bail!("the cluster has no namespace {}; choose another with --namespace, or run:{commands}", join(&missing))
+}
+
+/// Formats a namespace's settings as flags of `namespace create`, each preceded by a space.
+fn flags(NamespacePolicy { n, r, w, conflict, ttl, sloppy }: &NamespacePolicy) -> Vec<String> {
+    let ttl = ttl.map_or_else(|| "never".to_owned(), exact_duration);
+    vec![
+        format!(" -n {n}"),
+        format!(" -r {r}"),
+        format!(" -w {w}"),
+        format!(" --conflict {conflict}"),
+        format!(" --ttl {ttl}"),
+        format!(" --sloppy {sloppy}"),
+    ]
+}
+
+/// Formats a duration in the largest unit that represents it exactly.
+fn exact_duration(duration: Duration) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let millis = duration.as_millis();
+    let (size, unit) = units.into_iter().find(|(size, _)| millis.is_multiple_of(*size)).unwrap_or((1, "ms"));
+    format!("{}{unit}", millis / size)
+}
+
+/// Creates a namespace unless it exists, and returns whether it was created. Without a `policy`, the namespace inherits
+/// the settings of the default namespace.
+pub(crate) async fn create_if_missing(
+    client: &Client,
+    name: &Namespace,
+    policy: Option<&NamespacePolicy>,
+) -> anyhow::Result<bool> {
+    if client.view().policy(name).is_some() {
+        return Ok(false);
+    }
+    let settings = policy.map(|policy| NamespaceSettings {
+        r: Some(policy.r),
+        w: Some(policy.w),
+        conflict: Some(policy.conflict),
+        ttl: Some(policy.ttl.unwrap_or(NamespaceSettings::NO_TTL)),
+        sloppy: Some(policy.sloppy),
+        ..NamespaceSettings::default()
+    });
+    let (n, settings) = (policy.map(|policy| policy.n), settings.unwrap_or_default());
+    let change = CatalogChange::CreateNamespace { namespace: name.clone(), like: None, n, settings };
+    client.change_catalog(change).await.with_context(|| format!("failed to create namespace {name}"))?;
+    Ok(true)
 }

@@ -143,6 +143,9 @@ impl BackupReader {
         let mut metadata = chosen[0].backup.manifest.metadata.clone();
         metadata.namespaces = chosen.iter().flat_map(|chosen| chosen.namespaces.clone()).collect();
         metadata.namespaces.sort();
+        // The settings of newer backups replace those of older ones.
+        let oldest_first = chosen.iter().rev();
+        metadata.settings = oldest_first.flat_map(|chosen| chosen.backup.manifest.metadata.settings.clone()).collect();
         let mut reader = Self::new(metadata, Vec::new(), on_corruption);
 
         if number.is_none() {

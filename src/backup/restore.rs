@@ -73,7 +73,7 @@ pub(crate) async fn restore(
     mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
 ) -> anyhow::Result<RestoreReport> {
     let metadata = reader.metadata.clone();
-    namespaces::require_targets(client, &metadata.namespaces)?;
+    namespaces::require_targets(client, &metadata.namespaces, &metadata.settings)?;
     let lineages = lineage::get_or_assign(env, client).await?.ids;
     let same_cluster = metadata.shares_lineage(&lineages);
 

@@ -9,11 +9,11 @@ use serde_json::json;
 
 use crate::backup::jsonl;
 use crate::cli::connect::{Connect, KeyEncoding};
-use crate::cli::{AlreadyReported, Context, explain, out_file, program};
+use crate::cli::{AlreadyReported, Context, explain, out_file, program, scan};
 use crate::client::{Client, ClientError, Found, GetOptions, Sibling};
 use crate::common::escape::escape;
 use crate::common::meter::quantity;
-use crate::model::collection::Value;
+use crate::model::types::Namespace;
 
 /// The number of characters of each value that the sibling list shows.
 const PREVIEW_CHARS: usize = 60;
@@ -84,7 +84,8 @@ impl Args {
                         true => explain::print(context, client.explain_get(bytes[0].clone(), options).await?)?,
                         false => client.get_with(bytes[0].clone(), options).await?,
                     };
-                    print_single(context, key, &found, &SingleKeyOptions { out, sibling, only_context, flags })
+                    let namespace = config.namespace.clone();
+                    print_single(context, key, &found, &SingleKeyOptions { out, sibling, only_context, flags, namespace })
                 }
                 _ => get_many(context, client, &keys, &bytes, options).await,
             }
@@ -99,6 +100,7 @@ struct SingleKeyOptions {
     only_context: bool,
     /// The flags to include in suggested commands.
     flags: String,
+    namespace: Namespace,
 }
 
 fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKeyOptions) -> anyhow::Result<()> {
@@ -109,7 +111,7 @@ fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKey
         output.line(&found.context.to_string())?;
     }
     if !found.exists() {
-        return if output.is_json() { Err(AlreadyReported.into()) } else { Err(anyhow::anyhow!("not found")) };
+        return if output.is_json() { Err(AlreadyReported.into()) } else { Err(anyhow!("key {key:?} not found in namespace {}", options.namespace)) };
     }
     let selected = match (options.sibling, &found.siblings[..]) {
         (Some(number), siblings) => {
@@ -142,13 +144,8 @@ fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKey
 /// Returns the bytes to print for a value. An encoded Redis collection is shown as its members on a terminal;
 /// everything else is returned unchanged.
 fn readable(value: &Bytes) -> Bytes {
-    if !std::io::stdout().is_terminal() {
-        return value.clone();
-    }
-    match Value::decode(value) {
-        Ok(Value::String(_)) | Err(_) => value.clone(),
-        Ok(collection) => collection.to_string().into(),
-    }
+    let members = std::io::stdout().is_terminal().then(|| scan::collection_text(value)).flatten();
+    members.map_or_else(|| value.clone(), Bytes::from)
 }
 
 /// Lists the siblings of a key, with the commands that resolve them.

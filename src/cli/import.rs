@@ -1,20 +1,20 @@
 //! `dynamomini import`: writes the keys from a JSON file or a Redis dump.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use serde_json::json;
 
 use crate::backup::dump::DumpOmissions;
-use crate::backup::import::{ImportEntries, ImportEvent, ImportReport, import};
+use crate::backup::import::{ImportEntries, ImportEvent, ImportReport, ImportTarget, import};
 use crate::backup::namespaces;
 use crate::backup::source::Source;
 use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context, Usage, output};
 use crate::common::escape::escape;
-use crate::common::meter::quantity;
+use crate::model::types::Namespace;
 
 /// The number of keys between two updates of the progress line while a file is checked.
 const CHECK_PROGRESS_KEYS: u64 = 100_000;
@@ -32,7 +32,7 @@ Everything that is skipped or changed is reported. If a key fails, the exit stat
 
 Examples:
   dynamomini import all.jsonl.gz
-  dynamomini import /var/lib/redis/dump.rdb
+  dynamomini import /var/lib/redis/dump.rdb --all-databases
   dynamomini import dump.rdb --database 1 --namespace sessions
   dynamomini export --backup backups --prefix cart: | dynamomini import -"
 )]
@@ -42,35 +42,65 @@ pub(crate) struct Args {
     /// The database to import from a Redis dump.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     database: u64,
+    /// Import every database of a Redis dump: database 0 into --namespace, and database N into the namespace redis-dbN,
+    /// which is created if necessary.
+    #[arg(long, conflicts_with = "database")]
+    all_databases: bool,
     #[command(flatten)]
     connect: Connect,
 }
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { file, database, connect } = self;
-        let entries = ImportEntries::new(Source::open(&file)?, database)?;
-        if database != 0 && !entries.is_dump() {
-            return Err(Usage("--database requires a Redis dump".to_owned()).into());
+        let Self { file, database, all_databases, connect } = self;
+        // A pipe can be read only once.
+        let is_regular_file = file != Path::new("-") && file.is_file();
+        let open = |database| ImportEntries::new(Source::open(&file)?, database);
+        let entries = open(database)?;
+        if (database != 0 || all_databases) && !entries.is_dump() {
+            return Err(Usage("--database and --all-databases require a Redis dump".to_owned()).into());
+        }
+        if all_databases && !is_regular_file {
+            return Err(Usage("--all-databases requires a regular file".to_owned()).into());
         }
 
+        let mut report = ImportReport::default();
+        // The namespace of each further database that was imported.
+        let mut databases = BTreeMap::new();
         let result = connect.run(context, async |client, config| {
-            namespaces::require_targets(client, std::slice::from_ref(&config.namespace))?;
-            check(&file, database)?;
-            let on_event = |event: ImportEvent<'_>| print_event(context, event);
-            let report = import(&context.env, client, config.w, config.timeout, entries, on_event).await?;
-            Ok((report, client.view().policy(&config.namespace).and_then(|policy| policy.ttl)))
+            namespaces::require_targets(client, std::slice::from_ref(&config.namespace), &BTreeMap::new())?;
+            if is_regular_file {
+                let others = check(open(database)?)?.other_databases.into_keys().filter(|_| all_databases);
+                databases.extend(others.map(|number| (number, Namespace::of_redis_database(number))));
+            }
+            // Like the Redis listener, give the other databases the settings of database 0.
+            let view = client.view();
+            for namespace in databases.values() {
+                namespaces::create_if_missing(client, namespace, view.policy(&config.namespace)).await?;
+            }
+
+            let others = databases.iter().map(|(number, namespace)| (open(*number), namespace));
+            for (entries, namespace) in std::iter::once((Ok(entries), &config.namespace)).chain(others) {
+                let target = ImportTarget { namespace: namespace.clone(), w: config.w, request_timeout: config.timeout };
+                let on_event = |event: ImportEvent<'_>| print_event(context, event);
+                Box::pin(import(&context.env, client, target, entries?, &mut report, on_event)).await?;
+            }
+            Ok(())
         });
         show_progress("");
-        let (report, default_ttl) = result?;
+        result?;
+        if all_databases {
+            report.omissions.other_databases.clear();
+        }
 
-        let ImportReport { written, expired, failed, changed, without_ttl, omissions } = &report;
+        let ImportReport { written, expired, failed, changed, given_default_ttl, omissions } = &report;
         let value = json!({
             "done": true, "keys": written, "expired": expired, "failed": failed, "changed": changed,
-            "given_default_ttl": default_ttl.map_or(0, |_| *without_ttl), "expired_fields": omissions.expired_fields,
+            "given_default_ttl": given_default_ttl, "expired_fields": omissions.expired_fields,
             "other_databases": omissions.other_databases, "other_state": omissions.other_state,
+            "database_namespaces": databases,
         });
-        context.output.print(&value, |_| text(&report, default_ttl))?;
+        context.output.print(&value, |_| text(&report, &databases))?;
         match *failed {
             0 => Ok(()),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
@@ -79,18 +109,14 @@ impl Args {
     }
 }
 
-/// Reads a regular file once before it is imported. A pipe cannot be read twice, and is not checked.
-fn check(file: &Path, database: u64) -> anyhow::Result<()> {
-    if file == Path::new("-") || !file.is_file() {
-        return Ok(());
-    }
+/// Reads an input once before it is imported.
+fn check(entries: ImportEntries) -> anyhow::Result<DumpOmissions> {
     let on_key = |keys: u64| {
         if keys.is_multiple_of(CHECK_PROGRESS_KEYS) {
             show_progress(&format!("{keys} keys checked"));
         }
     };
-    ImportEntries::new(Source::open(file)?, database)?.check(on_key).context("nothing was imported")?;
-    Ok(())
+    entries.check(on_key).context("nothing was imported")
 }
 
 fn show_progress(text: &str) {
@@ -117,15 +143,16 @@ fn print_event(context: &Context, event: ImportEvent<'_>) -> anyhow::Result<()> 
     Ok(())
 }
 
-fn text(report: &ImportReport, default_ttl: Option<Duration>) -> String {
+fn text(report: &ImportReport, databases: &BTreeMap<u64, Namespace>) -> String {
     let DumpOmissions { other_databases, expired_fields, other_state } = &report.omissions;
     let mut lines = vec![format!("{} imported", output::count(report.written, "key"))];
+    lines.extend(databases.iter().map(|(number, namespace)| format!("database {number} is in namespace {namespace}")));
     if report.changed > 0 {
         lines.push(format!("dropped the expiry times of hash fields in {}", output::count(report.changed, "key")));
     }
-    if let Some(ttl) = default_ttl.filter(|_| report.without_ttl > 0) {
-        let keys = output::count(report.without_ttl, "key");
-        lines.push(format!("applied the namespace's default TTL of {} to {keys}", quantity::span(ttl)));
+    if report.given_default_ttl > 0 {
+        let keys = output::count(report.given_default_ttl, "key");
+        lines.push(format!("applied the namespace's default TTL to {keys} without an expiry time"));
     }
     for (count, noun) in [(report.expired, "expired key"), (*expired_fields, "expired hash field")] {
         lines.extend((count > 0).then(|| format!("skipped {}", output::count(count, noun))));
@@ -133,7 +160,7 @@ fn text(report: &ImportReport, default_ttl: Option<Duration>) -> String {
     lines.extend(other_state.iter().map(|kind| format!("skipped {kind}")));
     for (database, keys) in other_databases {
         let keys = output::count(*keys, "key");
-        lines.push(format!("skipped {keys} in database {database}; use --database {database} to import it"));
+        lines.push(format!("skipped {keys} in database {database}; use --database {database} or --all-databases"));
     }
     lines.join("\n")
 }

@@ -84,14 +84,16 @@ fn text(report: &MembersReport) -> String {
         .map(str::to_owned);
     let mut rows = vec![head.to_vec()];
     for member in &report.members {
-        let rtt = member.rtt_us.map_or_else(|| "-".to_owned(), latency);
-        let clock = member.clock_offset_ms.map_or_else(|| "-".to_owned(), |offset| format!("{offset:+} ms"));
+        // The last values of a member that is not running would suggest that it is healthy.
+        let is_running = !matches!(member.state, MemberState::Failed | MemberState::Left);
+        let rtt = member.rtt_us.filter(|_| is_running).map_or_else(|| "-".to_owned(), latency);
+        let clock = member.clock_offset_ms.filter(|_| is_running).map_or_else(|| "-".to_owned(), |offset| format!("{offset:+} ms"));
         rows.push(row([
             member.name.as_str(),
             state_label(member.state),
             &span(Duration::from_millis(member.since_ms)),
             &member.ownership,
-            &member.storage,
+            if is_running { &member.storage } else { "-" },
             &rtt,
             &clock,
             &member.zone,

@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
 use crate::cli::Context;
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, Unreachable};
 use crate::model::types::parse_duration;
 use crate::wire::rpc::MemberInfo;
 use crate::wire::status::NodeStatus;
@@ -52,7 +52,11 @@ pub(crate) async fn fetch_statuses(client: &Client, timeout: Duration) -> Vec<St
     let members = &view.info().members;
     let requests =
         members.iter().map(async |member| match tokio::time::timeout(timeout, client.status(&member.name)).await {
-            Ok(response) => response.map_err(|error: ClientError| error.to_string()),
+            Ok(response) => response.map_err(|error| match error {
+                // The general message would repeat the node's name.
+                ClientError::Unreachable(Unreachable { mut tried, .. }) if tried.len() == 1 => tried.remove(0).1,
+                error => error.to_string(),
+            }),
             Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
         });
     let responses = join_all(requests).await;

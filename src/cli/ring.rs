@@ -267,7 +267,7 @@ fn balance_text(view: &ClusterView) -> String {
 
 fn ring_text(view: &ClusterView, ring: &Ring) -> String {
     let balance = ring.balance();
-    let mut rows = vec![row(["NODE", "ZONE", "WEIGHT", "OWNED", "FIRST", "IDEAL", "RATIO"])];
+    let mut rows = vec![row(["NODE", "ZONE", "WEIGHT", "OWNED", "FIRST OWNER", "IDEAL", "RATIO"])];
     let loads = loads(view, ring, &balance);
     rows.extend(loads.iter().map(|(name, zone, load)| {
         let numbers = [load.weight, load.owned, load.first].map(|number| number.to_string());
@@ -286,5 +286,6 @@ fn ring_text(view: &ClusterView, ring: &Ring) -> String {
             row(["zone total", zone.as_str(), "", &owned_text, &first, &ideal_text, &ratio])
         }));
     }
-    format!("{} replicas: max/mean {:.3}\n{}", ring.replicas(), balance.max_over_mean, table(&rows))
+    let (replicas, percent) = (ring.replicas(), 100.0 * balance.max_over_mean);
+    format!("N={replicas}: the fullest node has {percent:.1}% of its ideal share\n{}", table(&rows))
 }

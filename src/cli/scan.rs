@@ -1,10 +1,13 @@
 //! `dynamomini scan`: lists keys.
 
+use bytes::Bytes;
+
 use crate::backup::jsonl;
 use crate::cli::Context;
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::client::{Found, ScanOptions};
 use crate::common::escape::escape;
+use crate::model::collection::Value;
 
 /// The number of buffered output bytes that triggers a flush.
 pub(crate) const FLUSH_BYTES: usize = 64 * 1024;
@@ -72,12 +75,21 @@ impl Args {
     }
 }
 
+/// Lists the members of an encoded Redis collection on one line. Returns `None` for any other value.
+pub(crate) fn collection_text(value: &Bytes) -> Option<String> {
+    match Value::decode(value) {
+        Ok(Value::String(_)) | Err(_) => None,
+        Ok(collection) => Some(collection.to_string()),
+    }
+}
+
 /// Formats one key as text or JSON.
 pub(crate) fn lines(is_json: bool, values: bool, key: &[u8], found: &Found) -> String {
     if !is_json {
         let key = escape(key);
+        let text = |value: &Bytes| collection_text(value).unwrap_or_else(|| escape(value));
         return match values {
-            true => found.siblings.iter().map(|sibling| format!("{key}\t{}\n", escape(&sibling.value))).collect(),
+            true => found.siblings.iter().map(|sibling| format!("{key}\t{}\n", text(&sibling.value))).collect(),
             false => format!("{key}\n"),
         };
     }
@@ -89,6 +101,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn collections_are_shown_as_their_members() {
+        let hash = Value::Hash(vec![("a".into(), "1\n".into())]).encode().unwrap();
+        assert_eq!(collection_text(&hash).unwrap(), "hash of 1: a: 1\\n");
+        assert_eq!(collection_text(&"text".into()), None);
+    }
 
     #[test]
     fn binary_keys_use_key_base64() {

@@ -10,6 +10,7 @@ use crate::cli::redraw::{Frame, StatusResponse};
 use crate::cli::table::{row, table};
 use crate::cli::{AlreadyReported, Context, redraw};
 use crate::common::meter::quantity::{bytes, span};
+use crate::model::types::NodeName;
 use crate::node::admin;
 use crate::wire::sync::SyncStatus;
 
@@ -20,7 +21,7 @@ use crate::wire::sync::SyncStatus;
 
 STATE     up, not ready or down; reasons are printed below the table
 KEYS      the number of stored keys, including tombstones
-VERIFIED  the time since anti-entropy checked the node's least recently checked partition; - until all were checked
+COMPARED  the time since anti-entropy checked the node's least recently checked partition; - until all were checked
 PEERS     how many of the other nodes the node is connected to
 GOSSIP    how many of the members that the node knows are alive
 
@@ -72,11 +73,12 @@ fn cluster_object(cluster: &str, reports: &[StatusResponse]) -> Value {
 
 fn text(reports: &[StatusResponse]) -> String {
     let head = [
-        "NODE", "STATE", "VERSION", "ENGINE", "HEALTH", "EPOCH", "KEYS", "BYTES", "HINTS", "VERIFIED", "UPTIME",
+        "NODE", "STATE", "VERSION", "ENGINE", "HEALTH", "KEYS", "BYTES", "HINTS", "COMPARED", "UPTIME",
         "PEERS", "GOSSIP",
     ];
     let mut rows = vec![row(head)];
     let mut problems = String::new();
+    let is_down = |name: &NodeName| reports.iter().any(|(member, response)| member.name == *name && response.is_err());
     for (member, response) in reports {
         let Ok(status) = response else {
             rows.push(row([member.name.as_str(), "down"]));
@@ -90,11 +92,10 @@ fn text(reports: &[StatusResponse]) -> String {
             &status.version,
             &status.engine,
             health,
-            &status.epoch.to_string(),
             &status.keys.to_string(),
             &bytes(status.bytes),
             &status.hints.to_string(),
-            &verified(&status.sync),
+            &oldest_comparison(&status.sync),
             &span(Duration::from_secs(status.uptime_s)),
             &format!("{up}/{}", status.peers.len()),
             &status.gossip,
@@ -108,8 +109,9 @@ fn text(reports: &[StatusResponse]) -> String {
         for text in &status.layout.overruled {
             problems.push_str(&format!("{}: {text}\n", member.name));
         }
-        for peer in status.peers.iter().filter(|peer| peer.state != "up") {
-            problems.push_str(&format!("{}: peer {} is {}\n", member.name, peer.name, peer.state));
+        // A node that is down gets one line below, instead of a line from each of its peers.
+        for peer in status.peers.iter().filter(|peer| peer.state != "up" && !is_down(&peer.name)) {
+            problems.push_str(&format!("{} cannot reach {} ({})\n", member.name, peer.name, peer.state));
         }
     }
     problems.push_str(&change_in_progress(reports));
@@ -135,7 +137,7 @@ fn change_in_progress(reports: &[StatusResponse]) -> String {
 }
 
 /// Formats the age of the node's oldest anti-entropy comparison.
-fn verified(sync: &SyncStatus) -> String {
+fn oldest_comparison(sync: &SyncStatus) -> String {
     let oldest = sync.peers.iter().map(|peer| peer.oldest_ms).collect::<Option<Vec<u64>>>().unwrap_or_default();
     oldest.into_iter().max().map_or_else(|| "-".to_owned(), |age| span(Duration::from_millis(age)))
 }

@@ -60,12 +60,17 @@ fn print_and_exit(error: &Error) -> ! {
     std::process::exit(status)
 }
 
-/// Adds a tip to an unknown-subcommand error if [`SUGGESTIONS`] has one.
+/// Adds a tip to an unknown-subcommand error if [`SUGGESTIONS`] has one, or if a key directly follows `key`.
 fn with_suggestion(mut error: Error) -> Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return error };
-    if let Some((_, tip)) = SUGGESTIONS.iter().find(|(names, _)| names.contains(&word.to_lowercase().as_str())) {
+    let follows_key = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains(" key "));
+    let tip = match SUGGESTIONS.iter().find(|(names, _)| names.contains(&word.to_lowercase().as_str())) {
+        _ if follows_key => Some(format!("`key inspect {}` compares the replicas of a key", program::shell_quote(word))),
+        found => found.map(|(_, tip)| (*tip).to_owned()),
+    };
+    if let Some(tip) = tip {
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*tip).into()]));
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
 }
@@ -83,6 +88,8 @@ mod tests {
         assert!(error_text("keys").contains("tip: `scan [PREFIX]` lists keys"), "{}", error_text("keys"));
         assert!(error_text("MGET").contains("tip: `get KEY...`"), "{}", error_text("MGET"));
         assert!(error_text("gett").contains("'get'"), "{}", error_text("gett"));
+        let error = with_suggestion(Cli::try_parse_from(["dynamomini", "key", "cart:8"]).unwrap_err()).to_string();
+        assert!(error.contains("tip: `key inspect cart:8`"), "{error}");
         for (names, _) in SUGGESTIONS {
             for word in *names {
                 assert!(error_text(word).contains("unrecognized subcommand"), "{word} is a subcommand");

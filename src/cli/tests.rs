@@ -66,6 +66,8 @@ fn accepts_valid_and_rejects_invalid_arguments() {
         "dynamomini cluster weight n2 0",
         "dynamomini cluster keys list",
         "dynamomini tasks list --json",
+        "dynamomini tasks --json --config c.toml",
+        "dynamomini tasks --json list",
         "dynamomini tasks wait layout-7 --within 5s",
         "dynamomini dev add --dir d --zone z --weight 7 --approve",
         "dynamomini ring k --config c.toml",

@@ -18,6 +18,8 @@ use crate::common::meter::quantity::bytes;
 use crate::model::types::NodeName;
 use crate::wire::status::NodeStatus;
 
+const LEGEND: &str = "Latencies are p50/p99. READ and WRITE are those of the storage engine.\n";
+
 /// Arguments of `top`.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -167,7 +169,7 @@ fn text(samples: &[NodeSample]) -> String {
         ["ALL", "", &rate(sum.puts), &rate(sum.gets), &rate(sum.scans), "", "", &millis(&sum.put), &millis(&sum.get)];
     rows.push(row(total));
     let gap = if problems.is_empty() { "" } else { "\n" };
-    format!("{}{gap}{problems}", table(&rows))
+    format!("{}{LEGEND}{gap}{problems}", table(&rows))
 }
 
 fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> {

@@ -124,11 +124,9 @@ pub(crate) fn print(
 }
 
 fn brief(action: &str, acks: usize, total: usize) -> String {
-    match total.saturating_sub(acks) {
-        0 if acks == 1 => format!("{action} on the only replica\n"),
-        0 => format!("{action} on all {acks} replicas\n"),
-        _ => format!("{action} on {acks} of {total} replicas so far\n"),
-    }
+    let total = total.max(acks);
+    let noun = if total == 1 { "replica" } else { "replicas" };
+    format!("{action} (confirmed by {acks} of {total} {noun})\n")
 }
 
 /// Returns the number of replicas of each key in the configured namespace.
@@ -185,8 +183,8 @@ mod tests {
 
     #[test]
     fn brief_output_counts_replicas() {
-        assert_eq!(brief("written", 2, 3), "written on 2 of 3 replicas so far\n");
-        assert_eq!(brief("deleted", 3, 3), "deleted on all 3 replicas\n");
-        assert_eq!(brief("written", 1, 1), "written on the only replica\n");
+        assert_eq!(brief("written", 2, 3), "written (confirmed by 2 of 3 replicas)\n");
+        assert_eq!(brief("deleted", 3, 3), "deleted (confirmed by 3 of 3 replicas)\n");
+        assert_eq!(brief("written", 1, 1), "written (confirmed by 1 of 1 replica)\n");
     }
 }

@@ -5,6 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::common::escape::escape;
 use crate::common::limits;
 use crate::model::types::{Invalid, Namespace};
 
@@ -143,6 +144,15 @@ impl Grant {
     }
 }
 
+impl Grant {
+    /// Formats the grant as users write it: `NAMESPACE:PERMISSIONS[:PREFIX]`.
+    fn to_short_form(&self) -> String {
+        let namespace = self.namespace.as_ref().map_or("*", Namespace::as_str);
+        let separator = if self.prefix.is_empty() { "" } else { ":" };
+        format!("{namespace}:{}{separator}{}", self.permissions, escape(&self.prefix))
+    }
+}
+
 /// Formats the grant as its certificate URI: `dynamomini://grant/NAMESPACE/PERMISSIONS/PREFIX`.
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -232,11 +242,10 @@ impl Grants {
     pub fn denial_message(&self, client: &str, permission: Permission, namespace: &Namespace) -> String {
         if self.is_empty() {
             return format!(
-                "client {client} has no permissions: its certificate contains no {GRANT_URI}… name; issue one with \
-                 grants"
+                "client {client} has no permissions: add grants to its certificate or to its line in redis.users"
             );
         }
-        let granted: Vec<_> = self.0.iter().map(Grant::to_string).collect();
+        let granted: Vec<_> = self.0.iter().map(Grant::to_short_form).collect();
         format!(
             "client {client} may not {permission} this key in namespace {namespace}; its grants are {}",
             granted.join(", ")
@@ -307,6 +316,7 @@ mod tests {
         assert!(!grants.allows(Permission::Get, &Namespace::default(), b"user/1"), "the namespace was not granted");
         assert!(grants.allows_scan(&app, b"user/1"));
         assert!(!grants.allows_scan(&app, b"use"), "a shorter prefix would list keys that were not granted");
+        assert!(grants.denial_message("app", Permission::Put, &app).ends_with("its grants are app:get+scan:user/"));
     }
 
     #[test]

@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
-use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions};
-use serde_json::Value;
-use tokio::time::Instant;
+use dynamomini::backup::rdb;
+use dynamomini::model::collection;
+use serde_json::{Value, json};
 
 use crate::processes::{Cluster, eventually, has_redis, output, program, stderr};
 use crate::redis::{Server, send_command};
@@ -232,8 +233,77 @@ async fn rdb_files_round_trip_with_redis() {
     client.close().await;
 }
 
+/// Runs a subcommand that must fail with exit code 1, and returns its standard error.
+async fn failure(cluster: &Cluster, arguments: &[&str]) -> String {
+    let result = try_cli(cluster, arguments).await;
+    assert_eq!(result.status.code(), Some(1), "{arguments:?}: {}", stderr(&result));
+    stderr(&result)
+}
+
 #[tokio::test]
-async fn import_resumes_after_outage() {
+async fn commands_report_exactly_what_they_did() {
+    let cluster = Cluster::start(&[&["--nodes", "1", "--storage", "memory"], &PARTITIONS[..]].concat()).await;
+    let path = |name: &str| cluster.dir().join(name).to_str().unwrap().to_owned();
+    let backups = path("backups");
+    cli(&cluster, &["namespace", "create", "orders", "--ttl", "30d"]).await;
+    cli(&cluster, &["set", "a", "1"]).await;
+    cli(&cluster, &["set", "o", "2", "--namespace", "orders"]).await;
+    assert!(failure(&cluster, &["backup", "create", &backups, "--namespace", "ordres"]).await.contains("orders"));
+    cli(&cluster, &["backup", "create", &backups]).await;
+    cli(&cluster, &["backup", "create", &backups, "--namespace", "orders"]).await;
+
+    check_export_from_backup(&cluster, &backups, &path("export.jsonl")).await;
+    check_restore_of_dropped_namespace(&cluster, &backups).await;
+    check_import_of_dump(&cluster, &path("dump.rdb")).await;
+
+    // A corrupt series is followed by a full backup.
+    fs::write(&files(Path::new(&backups), "0001")[0], "").unwrap();
+    let next = cli(&cluster, &["backup", "create", &backups]).await;
+    assert!(next["after"].is_null(), "{next}");
+    cli(&cluster, &["backup", "verify", &backups, "--run", &next["run"].to_string()]).await;
+    failure(&cluster, &["backup", "verify", &backups]).await;
+}
+
+async fn check_export_from_backup(cluster: &Cluster, backups: &str, file: &str) {
+    let config = cluster.dir().join("orders.toml");
+    fs::write(&config, "\u{feff}namespace = \"orders\"\n").unwrap();
+    let exported = cli(cluster, &["export", file, "--backup", backups, "--config", config.to_str().unwrap()]).await;
+    assert_eq!(exported["namespace"], "orders");
+    assert_eq!(fs::metadata(file).unwrap().permissions().mode() & 0o777, 0o600);
+
+    let error = failure(cluster, &["export", file, "--backup", backups, "--namespace", "ordres"]).await;
+    assert!(error.contains("no namespace ordres; it has default, orders"), "{error}");
+    assert!(fs::read_to_string(file).unwrap().contains(r#""key":"o""#), "a failed export keeps the old file");
+}
+
+async fn check_restore_of_dropped_namespace(cluster: &Cluster, backups: &str) {
+    cli(cluster, &["namespace", "drop", "orders", "--yes"]).await;
+    let error = failure(cluster, &["backup", "restore", backups]).await;
+    assert!(error.contains("dynamomini namespace create orders --ttl 30d\n"), "{error}");
+
+    let restored = cli(cluster, &["backup", "restore", backups, "--create-namespaces"]).await;
+    assert_eq!((&restored["keys"], &restored["namespaces"]), (&json!(2), &json!(["default", "orders"])));
+    assert_eq!(cli(cluster, &["get", "o", "--namespace", "orders"]).await["siblings"][0]["value"], "2");
+}
+
+async fn check_import_of_dump(cluster: &Cluster, file: &str) {
+    // The dump has more keys than one request, so an import without the initial check would write some of them.
+    let mut writer = rdb::Writer::default();
+    (0..2_000).for_each(|key| writer.key(format!("k{key}").as_bytes(), &collection::Value::String("v".into()), None));
+    fs::write(file, [&writer.end()[..], b"*2\r\n$3\r\nDEL\r\n$2\r\nk0\r\n"].concat()).unwrap();
+    assert!(failure(cluster, &["import", file]).await.contains("append-only file"));
+    failure(cluster, &["get", "k0"]).await;
+
+    // Database 3 has a key, and database 0 has none.
+    fs::write(file, b"REDIS0009\xfe\x03\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0").unwrap();
+    assert_eq!(cli(cluster, &["import", file]).await["other_databases"], json!({"3": 1}));
+    assert_eq!(cli(cluster, &["import", file, "--all-databases"]).await["keys"], 1);
+    assert_eq!(try_cli(cluster, &["get", "k", "--namespace", "redis-db3", "--out", "-"]).await.stdout, b"v");
+    assert_eq!(cli(cluster, &["import", file, "--database", "3", "--namespace", "orders"]).await["given_default_ttl"], 1);
+}
+
+#[tokio::test]
+async fn import_and_backup_explain_and_outlast_an_outage() {
     let mut cluster = Cluster::start(&PARTITIONS).await;
     let file = cluster.dir().join("all.jsonl");
     let lines = (0..2 * KEYS).map(|key| format!("{{\"key\":\"k{}\",\"value\":\"{key}\"}}\n", key % KEYS));
@@ -241,15 +311,26 @@ async fn import_resumes_after_outage() {
     cluster.kill(1).await;
     cluster.kill(2).await;
 
-    let (mut import, start) = (program(&["import", file.to_str().unwrap()]), Instant::now());
-    import.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config()).env("DYNAMOMINI_CLIENT_TIMEOUT_MS", "1000");
-    let mut import = import.spawn().unwrap();
-    eventually("the request timeout has passed", async || start.elapsed() > Duration::from_secs(2)).await;
-    assert!(import.try_wait().unwrap().is_none(), "the import gave up");
+    let backups = cluster.dir().join("backups");
+    let jobs = [&["import", file.to_str().unwrap()][..], &["backup", "create", backups.to_str().unwrap()]];
+    let mut jobs = jobs.map(|arguments| {
+        let log = cluster.dir().join(format!("{}.log", arguments[0]));
+        let mut job = program(arguments);
+        job.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config()).env("DYNAMOMINI_CLIENT_TIMEOUT_MS", "1000");
+        (job.stderr(fs::File::create(&log).unwrap()).spawn().unwrap(), log)
+    });
+    // The warning comes long after the request timeout.
+    for (job, log) in &mut jobs {
+        let names_nodes = async || fs::read_to_string(&log).unwrap().contains("n2, n3");
+        eventually("the job names the nodes that it waits for", names_nodes).await;
+        assert!(job.try_wait().unwrap().is_none(), "the job gave up: {}", fs::read_to_string(&log).unwrap());
+    }
     cluster.launch(1);
     cluster.launch(2);
-    eventually("the import exits", async || import.try_wait().unwrap().is_some()).await;
-    assert!(import.wait().unwrap().success());
+    for (job, log) in &mut jobs {
+        eventually("the job exits", async || job.try_wait().unwrap().is_some()).await;
+        assert!(job.wait().unwrap().success(), "{}", fs::read_to_string(log).unwrap());
+    }
 
     let client = cluster.client().await;
     let keys: Vec<Bytes> = (0..KEYS).map(|key| format!("k{key}").into()).collect();

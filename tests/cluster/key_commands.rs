@@ -37,7 +37,7 @@ fn values(cluster: &Cluster, key: &str) -> Vec<String> {
 async fn set_replaces_and_get_fails_on_siblings() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     for value in ["one", "two"] {
-        assert_eq!(cli(&cluster, &["set", "k", value], ""), "written on the only replica\n");
+        assert_eq!(cli(&cluster, &["set", "k", value], ""), "written (confirmed by 1 of 1 replica)\n");
     }
     assert_eq!(cli(&cluster, &["get", "k"], ""), "two");
 
@@ -98,7 +98,14 @@ async fn library_reads_cli_config_file() {
         assert!(full_config.contains(&format!("{name} = ")), "{name}: add it to `client::config`, and here");
     }
     let path = cluster.dir().join("all.toml");
-    std::fs::write(&path, &full_config).unwrap();
+    // Windows PowerShell saves text as UTF-16 with a byte order mark.
+    let to_utf16 = |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+    let tls = cluster.admin_tls_files();
+    for pem in [tls.cert, tls.key] {
+        std::fs::write(&pem, to_utf16(&std::fs::read_to_string(&pem).unwrap())).unwrap();
+    }
+    assert_eq!(cli(&cluster, &["get", "greeting"], ""), "hello");
+    std::fs::write(&path, to_utf16(&full_config)).unwrap();
     let client = Client::from_config(&path).await.unwrap();
     assert_eq!(client.get("greeting").await.unwrap().value().unwrap().unwrap(), "hello");
     client.close().await;

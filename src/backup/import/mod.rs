@@ -13,7 +13,7 @@ use crate::backup::source::{Content, Source};
 use crate::backup::waiting;
 use crate::client::{Client, SetOptions};
 use crate::common::env::Env;
-use crate::model::types::Consistency;
+use crate::model::types::{Consistency, Namespace};
 
 /// The result of an import, or its progress so far.
 #[derive(Debug, Default)]
@@ -23,8 +23,8 @@ pub(crate) struct ImportReport {
     pub(crate) failed: u64,
     /// The number of written keys that differ from the input.
     pub(crate) changed: u64,
-    /// The number of written keys without a TTL, to which the namespace's default TTL applies.
-    pub(crate) without_ttl: u64,
+    /// The number of written keys without a TTL, to which the namespace's default TTL was applied.
+    pub(crate) given_default_ttl: u64,
     pub(crate) omissions: DumpOmissions,
 }
 
@@ -36,6 +36,14 @@ pub(crate) enum ImportEvent<'a> {
     KeyChanged { key: &'a str, warning: &'a str },
     /// A chunk of keys was processed.
     Progress(&'a ImportReport),
+}
+
+/// The destination of an import.
+pub(crate) struct ImportTarget {
+    pub(crate) namespace: Namespace,
+    pub(crate) w: Option<Consistency>,
+    /// The normal timeout, which [`ChunkTimeout`] extends while the cluster is overloaded.
+    pub(crate) request_timeout: Duration,
 }
 
 /// The keys of an input.
@@ -87,17 +95,17 @@ impl ImportEntries {
     }
 }
 
-/// Writes all keys of `entries` with the write quorum `w`. `request_timeout` is the normal timeout, which
-/// [`ChunkTimeout`] extends while the cluster is overloaded.
+/// Writes all keys of `entries`, and adds the results to `report`.
 pub(crate) async fn import(
     env: &Env,
     client: &Client,
-    w: Option<Consistency>,
-    request_timeout: Duration,
+    ImportTarget { namespace, w, request_timeout }: ImportTarget,
     mut entries: ImportEntries,
+    report: &mut ImportReport,
     mut on_event: impl FnMut(ImportEvent<'_>) -> anyhow::Result<()>,
-) -> anyhow::Result<ImportReport> {
-    let mut report = ImportReport::default();
+) -> anyhow::Result<()> {
+    let has_default_ttl = client.view().policy(&namespace).is_some_and(|policy| policy.ttl.is_some());
+    let client = &client.in_namespace(namespace);
     let chunk_timeout = ChunkTimeout::default();
     loop {
         let chunk = batch::next_chunk(env, entries.source()).with_context(|| match report.written {
@@ -119,7 +127,7 @@ pub(crate) async fn import(
                 Ok(Some(_)) => {
                     report.written += 1;
                     let mut values = entry.writes.iter().flat_map(|writes| &writes.values);
-                    report.without_ttl += u64::from(values.any(|value| value.ttl.is_none()));
+                    report.given_default_ttl += u64::from(has_default_ttl && values.any(|value| value.ttl.is_none()));
                     if let Some(warning) = &entry.warning {
                         report.changed += 1;
                         on_event(ImportEvent::KeyChanged { key: &entry.name, warning })?;
@@ -132,9 +140,12 @@ pub(crate) async fn import(
                 }
             }
         }
-        on_event(ImportEvent::Progress(&report))?;
+        on_event(ImportEvent::Progress(report))?;
     }
-    Ok(ImportReport { omissions: entries.into_omissions(), ..report })
+    let omissions = entries.into_omissions();
+    let expired_fields = report.omissions.expired_fields + omissions.expired_fields;
+    report.omissions = DumpOmissions { expired_fields, ..omissions };
+    Ok(())
 }
 
 #[cfg(test)]

@@ -13,5 +13,6 @@ pub(super) fn metadata() -> BackupMetadata {
         partitions: Partitions::new(16).unwrap(),
         namespaces: vec![Namespace::default()],
         begun_ms: 7,
+        settings: [].into(),
     }
 }

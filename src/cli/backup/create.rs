@@ -73,6 +73,7 @@ impl Args {
             "done": true, "run": report.number, "after": report.parent, "keys": report.size.keys,
             "gone": report.size.removed, "bytes": report.size.bytes, "took_ms": millis(elapsed),
             "namespaces": report.metadata.namespaces, "resumed": report.resumed, "unresponsive": report.unresponsive,
+            "omitted_namespaces": report.omitted,
         });
         let text = summary_text(&path, &scope, &report, elapsed);
         // If the backup itself went to standard output, the summary goes to standard error.
@@ -80,6 +81,12 @@ impl Args {
             (true, true) => output::note(&value.to_string()),
             (true, false) => output::note(text.trim_end()),
             (false, _) => context.output.print(&value, |_| text)?,
+        }
+        if !report.omitted.is_empty() {
+            bail!(
+                "the backup lacks the namespaces that only some nodes have configured: {}; see `dynamomini doctor`",
+                join(&report.omitted)
+            );
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
+use crate::backup::namespaces;
 use crate::backup::reader::{BackupReader, ReadOptions};
 use crate::backup::restore::{RestoreReport, Selection, restore};
 use crate::cli::backup::{corruptions_json, describe_sources};
@@ -25,6 +26,7 @@ An interrupted restore from a directory resumes when you repeat the command. Req
 
 Examples:
   dynamomini backup restore /mnt/backups
+  dynamomini backup restore /mnt/backups --config new-cluster.toml --create-namespaces
   dynamomini backup restore /mnt/backups --run 3 --namespace orders
   dynamomini backup restore /mnt/backups --prefix cart:
   ssh elsewhere 'cat cluster.dmb' | dynamomini backup restore -"
@@ -47,6 +49,9 @@ pub(super) struct Args {
     /// cluster cannot tell those keys from deleted ones.
     #[arg(long)]
     include_deleted: bool,
+    /// Create the namespaces that the cluster lacks, with the settings that they had when they were backed up.
+    #[arg(long)]
+    create_namespaces: bool,
     #[command(flatten)]
     encoding: KeyEncoding,
     #[command(flatten)]
@@ -55,7 +60,7 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { path, run: number, prefix, force, include_deleted, encoding, connect } = self;
+        let Self { path, run: number, prefix, force, include_deleted, create_namespaces, encoding, connect } = self;
         let namespace = connect.namespace()?;
         let mut reader = BackupReader::open(&path, ReadOptions { number, namespace: namespace.as_ref(), force })?;
         let prefix = encoding.decode(&prefix)?.to_vec();
@@ -64,6 +69,11 @@ impl Args {
         let selection = Selection { numbers, namespace, prefix, started_ms, include_deleted, force };
 
         let (report, elapsed) = connect.run(context, async |client, config| {
+            for name in reader.metadata.namespaces.iter().filter(|_| create_namespaces) {
+                if namespaces::create_if_missing(client, name, reader.metadata.settings.get(name)).await? {
+                    output::note(&format!("created namespace {name}"));
+                }
+            }
             let mut display = ProgressDisplay::new(context, true);
             let on_progress = |progress| display.update(progress);
             let result = Box::pin(restore(&context.env, client, config.w, &mut reader, &selection, on_progress)).await;

@@ -35,7 +35,7 @@ fn members(survey: &LayoutSurvey) -> Vec<(&NodeName, &Role)> {
 
 fn text(survey: &LayoutSurvey) -> String {
     let mut rows =
-        vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "PLACED AS", "ADOPTED", "CONFIRMED", "COPIED", "QUIC"])];
+        vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "QUIC", "REPLACES", "ADOPTED", "CONFIRMED", "COPIED"])];
     let mut problems = String::new();
     for (name, role) in members(survey) {
         let response = survey.responses.iter().find(|(node, _)| node == name).map(|(_, status)| status);
@@ -49,19 +49,24 @@ fn text(survey: &LayoutSurvey) -> String {
             None => ["-", "-", "-"].map(str::to_owned),
         };
         let [adopted, confirmed, copied] = &report;
-        let placed_as = if role.seat == *name { "itself" } else { role.seat.as_str() };
+        let replaces = if role.seat == *name { "-" } else { role.seat.as_str() };
         let weight = role.weight.to_string();
         rows.push(row([
             name.as_str(),
             ownership_state(survey, name),
             role.zone.as_str(),
             &weight,
-            placed_as,
+            &role.quic,
+            replaces,
             adopted,
             confirmed,
             copied,
-            &role.quic,
         ]));
+    }
+    if survey.layout.next.is_none() {
+        // The layout versions of each member matter only during a change.
+        let has_replacement = members(survey).iter().any(|(name, role)| role.seat != **name);
+        rows.iter_mut().for_each(|row| row.truncate(5 + usize::from(has_replacement)));
     }
     let mut text = format!("layout version {}\n\n{}", survey.layout.version, table(&rows));
     match &survey.layout.next {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
-use crate::cli::{AlreadyReported, Context, confirm, output, waiting};
+use crate::cli::{AlreadyReported, Context, Usage, confirm, output, waiting};
 use crate::client::Client;
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::NodeName;
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 STATE  pending, running, paused, done, failed or cancelled
 DONE   completed partitions, counted once per distinct N if namespaces differ in N
 
-Each node remembers its last 16 finished tasks, and only its last repair. Changes require an administrator certificate.
+Without a subcommand, the tasks are listed. Each node remembers its last 16 finished tasks, and only its last repair. Changes require an administrator certificate.
 
 Examples:
   dynamomini tasks list
@@ -42,7 +42,9 @@ Examples:
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
-    command: Command,
+    command: Option<Command>,
+    #[command(flatten)]
+    connect: Connect,
 }
 
 #[derive(Debug, Subcommand)]
@@ -97,7 +99,10 @@ enum Command {
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        match self.command {
+        if self.command.is_some() && (self.connect.node().is_some() || !self.connect.to_flags().is_empty()) {
+            return Err(Usage("give the connection flags after the subcommand".to_owned()).into());
+        }
+        match self.command.unwrap_or(Command::List { connect: self.connect }) {
             Command::List { connect } => connect.run(context, async |client, _| {
                 let list = TaskList::new(client.tasks(TaskOrder::List).await?);
                 context.output.print(&list.object(), |_| list.text(context.env.wall_ms()))
