@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use anyhow::{anyhow, bail};
 
-use crate::backup::Scope;
 use crate::backup::directory::{Backup, BackupDirectory};
+use crate::backup::{BackupMetadata, Scope};
 use crate::common::escape::join;
 use crate::model::types::Namespace;
 
@@ -70,6 +70,22 @@ pub(super) fn choose(
         }
     }
     Ok(chosen)
+}
+
+/// Returns the metadata of the newest chosen backup, with each namespace as its own backup describes it.
+pub(super) fn combined_metadata(chosen: &[ChosenBackup]) -> BackupMetadata {
+    let newest = chosen[0].backup.manifest.metadata.clone();
+    let mut combined = BackupMetadata { namespaces: Vec::new(), settings: [].into(), keyspaces: [].into(), ..newest };
+    for ChosenBackup { backup, namespaces } in chosen {
+        let BackupMetadata { settings, keyspaces, .. } = &backup.manifest.metadata;
+        for name in namespaces {
+            combined.namespaces.push(name.clone());
+            combined.settings.extend(settings.get(name).map(|policy| (name.clone(), policy.clone())));
+            combined.keyspaces.extend(keyspaces.get(name).map(|keyspace| (name.clone(), keyspace.clone())));
+        }
+    }
+    combined.namespaces.sort();
+    combined
 }
 
 /// Returns the error for a namespace that is not among the `available` ones of a backup.

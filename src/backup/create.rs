@@ -18,6 +18,7 @@ use anyhow::{Context as _, anyhow, bail};
 use crate::backup::data_file::Corruption;
 use crate::backup::directory::{Backup, BackupDirectory, is_single_backup};
 use crate::backup::incremental::{Diff, RecordFetcher};
+use crate::backup::namespaces::NamespaceSurvey;
 use crate::backup::plan::{Plan, plan};
 use crate::backup::progress::{Progress, fraction_before};
 use crate::backup::writer::{BackupSize, BackupWriter, DirWriter};
@@ -79,12 +80,13 @@ pub(crate) async fn create(
     let view = client.view();
     let (cluster, partitions) = (view.info().cluster.clone(), view.info().partitions);
     let settings = namespaces.iter().filter_map(|name| Some((name.clone(), view.policy(name)?.clone()))).collect();
-    let omitted = match scope {
-        Scope::All => namespaces::configured_elsewhere(client, &lineages.unresponsive).await,
-        Scope::Namespace(_) => BTreeSet::new(),
-    };
+    let NamespaceSurvey { mut keyspaces, configured_elsewhere } =
+        namespaces::survey(client, &lineages.unresponsive).await?;
+    keyspaces.retain(|name, _| namespaces.contains(name));
+    let omitted = if scope == Scope::All { configured_elsewhere } else { BTreeSet::new() };
     let begun_ms = env.wall_ms();
-    let metadata = BackupMetadata { cluster, lineages: lineages.ids, partitions, namespaces, begun_ms, settings };
+    let metadata =
+        BackupMetadata { cluster, lineages: lineages.ids, partitions, namespaces, begun_ms, settings, keyspaces };
 
     let mut interrupt = pin!(interrupt);
     let report = match destination {
@@ -227,7 +229,7 @@ impl BackupJob {
             size: self.writer.size(),
             resumed: self.resume.is_some(),
             unresponsive: Vec::new(),
- omitted: BTreeSet::new(),
+            omitted: BTreeSet::new(),
         })
     }
 }

@@ -89,7 +89,8 @@ impl DataReader {
         let is_stdin = path == Path::new("-");
         let name = if is_stdin { Path::new("standard input") } else { path };
         let open = || {
-            let mut blocks = if is_stdin { BlockReader::new(io::stdin())? } else { BlockReader::new(File::open(path)?)? };
+            let mut blocks =
+                if is_stdin { BlockReader::new(io::stdin())? } else { BlockReader::new(File::open(path)?)? };
             let (BlockKind::Metadata, body) = blocks.next()? else { bail!("the file has no metadata block") };
             Ok(Self::new(blocks, name, serde_json::from_slice(&body)?, None))
         };

@@ -164,7 +164,7 @@ fn number_of(path: &Path) -> Option<u32> {
 }
 
 /// Returns whether `path` is the subdirectory of one backup.
-pub(super) fn is_single_backup(path: &Path) -> bool {
+pub(crate) fn is_single_backup(path: &Path) -> bool {
     path.join(MANIFEST_FILE).exists()
 }
 

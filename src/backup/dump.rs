@@ -90,9 +90,11 @@ fn hash_expiry(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<u64>
 
 /// Returns a warning if some fields would have expired before their hash. Only whole keys can expire here.
 fn outliving_fields_warning(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<String> {
-    let expires_early = |field: &&ExpiringField| field.expires_at.is_some_and(|time| time < key_expiry.unwrap_or(u64::MAX));
+    let expires_early =
+        |field: &&ExpiringField| field.expires_at.is_some_and(|time| time < key_expiry.unwrap_or(u64::MAX));
     let count = fields.iter().filter(expires_early).count();
-    (count > 0).then(|| format!("dropped the expiry time of {count} of {} fields; only whole keys expire", fields.len()))
+    (count > 0)
+        .then(|| format!("dropped the expiry time of {count} of {} fields; only whole keys expire", fields.len()))
 }
 
 impl EntrySource for DumpEntries {

@@ -66,12 +66,7 @@ impl<W: Write> Exporter<W> {
     }
 
     /// Exports the keys with a prefix from a backup, omitting values that have expired by `now_ms`.
-    pub(crate) fn add_backup(
-        &mut self,
-        reader: &mut BackupReader,
-        prefix: &[u8],
-        now_ms: u64,
-    ) -> anyhow::Result<()> {
+    pub(crate) fn add_backup(&mut self, reader: &mut BackupReader, prefix: &[u8], now_ms: u64) -> anyhow::Result<()> {
         while let Some(saved) = reader.next_record(prefix)? {
             let found = live_values(&saved.state, now_ms);
             if found.exists() && !self.add(&saved.position.key, &found)? {
@@ -110,9 +105,9 @@ impl<W: Write> Exporter<W> {
         self.buffer.clear();
         match written {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => {
- self.report.is_cut_short = true;
- Ok(false)
- }
+                self.report.is_cut_short = true;
+                Ok(false)
+            }
             other => other.map(|()| true).context("failed to write the export"),
         }
     }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::block::FileDigest;
 use crate::backup::order::KeyPosition;
+use crate::model::keyspace::Keyspace;
 use crate::model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ScanCursor;
@@ -49,6 +50,9 @@ pub struct BackupMetadata {
     /// The settings of the namespaces, with which a restore can create them. Release b06a88b did not record them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<Namespace, NamespacePolicy>,
+    /// The incarnation of each namespace that was created at run time.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub keyspaces: BTreeMap<Namespace, Keyspace>,
 }
 
 impl BackupMetadata {

@@ -6,10 +6,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use futures_util::future::join_all;
 
-use crate::client::Client;
+use crate::backup::waiting;
+use crate::client::{Client, ClientError};
 use crate::common::escape::join;
+use crate::model::keyspace::Keyspace;
 use crate::model::types::{Namespace, NamespacePolicy, NodeName};
 use crate::placement::catalog::{CatalogChange, NamespaceSettings};
+use crate::wire::rpc::ServeError;
 
 /// Returns the cluster's namespaces in sorted order.
 pub(crate) fn existing(client: &Client) -> Vec<Namespace> {
@@ -25,22 +28,41 @@ pub(crate) fn require_source(client: &Client, name: &Namespace) -> anyhow::Resul
     Ok(())
 }
 
-/// Returns the namespaces that the client does not know, but that some node has in its configuration file.
-pub(super) async fn configured_elsewhere(client: &Client, unresponsive: &[NodeName]) -> BTreeSet<Namespace> {
+/// The properties of the cluster's namespaces that a client's view lacks.
+pub(super) struct NamespaceSurvey {
+    /// The incarnation of each namespace that was created at run time.
+    pub(super) keyspaces: BTreeMap<Namespace, Keyspace>,
+    /// The namespaces that the client does not know, but that some node has in its configuration file.
+    pub(super) configured_elsewhere: BTreeSet<Namespace>,
+}
+
+/// Requests the list of namespaces from all members except the `unresponsive` ones.
+pub(super) async fn survey(client: &Client, unresponsive: &[NodeName]) -> anyhow::Result<NamespaceSurvey> {
     let view = client.view();
     let nodes = view.info().members.iter().map(|member| &member.name).filter(|name| !unresponsive.contains(name));
-    let mut found = BTreeSet::new();
-    for response in join_all(nodes.map(|node| client.namespaces_on(node))).await {
+    let (mut reports, mut last_error) = (Vec::new(), None);
+    for response in waiting::explain_delay(client, join_all(nodes.map(|node| client.namespaces_on(node)))).await {
         match response {
-            Ok(report) => {
-                let configured = report.namespaces.into_iter().filter(|info| !info.is_in_catalog);
-                found.extend(configured.map(|info| info.name).filter(|name| view.policy(name).is_none()));
+            Ok(report) => reports.push(report),
+            // Nodes of earlier releases have no catalog.
+            Err(ClientError::Rejected(ServeError::Unavailable(reason))) => {
+                tracing::info!(reason, "failed to list the namespaces of a node");
             }
-            // Nodes of earlier releases cannot list their namespaces.
-            Err(error) => tracing::info!(%error, "failed to list the namespaces of a node"),
+            Err(error) => last_error = Some(error),
         }
     }
-    found
+    if let Some(error) = last_error.filter(|_| reports.is_empty()) {
+        return Err(error).context("failed to list the namespaces");
+    }
+
+    let newest = reports.iter().max_by_key(|report| report.version);
+    let created = newest.iter().flat_map(|report| &report.namespaces).filter(|info| !info.keyspace.is_configured());
+    let all = reports.iter().flat_map(|report| &report.namespaces);
+    let unknown = all.filter(|info| !info.is_in_catalog && view.policy(&info.name).is_none());
+    Ok(NamespaceSurvey {
+        keyspaces: created.map(|info| (info.name.clone(), info.keyspace.clone())).collect(),
+        configured_elsewhere: unknown.map(|info| info.name.clone()).collect(),
+    })
 }
 
 /// Checks that the namespaces that are about to be written exist. The error has the commands that create the missing

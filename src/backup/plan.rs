@@ -68,6 +68,7 @@ fn can_resume(directory: &BackupDirectory, backup: &Backup, requested: &Manifest
     !backup.is_complete()
         && requested.can_build_on(&backup.manifest)
         && requested.metadata.namespaces == backup.manifest.metadata.namespaces
+        && requested.metadata.keyspaces == backup.manifest.metadata.keyspaces
         && (backup.manifest.after.is_none() || !full)
         && is_intact()
 }

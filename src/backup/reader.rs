@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 
-use crate::backup::choose::{ChosenBackup, choose, no_such_namespace};
+use crate::backup::choose::{ChosenBackup, choose, combined_metadata, no_such_namespace};
 use crate::backup::data_file::{Corruption, DataReader};
 use crate::backup::directory::{Backup, BackupDirectory, data_files};
 use crate::backup::{BackupMetadata, Entry, KeyPosition, merge_step};
@@ -140,12 +140,7 @@ impl BackupReader {
     fn open_directory(path: &Path, options: ReadOptions<'_>, on_corruption: OnCorruption) -> anyhow::Result<Self> {
         let (directory, number) = BackupDirectory::open(path, options.number)?;
         let chosen = choose(&directory, number, options.namespace)?;
-        let mut metadata = chosen[0].backup.manifest.metadata.clone();
-        metadata.namespaces = chosen.iter().flat_map(|chosen| chosen.namespaces.clone()).collect();
-        metadata.namespaces.sort();
-        // The settings of newer backups replace those of older ones.
-        let oldest_first = chosen.iter().rev();
-        metadata.settings = oldest_first.flat_map(|chosen| chosen.backup.manifest.metadata.settings.clone()).collect();
+        let metadata = combined_metadata(&chosen);
         let mut reader = Self::new(metadata, Vec::new(), on_corruption);
 
         if number.is_none() {

@@ -4,6 +4,7 @@
 //! saved periodically in a checkpoint file in the backup directory, from which an interrupted restore resumes. Merging
 //! is idempotent, so a lost checkpoint only costs time.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::backup::lineage::Lineages;
 use crate::backup::progress::{Progress, fraction_before};
 use crate::backup::reader::{BackupReader, SavedRecord};
 use crate::backup::{KeyPosition, ResumePoint, lineage, namespaces, waiting};
@@ -22,6 +24,7 @@ use crate::client::Client;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::{Consistency, Namespace};
 use crate::model::version::Ballot;
@@ -74,13 +77,18 @@ pub(crate) async fn restore(
 ) -> anyhow::Result<RestoreReport> {
     let metadata = reader.metadata.clone();
     namespaces::require_targets(client, &metadata.namespaces, &metadata.settings)?;
-    let lineages = lineage::get_or_assign(env, client).await?.ids;
-    let same_cluster = metadata.shares_lineage(&lineages);
+    let Lineages { ids: lineages, unresponsive } = lineage::get_or_assign(env, client).await?;
+    let mut keyspaces = namespaces::survey(client, &unresponsive).await?.keyspaces;
+    keyspaces.retain(|name, _| metadata.namespaces.contains(name));
+    // A namespace that was dropped and created again shares no history with its backup, like one in another cluster.
+    let is_original =
+        |name: &&Namespace| metadata.shares_lineage(&lineages) && metadata.keyspaces.get(*name) == keyspaces.get(*name);
+    let originals: &BTreeSet<Namespace> = &metadata.namespaces.iter().filter(is_original).cloned().collect();
 
     // The name includes the lineage, so that restores into different clusters do not share a checkpoint.
     let name = format!("restoring-{}.json", lineages.first().map_or("", String::as_str));
     let path = reader.directory.as_ref().map(|dir| dir.join(name));
-    let mut checkpoint = Checkpoint { path, selection, last_restored: None };
+    let mut checkpoint = Checkpoint { path, selection, keyspaces, last_restored: None };
     let mut report = RestoreReport::default();
     if let Some(resume) = checkpoint.load()? {
         report.resumed = true;
@@ -89,14 +97,13 @@ pub(crate) async fn restore(
         }
     }
 
-    let mut batcher =
-        Batcher { reader, selection, target_hash: *client.view().hash(), same_cluster, carried_over: None };
+    let mut batcher = Batcher { reader, selection, target_hash: *client.view().hash(), originals, carried_over: None };
     let batches = std::iter::from_fn(|| batcher.next().transpose());
     let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
         let Batch { namespace, items, last, bytes } = batch?;
         let (sent, bytes) = (u64::try_from(items.len())?, u64::try_from(bytes)?);
         // Nodes use this flag only to skip collected keys.
-        let is_same_cluster = same_cluster && !selection.include_deleted;
+        let is_same_cluster = originals.contains(&namespace) && !selection.include_deleted;
         let request = BackupRequest::Merge(MergeRequest { namespace, items, w, is_same_cluster });
         let BackupReply::Merged { skipped: left_out } = client.backup(node_index, &request).await? else {
             bail!("a node sent an unexpected response type; upgrade the node or this program");
@@ -138,6 +145,7 @@ pub(crate) async fn restore(
 struct CheckpointFile {
     #[serde(rename = "wanted")]
     selection: Selection,
+    keyspaces: BTreeMap<Namespace, Keyspace>,
     #[serde(rename = "reached")]
     resume: ResumePoint,
 }
@@ -147,6 +155,8 @@ struct Checkpoint<'a> {
     /// `None` if there is no writable directory for the file.
     path: Option<PathBuf>,
     selection: &'a Selection,
+    /// The incarnations of the target namespaces. Dropping a namespace undoes the progress.
+    keyspaces: BTreeMap<Namespace, Keyspace>,
     last_restored: Option<KeyPosition>,
 }
 
@@ -160,7 +170,9 @@ impl Checkpoint<'_> {
         };
         // A corrupt checkpoint is ignored, because starting over is always safe.
         let file = serde_json::from_slice::<CheckpointFile>(&bytes).ok();
-        Ok(file.filter(|file| file.selection == *self.selection).map(|file| file.resume))
+        Ok(file
+            .filter(|file| file.selection == *self.selection && file.keyspaces == self.keyspaces)
+            .map(|file| file.resume))
     }
 
     /// Saves the checkpoint. Backups may be on read-only media, so a write error only disables checkpoints.
@@ -168,7 +180,11 @@ impl Checkpoint<'_> {
         let (Some(path), Some(last)) = (&self.path, &self.last_restored) else { return Ok(()) };
         let namespace = Namespace::new(&last.namespace)?;
         let resume = ResumePoint { namespace, bucket: last.bucket.0, after: Some(last.key.to_vec()) };
-        let bytes = serde_json::to_vec(&CheckpointFile { selection: self.selection.clone(), resume })?;
+        let bytes = serde_json::to_vec(&CheckpointFile {
+            selection: self.selection.clone(),
+            keyspaces: self.keyspaces.clone(),
+            resume,
+        })?;
         if let Err(error) = storage::replace_file(path, &bytes) {
             tracing::info!(%error, "failed to write the checkpoint; an interrupted restore will start over");
             self.path = None;
@@ -198,7 +214,8 @@ struct Batcher<'a> {
     reader: &'a mut BackupReader,
     selection: &'a Selection,
     target_hash: ClusterHash,
-    same_cluster: bool,
+    /// The namespaces whose records return to the namespace that they were read from.
+    originals: &'a BTreeSet<Namespace>,
     /// The record that did not fit into the previous batch.
     carried_over: Option<(KeyPosition, Bytes)>,
 }
@@ -234,7 +251,7 @@ impl Batcher<'_> {
             return Ok(None);
         };
         let SavedRecord { position, storage_key, record, state } = saved;
-        let record = if !self.same_cluster && state.ballot() > Ballot::NONE {
+        let record = if !self.originals.contains(position.namespace.as_str()) && state.ballot() > Ballot::NONE {
             // Ballots order overwrites only within the cluster that issued them, so they cannot be carried over.
             let lineage = self.reader.metadata.lineages.first().map_or("", String::as_str);
             let origin = self.reader.hash.checksum(lineage.as_bytes(), &[]);

@@ -171,7 +171,9 @@ impl DirWriter {
         files.save()?;
         // Make the name of the new subdirectory durable.
         let parent = files.dir.join("..");
-        File::open(parent).and_then(|parent| parent.sync_all()).with_context(|| format!("failed to sync {}", files.dir_name()))?;
+        File::open(parent)
+            .and_then(|parent| parent.sync_all())
+            .with_context(|| format!("failed to sync {}", files.dir_name()))?;
         Ok(files)
     }
 

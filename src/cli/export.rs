@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::backup::export::{ExportFormat, ExportReport, Exporter};
 use crate::backup::namespaces;
 use crate::backup::reader::{BackupReader, ReadOptions};
-use crate::cli::backup::describe_sources;
+use crate::cli::backup::{describe_sources, warn_if_partial};
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::out_file::OutFile;
 use crate::cli::{Context, output};
@@ -73,7 +73,9 @@ impl Args {
         let (namespace, mut others) = if let Some(path) = backup {
             context.init_logging()?;
             let namespace = connect.configured_namespace()?;
-            let mut reader = BackupReader::open(&path, ReadOptions { number: run, namespace: Some(&namespace), force })?;
+            warn_if_partial(&path);
+            let mut reader =
+                BackupReader::open(&path, ReadOptions { number: run, namespace: Some(&namespace), force })?;
             exporter.add_backup(&mut reader, &prefix, context.env.wall_ms())?;
             if !context.output.is_json() || !reader.corruptions.is_empty() {
                 output::note(describe_sources(&reader).trim_end());

@@ -85,7 +85,12 @@ impl Args {
                         false => client.get_with(bytes[0].clone(), options).await?,
                     };
                     let namespace = config.namespace.clone();
-                    print_single(context, key, &found, &SingleKeyOptions { out, sibling, only_context, flags, namespace })
+                    print_single(
+                        context,
+                        key,
+                        &found,
+                        &SingleKeyOptions { out, sibling, only_context, flags, namespace },
+                    )
                 }
                 _ => get_many(context, client, &keys, &bytes, options).await,
             }
@@ -111,7 +116,11 @@ fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKey
         output.line(&found.context.to_string())?;
     }
     if !found.exists() {
-        return if output.is_json() { Err(AlreadyReported.into()) } else { Err(anyhow!("key {key:?} not found in namespace {}", options.namespace)) };
+        return if output.is_json() {
+            Err(AlreadyReported.into())
+        } else {
+            Err(anyhow!("key {key:?} not found in namespace {}", options.namespace))
+        };
     }
     let selected = match (options.sibling, &found.siblings[..]) {
         (Some(number), siblings) => {

@@ -24,7 +24,7 @@ const CHECK_PROGRESS_KEYS: u64 = 100_000;
 #[command(
     after_help = "FILE is the output of `export` or `scan --values --json`, JSON lines or a JSON array of objects such as {\"key\": \
 \"k\", \"value\": \"v\"}, or a Redis or Valkey dump (dump.rdb). It may be compressed with gzip, and JSON may be UTF-8 or UTF-16. \
-The format is detected automatically. A file is checked first, so that nothing is written if it is truncated or corrupt. Standard \
+The format is detected automatically. A file is checked first, so that a corrupt dump, array or gzip file changes nothing. Standard \
 input is imported as it arrives.
 
 Each imported value replaces whatever its key holds. If the cluster is overloaded, writes are retried for up to a minute. \
@@ -81,7 +81,8 @@ impl Args {
 
             let others = databases.iter().map(|(number, namespace)| (open(*number), namespace));
             for (entries, namespace) in std::iter::once((Ok(entries), &config.namespace)).chain(others) {
-                let target = ImportTarget { namespace: namespace.clone(), w: config.w, request_timeout: config.timeout };
+                let target =
+                    ImportTarget { namespace: namespace.clone(), w: config.w, request_timeout: config.timeout };
                 let on_event = |event: ImportEvent<'_>| print_event(context, event);
                 Box::pin(import(&context.env, client, target, entries?, &mut report, on_event)).await?;
             }

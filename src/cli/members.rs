@@ -87,7 +87,10 @@ fn text(report: &MembersReport) -> String {
         // The last values of a member that is not running would suggest that it is healthy.
         let is_running = !matches!(member.state, MemberState::Failed | MemberState::Left);
         let rtt = member.rtt_us.filter(|_| is_running).map_or_else(|| "-".to_owned(), latency);
-        let clock = member.clock_offset_ms.filter(|_| is_running).map_or_else(|| "-".to_owned(), |offset| format!("{offset:+} ms"));
+        let clock = member
+            .clock_offset_ms
+            .filter(|_| is_running)
+            .map_or_else(|| "-".to_owned(), |offset| format!("{offset:+} ms"));
         rows.push(row([
             member.name.as_str(),
             state_label(member.state),

@@ -73,8 +73,8 @@ fn cluster_object(cluster: &str, reports: &[StatusResponse]) -> Value {
 
 fn text(reports: &[StatusResponse]) -> String {
     let head = [
-        "NODE", "STATE", "VERSION", "ENGINE", "HEALTH", "KEYS", "BYTES", "HINTS", "COMPARED", "UPTIME",
-        "PEERS", "GOSSIP",
+        "NODE", "STATE", "VERSION", "ENGINE", "HEALTH", "KEYS", "BYTES", "HINTS", "COMPARED", "UPTIME", "PEERS",
+        "GOSSIP",
     ];
     let mut rows = vec![row(head)];
     let mut problems = String::new();

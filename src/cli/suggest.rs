@@ -65,7 +65,9 @@ fn with_suggestion(mut error: Error) -> Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return error };
     let follows_key = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains(" key "));
     let tip = match SUGGESTIONS.iter().find(|(names, _)| names.contains(&word.to_lowercase().as_str())) {
-        _ if follows_key => Some(format!("`key inspect {}` compares the replicas of a key", program::shell_quote(word))),
+        _ if follows_key => {
+            Some(format!("`key inspect {}` compares the replicas of a key", program::shell_quote(word)))
+        }
         found => found.map(|(_, tip)| (*tip).to_owned()),
     };
     if let Some(tip) = tip {

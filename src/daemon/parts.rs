@@ -1,9 +1,9 @@
 //! Translates a [`NodeConfig`] into the settings of the node's components.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::io;
 
 use crate::common::{limits, text};
 use crate::config;

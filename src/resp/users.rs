@@ -173,6 +173,15 @@ mod tests {
     }
 
     #[test]
+    fn loads_every_text_encoding() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for bytes in text::tests::encodings("# Users\r\ndefault nopass *:*\r\n") {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert!(Users::load(file.path()).unwrap().anonymous().is_some());
+        }
+    }
+
+    #[test]
     fn password_is_checked_and_grants_apply() {
         let users: Users = format!("# name password grants\napp {SECRET} default:get+put:app:\n").parse().unwrap();
         assert!(users.authenticate("app", b"wrong").is_none() && users.authenticate("other", b"secret").is_none());

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use bytes::Bytes;
-use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions};
 use dynamomini::backup::rdb;
+use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions};
 use dynamomini::model::collection;
 use serde_json::{Value, json};
 
@@ -299,7 +299,10 @@ async fn check_import_of_dump(cluster: &Cluster, file: &str) {
     assert_eq!(cli(cluster, &["import", file]).await["other_databases"], json!({"3": 1}));
     assert_eq!(cli(cluster, &["import", file, "--all-databases"]).await["keys"], 1);
     assert_eq!(try_cli(cluster, &["get", "k", "--namespace", "redis-db3", "--out", "-"]).await.stdout, b"v");
-    assert_eq!(cli(cluster, &["import", file, "--database", "3", "--namespace", "orders"]).await["given_default_ttl"], 1);
+    assert_eq!(
+        cli(cluster, &["import", file, "--database", "3", "--namespace", "orders"]).await["given_default_ttl"],
+        1
+    );
 }
 
 #[tokio::test]

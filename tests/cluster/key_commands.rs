@@ -99,7 +99,8 @@ async fn library_reads_cli_config_file() {
     }
     let path = cluster.dir().join("all.toml");
     // Windows PowerShell saves text as UTF-16 with a byte order mark.
-    let to_utf16 = |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+    let to_utf16 =
+        |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let tls = cluster.admin_tls_files();
     for pem in [tls.cert, tls.key] {
         std::fs::write(&pem, to_utf16(&std::fs::read_to_string(&pem).unwrap())).unwrap();

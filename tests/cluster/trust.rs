@@ -24,7 +24,8 @@ async fn permanent_error(client: dynamomini::client::ClientBuilder) -> ClientErr
 async fn client_is_limited_to_its_grants() {
     let cluster = Cluster::start(Setup::default()).await;
     let none = cluster.builder(&["dynamomini://client/nobody"]).connect().await.unwrap();
-    let text = "not permitted: client nobody has no permissions: add grants to its certificate or to its line in redis.users";
+    let text =
+        "not permitted: client nobody has no permissions: add grants to its certificate or to its line in redis.users";
     assert_eq!(none.put("k", "v", PutOptions::default()).await.unwrap_err().to_string(), text);
     assert_eq!(none.get("k").await.unwrap_err().to_string(), text);
     let error = none.multi_get(&[bytes("k"), bytes("l")], GetOptions::default()).await.remove(1).unwrap_err();

@@ -110,7 +110,7 @@ pub(crate) async fn import(
     loop {
         let chunk = batch::next_chunk(env, entries.source()).with_context(|| match report.written {
             0 => "nothing was imported".to_owned(),
-            written => format!("the import stopped after {written} keys"),
+            written => format!("the import stopped after writing {written} of the keys"),
         })?;
         if chunk.is_empty() {
             break;

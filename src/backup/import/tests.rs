@@ -33,9 +33,11 @@ fn read(bytes: impl AsRef<[u8]>) -> anyhow::Result<Vec<Outcome>> {
     let mut entries = open(Trickle(Cursor::new(bytes.as_ref().to_vec())))?;
     let mut outcomes = Vec::new();
     while let Some(entry) = entries.source().next(0)? {
-        outcomes.push(entry.writes.map(|writes| {
-            (writes.key, writes.values.first().map(|first| first.value.clone()).unwrap_or_default())
-        }));
+        outcomes.push(
+            entry
+                .writes
+                .map(|writes| (writes.key, writes.values.first().map(|first| first.value.clone()).unwrap_or_default())),
+        );
     }
     Ok(outcomes)
 }

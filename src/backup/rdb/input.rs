@@ -148,7 +148,10 @@ impl Input {
     }
 
     /// Reads a count, and then calls `element` that many times.
-    pub(super) fn repeat(&mut self, mut element: impl FnMut(&mut Self) -> Result<(), RdbError>) -> Result<(), RdbError> {
+    pub(super) fn repeat(
+        &mut self,
+        mut element: impl FnMut(&mut Self) -> Result<(), RdbError>,
+    ) -> Result<(), RdbError> {
         (0..self.length()?).try_for_each(|_| element(self))
     }
 

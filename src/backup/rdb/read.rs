@@ -189,7 +189,9 @@ impl Parser {
             | value_type::STREAM_2
             | value_type::STREAM_3
             | value_type::STREAM_4
-            | value_type::STREAM_5 => skip::stream(input, type_byte).map(|()| DumpValue::Unsupported("a stream".into()))?,
+            | value_type::STREAM_5 => {
+                skip::stream(input, type_byte).map(|()| DumpValue::Unsupported("a stream".into()))?
+            }
             value_type::ARRAY => skip::array(input).map(|()| DumpValue::Unsupported("an array".into()))?,
             value_type::MODULE => DumpValue::Unsupported(format!("of the module type {}", skip::module(input)?)),
             _ => DumpValue::Value(value(input, type_byte)?.ok_or_else(unknown)?),

@@ -79,7 +79,8 @@ fn listpack_accepts_both_widths_of_a_boundary_length() {
 fn skips_unsupported_values() {
     let module = b"\x07\x01m\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x07\x05\x01x\x00";
     let stream = b"\x0f\x01s\x01\x01k\x01p\x01\x02\x03\x01\x01g\x04\x05\x00\x01\x01c12345678\x01abcdefghijklmnop";
-    let dump = [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], stream, b"\x00\x01k\xc0\xfe\xff", NO_CHECKSUM].concat();
+    let dump =
+        [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], stream, b"\x00\x01k\xc0\xfe\xff", NO_CHECKSUM].concat();
     let items = read(&dump, 7).unwrap();
     assert!(items.iter().all(|item| matches!(item, Item::Key(DumpKey { database: 3, .. }))));
     let unsupported = |description: &str| DumpValue::Unsupported(description.to_owned());
@@ -113,7 +114,11 @@ fn validates_the_end_of_a_dump() {
     assert_eq!(with_tail(&[b'e'; 41]), Err(RdbError::TrailingData));
     assert_eq!(with_tail(REDIS_8), Err(RdbError::TrailingData));
     assert_eq!(with_tail(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n"), Err(RdbError::AppendOnlyFile));
-    assert_eq!(values(read(b"REDIS0004\x00\x01k\x01v\xff", 100).unwrap()), [string("v")], "no checksum before version 5");
+    assert_eq!(
+        values(read(b"REDIS0004\x00\x01k\x01v\xff", 100).unwrap()),
+        [string("v")],
+        "no checksum before version 5"
+    );
 
     let mut corrupt = REDIS_8.to_vec();
     *corrupt.last_mut().unwrap() ^= 1;

@@ -102,7 +102,8 @@ impl Fixture {
 
     /// Returns the number and the parent of the next backup.
     fn plan(&self, requested: Manifest, full: bool) -> (u32, Option<u32>) {
-        let plan = plan(&BackupDirectory::read(self.path()).unwrap(), requested.metadata, requested.scope, full).unwrap();
+        let plan =
+            plan(&BackupDirectory::read(self.path()).unwrap(), requested.metadata, requested.scope, full).unwrap();
         assert_eq!(plan.previous.is_some(), plan.manifest.after.is_some());
         (plan.number, plan.manifest.after)
     }

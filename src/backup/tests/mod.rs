@@ -14,5 +14,6 @@ pub(super) fn metadata() -> BackupMetadata {
         namespaces: vec![Namespace::default()],
         begun_ms: 7,
         settings: [].into(),
+        keyspaces: [].into(),
     }
 }

@@ -33,9 +33,9 @@ impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
         let (directory, _) = BackupDirectory::open(&self.dir, None)?;
         let backups: Vec<_> = directory.backups.values().map(|backup| object(&directory, backup)).collect();
-        let damaged = directory.unreadable.iter().map(|(number, backup)| {
-            json!({"run": number, "file": backup.corruption.file, "why": backup.corruption.reason})
-        });
+        let damaged = directory.unreadable.iter().map(
+            |(number, backup)| json!({"run": number, "file": backup.corruption.file, "why": backup.corruption.reason}),
+        );
         context.output.print(&json!({"backups": backups, "damaged": damaged.collect::<Vec<_>>()}), |_| text(&directory))
     }
 }

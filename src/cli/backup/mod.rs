@@ -6,11 +6,14 @@ mod progress;
 mod restore;
 mod verify;
 
+use std::path::Path;
+
 use serde_json::{Value, json};
 
 use crate::backup::data_file::Corruption;
+use crate::backup::directory::is_single_backup;
 use crate::backup::reader::BackupReader;
-use crate::cli::Context;
+use crate::cli::{Context, output};
 use crate::common::escape::join;
 use crate::model::types::Namespace;
 use crate::net::certs::describe::format_date;
@@ -43,6 +46,13 @@ impl Args {
             Command::Verify(args) => args.run(context),
             Command::Restore(args) => args.run(context),
         }
+    }
+}
+
+/// Warns if `path` is a data file of a backup directory, which may hold only a part of its backup.
+pub(super) fn warn_if_partial(path: &Path) {
+    if path.is_file() && path.parent().is_some_and(is_single_backup) {
+        output::note(&format!("{} is only one data file of a backup; the other files are not read", path.display()));
     }
 }
 

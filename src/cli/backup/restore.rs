@@ -7,8 +7,8 @@ use serde_json::json;
 use crate::backup::namespaces;
 use crate::backup::reader::{BackupReader, ReadOptions};
 use crate::backup::restore::{RestoreReport, Selection, restore};
-use crate::cli::backup::{corruptions_json, describe_sources};
 use crate::cli::backup::progress::ProgressDisplay;
+use crate::cli::backup::{corruptions_json, describe_sources, warn_if_partial};
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::{Context, output};
 use crate::common::env::millis;
@@ -62,6 +62,7 @@ impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { path, run: number, prefix, force, include_deleted, create_namespaces, encoding, connect } = self;
         let namespace = connect.namespace()?;
+        warn_if_partial(&path);
         let mut reader = BackupReader::open(&path, ReadOptions { number, namespace: namespace.as_ref(), force })?;
         let prefix = encoding.decode(&prefix)?.to_vec();
         let started_ms = reader.metadata.begun_ms;
@@ -82,7 +83,8 @@ impl Args {
         })?;
 
         let RestoreReport { keys, bytes, deleted_since, resumed } = report;
-        let runs = reader.chosen.iter().map(|chosen| json!({"run": chosen.backup.number, "namespaces": chosen.namespaces}));
+        let runs =
+            reader.chosen.iter().map(|chosen| json!({"run": chosen.backup.number, "namespaces": chosen.namespaces}));
         let value = json!({
             "done": true, "keys": keys, "bytes": bytes, "left_out": deleted_since,
             "damaged": corruptions_json(&reader.corruptions), "took_ms": millis(elapsed), "resumed": resumed,

@@ -6,7 +6,7 @@ use anyhow::bail;
 use serde_json::json;
 
 use crate::backup::verify::{VerifyReport, verify};
-use crate::cli::backup::corruptions_json;
+use crate::cli::backup::{corruptions_json, warn_if_partial};
 use crate::cli::{AlreadyReported, Context, output};
 
 /// Arguments of `backup verify`.
@@ -34,6 +34,7 @@ pub(super) struct Args {
 impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
         context.init_logging()?;
+        warn_if_partial(&self.path);
         let VerifyReport { backups, files, keys, problems } = verify(&self.path, self.run)?;
         let value = json!({
             "whole": problems.is_empty(), "backups": backups, "files": files, "keys": keys,

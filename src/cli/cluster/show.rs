@@ -34,8 +34,7 @@ fn members(survey: &LayoutSurvey) -> Vec<(&NodeName, &Role)> {
 }
 
 fn text(survey: &LayoutSurvey) -> String {
-    let mut rows =
-        vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "QUIC", "REPLACES", "ADOPTED", "CONFIRMED", "COPIED"])];
+    let mut rows = vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "QUIC", "REPLACES", "ADOPTED", "CONFIRMED", "COPIED"])];
     let mut problems = String::new();
     for (name, role) in members(survey) {
         let response = survey.responses.iter().find(|(node, _)| node == name).map(|(_, status)| status);

@@ -10,7 +10,6 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::common::{limits, text};
 use crate::cli::dev::add_request::AddResponse;
 use crate::cli::dev::directory::AddedNode;
 use crate::cli::dev::files::{ClusterFile, NodeEntry};
@@ -18,6 +17,7 @@ use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::{add_request, directory, files, ready};
 use crate::cli::{Context, cluster, output, program};
 use crate::client::Client;
+use crate::common::{limits, text};
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::model::types::Zone;
 use crate::placement::layout::{Change, Role};
