@@ -25,6 +25,10 @@ async fn start(simulation: Simulation, setup: Setup) -> Cluster {
     cluster
 }
 
+fn three_nodes() -> Setup {
+    Setup { nodes: 3, ..Setup::default() }
+}
+
 fn per_key() -> Settings {
     Settings { timeout: COMMAND_TIMEOUT, transactions: TransactionMode::PerKey, ..Settings::default() }
 }
@@ -81,7 +85,7 @@ fn watch_detects_every_write() {
 #[test]
 fn watch_survives_garbage_collection() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, Setup { reap_after: Some(limits::REAP_AFTER_MIN), ..Setup::default() }).await;
+        let cluster = start(simulation, Setup { reap_after: Some(limits::REAP_AFTER_MIN), ..three_nodes() }).await;
         let mut clients = ["absent", "deleted", "kept"].map(|key| (key, cluster.listeners.connection(1)));
         let mut other = cluster.listeners.connection(2);
         run(&mut other, "MSET deleted 1 kept 1").await;
@@ -103,7 +107,7 @@ fn watch_survives_garbage_collection() {
 #[test]
 fn several_keys_need_the_setting() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, Setup::default()).await;
+        let cluster = start(simulation, three_nodes()).await;
         let mut client = cluster.listeners.connection(1);
         for commands in ["SET a 1; SET b 1", "MSET a 1 b 1", "SET a 1; GET b"] {
             assert_aborts(&mut client, &format!("MULTI; {commands}; EXEC"), "redis.transactions = \"per-key\"").await;
@@ -129,7 +133,7 @@ fn several_keys_need_the_setting() {
 #[test]
 fn select_takes_effect_only_with_the_commit() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, Setup::default()).await;
+        let cluster = start(simulation, three_nodes()).await;
         let databases = vec![dynamomini::types::Namespace::default(), second_namespace()];
         cluster.configure_listener(1, Settings { databases, ..per_key() });
         let mut client = cluster.listeners.connection(1);
@@ -148,7 +152,7 @@ fn select_takes_effect_only_with_the_commit() {
 #[test]
 fn missing_grant_or_exceeded_limit_changes_nothing() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, Setup::default()).await;
+        let cluster = start(simulation, three_nodes()).await;
         let users = "default nopass default:get+put:a default:get:r".parse().unwrap();
         cluster.configure_listener(1, Settings { users: Some(users), ..per_key() });
         let mut client = cluster.listeners.connection(1);
@@ -169,7 +173,7 @@ fn missing_grant_or_exceeded_limit_changes_nothing() {
 #[test]
 fn publish_follows_the_commit() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, Setup::default()).await;
+        let cluster = start(simulation, three_nodes()).await;
         let (mut client, mut subscriber) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
         subscriber.call("SUBSCRIBE news").await;
 
