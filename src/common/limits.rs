@@ -466,6 +466,8 @@ pub const REDIS_FLUSH_BYTES: usize = 64 * 1024;
 pub const REDIS_REPLY_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of commands in a transaction.
 pub const REDIS_TRANSACTION_COMMANDS_MAX: usize = 100_000;
+/// Number of commands on one key up to which a transaction runs on a network thread. A longer one runs like a script.
+pub const REDIS_TRANSACTION_INLINE_MAX: usize = 32;
 /// Maximum size of the commands in a transaction. Each argument counts for 32 bytes more than its length.
 pub const REDIS_TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum size of the replies to the commands in a transaction.

@@ -275,9 +275,9 @@ impl Local {
         let missing = || ServeError::Internal("the response has no outcome".to_owned());
         let contended = || ServeError::Overloaded("other clients keep changing this key".to_owned());
         let interpreter = self.interpreter()?;
-        if interpreter.has_script(&command) {
-            let text =
-                "scripts are unavailable until a majority of the key's owners run this release; finish the upgrade";
+        if interpreter.is_expensive(&command) {
+            let text = "scripts and long transactions are unavailable until a majority of the key's owners run this \
+                        release; finish the upgrade";
             return Err(ServeError::Invalid(text.to_owned()));
         }
 

@@ -401,11 +401,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let args = match self.transaction.intercept(&mut self.session, &self.budget, command, args) {
             Action::Run(args) => args,
             Action::Reply(reply) => return self.end_call(call, reply),
-            Action::Submit(task) => return self.submit(claim, None, call, task),
+            Action::Submit(task, receipt) => return self.submit(claim, receipt, call, task),
         };
         // Only a lone read is redirected, because the client's retry could overtake the rest of a pipeline.
         if matches!(command.run, Run::Read(_))
             && self.pipeline_len == 1
+            && !self.session.state.is_watching
             && self.is_drained()
             && let Some(moved) = self.session.redirection(&args[1])
         {

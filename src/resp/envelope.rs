@@ -144,9 +144,15 @@ pub(super) fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction)
     Ok(postcard::to_extend(&(Header::Scripted(caller), transaction), buffer)?.into())
 }
 
-/// Returns whether an envelope contains a script.
-pub(super) fn is_scripted(encoded: &[u8]) -> bool {
-    matches!(postcard::take_from_bytes(encoded), Ok((Header::Scripted(_), _)))
+/// Returns whether an envelope contains a script or a long transaction.
+pub(super) fn is_expensive(encoded: &[u8]) -> bool {
+    match postcard::take_from_bytes(encoded) {
+        Ok((Header::Scripted(_), _)) => true,
+        // The list of commands starts with its length.
+        Ok((Header::Transaction(_), commands)) => postcard::take_from_bytes::<usize>(commands)
+            .is_ok_and(|(count, _)| count > limits::REDIS_TRANSACTION_INLINE_MAX),
+        Ok((Header::V1(_), _)) | Err(_) => false,
+    }
 }
 
 /// Decodes a command or a transaction. Returns `None` if it is malformed or has an unknown format.
@@ -178,6 +184,14 @@ fn decode_args(mut rest: Bytes) -> Option<Args> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_transaction_is_expensive() {
+        let caller = Caller { resp3: false, may_put: true, may_delete: true };
+        let encode = |count| encode_transaction(caller, &vec![vec![Bytes::from("ping")]; count]).unwrap();
+        assert!(!is_expensive(&encode(limits::REDIS_TRANSACTION_INLINE_MAX)));
+        assert!(is_expensive(&encode(limits::REDIS_TRANSACTION_INLINE_MAX + 1)) && is_expensive(&encode(300)));
+    }
 
     #[test]
     fn format_is_stable() {

@@ -66,8 +66,8 @@ impl Interpreter for CommandInterpreter {
         }
     }
 
-    fn has_script(&self, command: &[u8]) -> bool {
-        envelope::is_scripted(command)
+    fn is_expensive(&self, command: &[u8]) -> bool {
+        envelope::is_expensive(command)
     }
 
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes> {

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::model::types::Namespace;
 use crate::node::Receipt;
 use crate::resp::reply::CommandError;
 use crate::resp::server::Server;
@@ -15,8 +16,18 @@ pub(super) fn admit<'a>(
     keys: impl Iterator<Item = &'a Bytes>,
     bytes: usize,
 ) -> Result<Option<Receipt>, CommandError> {
+    admit_requests(server, state, keys.map(|key| server.namespace(state.database, key)), bytes)
+}
+
+/// Like [`admit`], given the namespace of each request.
+pub(super) fn admit_requests<'a>(
+    server: &'a Server,
+    state: &ConnectionState,
+    namespaces: impl Iterator<Item = &'a Namespace>,
+    bytes: usize,
+) -> Result<Option<Receipt>, CommandError> {
     let Some(principal) = state.principal.as_ref().filter(|_| server.local.has_rate_limits()) else { return Ok(None) };
-    let mut namespaces: Vec<_> = keys.map(|key| server.namespace(state.database, key)).collect();
+    let mut namespaces: Vec<_> = namespaces.collect();
     if namespaces.is_empty() {
         namespaces.push(server.namespace(state.database, b""));
     }

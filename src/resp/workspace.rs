@@ -5,7 +5,6 @@ use bytes::Bytes;
 use crate::model::collection::{EncodedValue, ValueKind};
 use crate::resp::envelope::{Caller, DELETE_DENIED, PUT_DENIED};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::table;
 use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::update::{KeyState, UpdateContext, UpdateResult, Write};
 use crate::wire::command::{Expiry, KeyChange, LiveValue};
@@ -44,17 +43,7 @@ impl Workspace {
         Ok(Self { key, expiry: state.expiry(), state, is_changed: false, caller, context })
     }
 
-    /// Runs the command that `args` names. An error leaves the key unchanged.
-    pub(super) fn call(&mut self, args: &[Bytes]) -> CommandResult {
-        let command = args.first().and_then(|name| table::find(name));
-        let command = command.ok_or(CommandError::from_static("ERR unknown command"))?;
-        if !command.accepts_arity(args.len()) {
-            return Err(CommandError::wrong_arity(command.name));
-        }
-        self.run(command, args)
-    }
-
-    /// Like [`Self::call`], for a caller that has looked up the command and checked its arity.
+    /// Runs a command whose arity the caller has checked. An error leaves the key unchanged.
     pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
         let (write, reply) = self.evaluate(command, args)?;
         self.apply(write)?;
@@ -159,6 +148,7 @@ impl Workspace {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::resp::table;
 
     const NOW_MS: u64 = 1_000_000;
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
@@ -173,7 +163,7 @@ mod tests {
         let mut encoded = Vec::new();
         for line in commands.split("; ") {
             let args: Vec<Bytes> = line.split(' ').map(|argument| argument.to_owned().into()).collect();
-            Reply::from(workspace.call(&args)).write(&mut encoded, false);
+            Reply::from(workspace.run(table::find(&args[0]).unwrap(), &args)).write(&mut encoded, false);
         }
         String::from_utf8(encoded).unwrap().trim_end().replace("\r\n", " ")
     }
@@ -202,7 +192,7 @@ mod tests {
     #[test]
     fn errors_and_reads_change_nothing() {
         let mut workspace = workspace(None);
-        for command in ["set other 1", "del k other", "flushdb", "select 1", "get", "nope", "lset k 0 a"] {
+        for command in ["set other 1", "del k other", "flushdb", "select 1", "lset k 0 a"] {
             assert!(run(&mut workspace, command).starts_with("-ERR "), "{command}");
         }
         assert_eq!(run(&mut workspace, "get k; del k; sinterstore k k"), "$-1 :0 :0");

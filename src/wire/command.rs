@@ -76,9 +76,9 @@ pub trait Interpreter: Send + Sync {
     /// times and at several nodes before one effect is committed.
     fn interpret(&self, inputs: Inputs<'_>) -> Effect;
 
-    /// Returns whether a command contains a script. Such a command may take long, and must not be interpreted on a
-    /// thread that serves the network.
-    fn has_script(&self, command: &[u8]) -> bool;
+    /// Returns whether a command may take long, as a script does. Such a command must not be interpreted on a thread
+    /// that serves the network.
+    fn is_expensive(&self, command: &[u8]) -> bool;
 
     /// Serves another node's request to the script cache, and returns the source code that it asks for.
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;

@@ -194,6 +194,13 @@ fn redis_commands_are_admitted_or_rejected_as_a_whole() {
         sleep(2 * SECOND).await;
         assert_eq!(client.call("GET k0").await, Reply::bulk("v"));
 
+        // Each command of a transaction counts, and a transaction that is rejected changes nothing.
+        sleep(SECOND).await;
+        let transaction = [vec!["MULTI"], vec!["INCR t"; 50], vec!["EXEC"]].concat();
+        assert!(!client.pipeline(&transaction).await[51].is_error());
+        assert!(client.pipeline(&transaction).await[51].to_string().contains("discarded because of: RATELIMITED"));
+        assert_eq!(other.call("GET t").await, Reply::bulk("50"));
+
         assert_eq!(other.call(&format!("SET large {}", "x".repeat(50 * 1024))).await, Reply::ok());
         assert!(!reader.call("GET large").await.is_error());
         assert!(reader.call("GET k0").await.is_error_with("RATELIMITED"));

@@ -133,7 +133,7 @@ fn several_keys_need_the_setting() {
 #[test]
 fn select_takes_effect_only_with_the_commit() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, three_nodes()).await;
+        let cluster = start(simulation, Setup { copies: Some(3), ..three_nodes() }).await;
         let databases = vec![dynamomini::types::Namespace::default(), second_namespace()];
         cluster.configure_listener(1, Settings { databases, ..per_key() });
         let mut client = cluster.listeners.connection(1);

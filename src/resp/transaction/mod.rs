@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::common::limits;
+use crate::node::Receipt;
 use crate::resp::args::is;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::parse::Args;
@@ -41,7 +42,7 @@ pub(super) enum Action {
     /// The command is complete.
     Reply(Reply),
     /// The command continues as a task. Later commands must wait for the task.
-    Submit(Task),
+    Submit(Task, Option<Receipt>),
 }
 
 /// The transaction state of one connection.
@@ -99,7 +100,7 @@ impl Transaction {
             }
             (Run::Transaction(Control::Multi), Some(_)) => Err(CommandError::err("MULTI calls can not be nested")),
             (Run::Transaction(Control::Exec), _) => match self.exec(session) {
-                Ok(task) => return Action::Submit(task),
+                Ok(action) => return action,
                 Err(error) => Err(error),
             },
             (Run::Transaction(Control::Discard), None) => Err(CommandError::err("DISCARD without MULTI")),
@@ -139,7 +140,7 @@ impl Transaction {
         error
     }
 
-    fn exec(&mut self, session: &mut Session) -> Result<Task, CommandError> {
+    fn exec(&mut self, session: &mut Session) -> Result<Action, CommandError> {
         let mut queue = self.queue.take().ok_or(CommandError::from_static("ERR EXEC without MULTI"))?;
         let watch = std::mem::take(&mut self.watch);
         let commands = std::mem::replace(&mut queue.commands, Ok(Vec::new()))?;
@@ -151,13 +152,15 @@ impl Transaction {
             TransactionMode::SingleKey => plan.require_single_key(),
             TransactionMode::PerKey => Ok(plan),
         });
-        let plan = plan.map_err(|error| aborted(&error)).inspect_err(|_| session.state = before.clone())?;
+        let admitted = plan.and_then(|plan| Ok((plan.admit(session, queue.bytes)?, plan)));
+        let (receipt, plan) =
+            admitted.map_err(|error| aborted(&error)).inspect_err(|_| session.state = before.clone())?;
 
         if !Arc::ptr_eq(&before, &session.state) {
             self.undo = Some(Undo { state: before, is_committed: Arc::default() });
         }
         let is_committed = self.undo.as_ref().map(|undo| undo.is_committed.clone());
-        Ok(Box::new(move |scope| {
+        let task: Task = Box::new(move |scope| {
             Box::pin(async move {
                 let replies = commit::run(&scope, plan).await?;
                 // The commands are charged to the memory budget until here.
@@ -167,7 +170,8 @@ impl Transaction {
                 }
                 Ok(replies.map_or(Reply::NullArray, Reply::Array))
             })
-        }))
+        });
+        Ok(Action::Submit(task, receipt))
     }
 }
 

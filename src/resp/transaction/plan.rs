@@ -6,8 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::model::types::Namespace;
+use crate::node::Receipt;
 use crate::resp::args::is;
 use crate::resp::parse::Args;
+use crate::resp::rate_limit;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
@@ -31,6 +33,12 @@ pub(super) struct Unit {
     pub(super) commands: Vec<Args>,
     pub(super) may_write: bool,
     pub(super) has_script: bool,
+}
+
+impl Unit {
+    fn new(state: Arc<ConnectionState>, key: Bytes) -> Self {
+        Self { state, key, commands: Vec::new(), may_write: false, has_script: false }
+    }
 }
 
 /// The source of one reply of `EXEC`.
@@ -112,13 +120,7 @@ impl Plan {
     ) -> Result<Self, CommandError> {
         let mut plan = Self { steps: Vec::with_capacity(commands.len()), ..Self::default() };
         if let Some(Watched { state, key, .. }) = &watched {
-            plan.units.push(Unit {
-                state: state.clone(),
-                key: key.clone(),
-                commands: Vec::new(),
-                may_write: false,
-                has_script: false,
-            });
+            plan.units.push(Unit::new(state.clone(), key.clone()));
         }
 
         for (command, args) in commands {
@@ -139,6 +141,19 @@ impl Plan {
 
     pub(super) fn require_single_key(self) -> Result<Self, CommandError> {
         if self.units.len() > 1 { Err(SEVERAL_KEYS) } else { Ok(self) }
+    }
+
+    /// Charges the transaction to the rate limits. Each command counts as it would in a pipeline.
+    pub(super) fn admit(&self, session: &Session, bytes: usize) -> Result<Option<Receipt>, CommandError> {
+        let server = &*session.server;
+        let keyed = self.units.iter().flat_map(|unit| {
+            std::iter::repeat_n(server.namespace(unit.state.database, &unit.key), unit.commands.len())
+        });
+        let keyless = self.steps.iter().filter_map(|step| match step {
+            Step::Deferred(_, _, state) => Some(server.namespace(state.database, b"")),
+            Step::Done(_) | Step::Unit(_) | Step::Split(..) => None,
+        });
+        rate_limit::admit_requests(server, &session.state, keyed.chain(keyless), bytes)
     }
 
     /// Adds a command to the units of its keys.
@@ -165,13 +180,7 @@ impl Plan {
             _ => 0,
         };
         if index == self.units.len() {
-            self.units.push(Unit {
-                state: session.state.clone(),
-                key,
-                commands: Vec::new(),
-                may_write: false,
-                has_script: false,
-            });
+            self.units.push(Unit::new(session.state.clone(), key));
         }
 
         let unit = &mut self.units[index];

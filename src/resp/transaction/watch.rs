@@ -6,10 +6,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::limits;
+use crate::resp::rate_limit;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::transaction::Action;
+use crate::resp::transaction::{Action, Task};
 use crate::wire::command::Watch;
 
 pub(super) const OTHER_KEY: CommandError = CommandError::from_static(
@@ -59,7 +60,11 @@ impl WatchState {
 
         let cell = Arc::new(OnceLock::new());
         *self = Self::Started(cell.clone());
-        Action::Submit(Box::new(move |scope| {
+        let receipt = match rate_limit::admit(&session.server, &session.state, keys.iter(), key.len()) {
+            Ok(receipt) => receipt,
+            Err(error) => return Action::Reply(Reply::Error(error)),
+        };
+        let task: Task = Box::new(move |scope| {
             Box::pin(async move {
                 let started = Instant::now();
                 let watch = scope.watch(&key).await?;
@@ -70,7 +75,8 @@ impl WatchState {
                 cell.get_or_init(|| Watched { state: scope.state, key, watch, valid_until });
                 Ok(Reply::OK)
             })
-        }))
+        });
+        Action::Submit(task, receipt)
     }
 
     /// Returns the watched key, if any. Fails if `WATCH` has failed, because a client that pipelines its commands has

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::linearizability::history::Tally;
+use crate::linearizability::model::Command;
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Workload};
 use crate::linearizable::faults::{Fault, Injector};
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
@@ -291,6 +292,8 @@ struct Summary {
     /// The outcomes of the reads and writes under faults.
     reads: Tally,
     writes: Tally,
+    /// The outcomes of the transactions and scripts among them.
+    atomic: Tally,
     faults: Vec<Fault>,
     changed_owners: bool,
     removed_tombstones: u64,
@@ -339,6 +342,7 @@ async fn scenario(simulation: Simulation, sloppy: bool) -> Result<Summary, Strin
     }
     let reads = workload.history().tally(|command| command.is_read());
     let writes = workload.history().tally(|command| !command.is_read());
+    let atomic = workload.history().tally(|command| matches!(command, Command::Atomic { .. }));
     let changed_owners = has_new_owners(&run.cluster);
     let recovered = run.redis[0].run_every_command().await.and(run.native[0].run_every_command().await);
 
@@ -359,7 +363,7 @@ async fn scenario(simulation: Simulation, sloppy: bool) -> Result<Summary, Strin
         removed_tombstones += run.cluster.counter(node, "reaped").await;
     }
     let (faults, trace) = (run.injector.injected, run.cluster.network.trace());
-    Ok(Summary { reads, writes, faults, changed_owners, removed_tombstones, configurations, trace })
+    Ok(Summary { reads, writes, atomic, faults, changed_owners, removed_tombstones, configurations, trace })
 }
 
 fn run(seed: u64, sloppy: bool) -> Result<Summary, String> {
@@ -382,7 +386,9 @@ fn run_seeds(first: u64, sloppy: bool) {
 
     let summaries: Vec<Summary> = results.into_iter().flatten().collect();
     let (mut reads, mut writes, mut faults) = (Tally::default(), Tally::default(), BTreeMap::<String, usize>::new());
+    let mut atomic = Tally::default();
     for summary in &summaries {
+        atomic += summary.atomic;
         reads += summary.reads;
         writes += summary.writes;
         summary.faults.iter().for_each(|fault| *faults.entry(format!("{fault:?}")).or_default() += 1);
@@ -391,12 +397,14 @@ fn run_seeds(first: u64, sloppy: bool) {
     let removed: u64 = summaries.iter().map(|summary| summary.removed_tombstones).sum();
     let search = summaries.iter().map(|summary| summary.configurations).max().unwrap_or(0);
     println!("totals of the passing seeds in {seeds:?}\nreads: {reads}\nwrites: {writes}\nfaults: {faults:?}");
+    println!("transactions and scripts: {atomic}");
     println!("ownership changes: {changes}; tombstones removed: {removed}; largest search: {search} configurations");
 
     assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), seeds.count());
     if summaries.len() >= 10 {
         assert!(reads.definite_percent() >= DEFINITE_PERCENT_OVERALL, "too few reads succeeded");
         assert!(writes.definite_percent() >= DEFINITE_PERCENT_OVERALL, "too few writes have a definite outcome");
+        assert!(atomic.definite_percent() >= DEFINITE_PERCENT_OVERALL, "too few transactions and scripts succeeded");
     }
     if summaries.len() >= 100 {
         assert!(changes > 0 && removed > 0, "no run completed an ownership change, or none removed a tombstone");

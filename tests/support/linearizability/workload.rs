@@ -31,6 +31,11 @@ const LONG_TTL: &str = "10000000";
 /// The time within which every request must succeed once the faults are healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// A script that replies as `EXEC` does. Each of its arguments is a command whose arguments are separated by commas.
+const SCRIPT: &str = "local replies = {} for index, line in ipairs(ARGV) do local command = {} \
+                      for argument in string.gmatch(line, '[^,]+') do table.insert(command, argument) end \
+                      replies[index] = redis.pcall(unpack(command)) end return replies";
+
 /// Templates of Redis commands. A template that is listed twice is chosen twice as often.
 ///
 /// `$k` is a key, `$v` a unique integer, `$m` one of three members, `$n` a small number and `$t` a long TTL.
@@ -296,7 +301,7 @@ impl Workload {
             .replace("$t", LONG_TTL)
     }
 
-    /// Like [`Self::invoke`], for a transaction of random commands on one key.
+    /// Like [`Self::invoke`], for a transaction or a script of random commands on one key.
     fn invoke_atomic(
         &self,
         client: &str,
@@ -318,8 +323,15 @@ impl Workload {
         let command = Command::Atomic { commands, watch, tombstone_removable: self.options.tombstones_removable };
         let operations = vec![self.history.borrow_mut().invoke(client, key, command, &operations_of(pipeline))];
         let queued = lines.iter().map(|line| line.replace("$k", &key_name(key)));
-        let queued = ["MULTI".to_owned()].into_iter().chain(queued).collect();
-        pipeline.push(Request { queued, text: "EXEC".to_owned(), operations });
+        if watch.is_none() && rng.random_bool(0.4) {
+            // The test client separates arguments by spaces.
+            let arguments: Vec<String> = queued.map(|line| line.replace(' ', ",")).collect();
+            let text = format!("EVAL {} 1 {} {}", SCRIPT.replace(' ', "\t"), key_name(key), arguments.join(" "));
+            pipeline.push(Request { queued: Vec::new(), text, operations });
+        } else {
+            let queued = ["MULTI".to_owned()].into_iter().chain(queued).collect();
+            pipeline.push(Request { queued, text: "EXEC".to_owned(), operations });
+        }
     }
 
     /// Like [`Self::invoke`], for `WATCH` and a read of the key. Returns the context of `WATCH`.

@@ -280,7 +280,7 @@ mod tests {
             Effect { change: KeyChange::Put { value: value.clone(), expiry: Expiry::Never }, reply: value }
         }
 
-        fn has_script(&self, _: &[u8]) -> bool {
+        fn is_expensive(&self, _: &[u8]) -> bool {
             false
         }
 

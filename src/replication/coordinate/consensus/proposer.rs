@@ -361,13 +361,13 @@ impl Batch<'_> {
         });
 
         let interpreter = queues.interpreter.get();
-        let has_script = |pending: &Pending| match pending.operation() {
+        let is_expensive = |pending: &Pending| match pending.operation() {
             Operation::Command(command) => {
-                interpreter.is_some_and(|interpreter| interpreter.has_script(&command.encoded))
+                interpreter.is_some_and(|interpreter| interpreter.is_expensive(&command.encoded))
             }
             Operation::Read | Operation::Write(_) => false,
         };
-        if self.operations.iter().any(has_script) {
+        if self.operations.iter().any(is_expensive) {
             let operations = operations.map(|(operation, history)| (operation.clone(), history)).collect();
             return self.evaluate_scripts(round, base.clone(), operations).await;
         }
