@@ -26,6 +26,7 @@ use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
+use crate::wire::properties::Callers;
 use crate::wire::rpc::{
     Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
 };
