@@ -95,7 +95,7 @@ fn memory(server: &Server) -> Fields {
             fields = fields.with(name, bytes).with(format!("{name}_human"), human_bytes(bytes));
         }
     }
-    fields.with("maxmemory_policy", "noeviction")
+    fields.with("maxmemory_policy", "noeviction").with("number_of_cached_scripts", server.scripts.cache.count())
 }
 
 /// Formats a size as Redis does, for example `1.50M`.

@@ -22,7 +22,7 @@ async function session(client, name) {
   const keys = Array.from({ length: 300 }, (_, number) => `${name}p${number}`);
   await Promise.all(keys.map((key) => client.set(key, key)));
   assert.deepEqual(await Promise.all(keys.map((key) => client.get(key))), keys);
-  await assert.rejects(client.eval('return 1', 0), /scripting is unavailable/);
+  assert.equal(await client.eval("return redis.call('incr', KEYS[1])", 1, name + 'n'), 2);
   client.disconnect();
 }
 
