@@ -52,6 +52,7 @@ mod replication_factor;
 mod resp;
 mod restart;
 mod revocation;
+mod scripts;
 mod split;
 mod startup;
 mod storage;

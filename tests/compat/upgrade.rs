@@ -183,7 +183,8 @@ async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usi
     }
 }
 
-/// While most owners are older, a transaction runs as a read and a conditional write, and `WATCH` is unavailable.
+/// While most owners are older, a transaction runs as a read and a conditional write. `WATCH` and scripts on a key are
+/// unavailable.
 #[tokio::test]
 async fn transactions_during_upgrade() {
     let mut cluster = Cluster::start_from(B06A88B.program(), &SETTINGS).await;
@@ -196,6 +197,8 @@ async fn transactions_during_upgrade() {
     .await;
     let error = call("WATCH k; MULTI; INCR k; EXEC").await.unwrap_err().to_string();
     assert!(error.starts_with("EXECABORT ") && error.contains("rolling upgrade"), "{error}");
+    let error = call("EVAL \"return redis.call('incr', KEYS[1])\" 1 k").await.unwrap_err().to_string();
+    assert!(error.starts_with("ERR ") && error.contains("finish the upgrade"), "{error}");
     assert_eq!(call("GET k").await.unwrap(), "2");
 }
 

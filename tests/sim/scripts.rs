@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use dynamomini::resp::Settings;
 use dynamomini::types::Namespace;
+use dynamomini::wire::blob::Blob;
+use dynamomini::wire::consensus::{KeyCommand, Operation, Submission};
+use dynamomini::wire::rpc::{self, Request, ServeError};
+use dynamomini::wire::script::ScriptRequest;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
@@ -135,6 +139,21 @@ fn scripts_obey_grants() {
             ("0 publish abx hello", "-NOPERM the client needs the put grant for the channel"),
         ] {
             assert_replies(&mut client, &eval("return redis.call(unpack(ARGV))", rest), expected).await;
+        }
+    });
+}
+
+/// An encoded command states its own grants, so not even an administrator may send one.
+#[test]
+fn native_clients_cannot_send_scripts() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let operation = Operation::Command(KeyCommand { encoded: Blob::default(), watch: None });
+        let (namespace, key) = (Namespace::default(), Blob::copy(b"k"));
+        let submit = Request::Submit(Submission { namespace, key, operation, replicas: 0, sloppy: false, age_ms: 0 });
+        for request in [submit, Request::Script(ScriptRequest::Flush)] {
+            let reply = cluster.request_as("admin/c1", 1, request).await.unwrap();
+            assert!(matches!(reply, rpc::Reply::Error(ServeError::Forbidden(_))), "{reply:?}");
         }
     });
 }
