@@ -30,6 +30,7 @@ mod admin;
 mod anti_entropy;
 mod backup;
 mod bench;
+mod catalog;
 mod corruption;
 mod crashes;
 mod dev;
