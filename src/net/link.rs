@@ -441,7 +441,8 @@ impl LinkCore {
 
         loop {
             let addresses_in_use = self.addresses();
-            let certificate = self.endpoint.certificate().fingerprint;
+            let material = self.endpoint.trust().material();
+            let certificate = material.certificate().fingerprint;
             let error = match self.try_connect().await {
                 Ok(connection) => {
                     down_since = None;
@@ -477,8 +478,11 @@ impl LinkCore {
             tokio::select! {
                 biased;
                 () = self.retry.notified() => backoff.reset(),
-                () = self.endpoint.certificate_replaced(certificate) => {
-                    self.revocation_reported.store(false, Ordering::Relaxed);
+                // New certificates, CAs or CRLs may have removed the cause of a rejection.
+                () = self.endpoint.trust().wait_until(|trust| !Arc::ptr_eq(&trust.material(), &material)) => {
+                    if self.endpoint.certificate().fingerprint != certificate {
+                        self.revocation_reported.store(false, Ordering::Relaxed);
+                    }
                     backoff.reset();
                 }
                 () = self.offered() => {}

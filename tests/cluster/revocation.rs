@@ -29,6 +29,13 @@ impl Fixture {
         std::fs::read_to_string(PathBuf::from(self.0.field(node, "dir")).join("node.log")).unwrap()
     }
 
+    /// Checks that some node has logged an action by this identity.
+    fn assert_audited(&self, by: &str, action: &str, outcome: &str) {
+        let logs: String = (0..self.0.size()).map(|node| self.log(node)).collect();
+        let parts = [format!("by=\"{by} at "), format!("action=\"{action}"), format!("outcome=\"{outcome}\"")];
+        assert!(logs.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}");
+    }
+
     /// Issues a client certificate with all grants.
     async fn issue(&self, name: &str) -> TlsFiles {
         let output = run(&["certs", "--dir", &self.file(""), "client", name, "--all"]).await;
@@ -107,9 +114,7 @@ async fn mistakes_are_rejected(fixture: &Fixture, web: &TlsFiles) {
             "not an administrator",
         )
         .await;
-    assert!(
-        fixture.log(0).lines().any(|line| line.contains("by=\"client web at") && line.contains("outcome=\"denied\""))
-    );
+    fixture.assert_audited("client web", "revoke admin admin", "denied");
     assert_eq!(fixture.certs_json(&["revocations"]).await["revocations"], json!([]));
 }
 
@@ -126,9 +131,7 @@ async fn client_is_revoked(fixture: &Fixture, web: &TlsFiles) {
     assert_eq!((&report["enforced_by"], &report["pending"]), (&json!(["n1", "n2"]), &json!(["n3"])));
     assert_eq!((&report["revoked"]["name"], &report["revoked"]["revoked_by"]), (&json!("web"), &json!("admin")));
     assert_eq!(fixture.certs_json(&["revoke", &fixture.file("web.crt")]).await["changed"], false);
-    assert!(
-        fixture.log(0).lines().any(|line| line.contains("by=\"admin admin at") && line.contains("revoke client web"))
-    );
+    fixture.assert_audited("admin admin", "revoke client web", "ok");
 
     let message = "the certificate of client web has been revoked";
     fixture.0.client().await.set("secret", "v").await.unwrap();
@@ -158,7 +161,7 @@ async fn files_are_reloaded(fixture: &mut Fixture, web: &TlsFiles) {
     let (mut app, _) = fixture.redis(2, &redis_config(&user)).await;
     assert_eq!(listed_client.call("PING").await.to_string(), app.call("PING").await.to_string());
     assert_eq!(app.pipeline(&["AUTH app x", "FLUSHDB"]).await, [Reply::ok(), Reply::ok()]);
-    assert!(fixture.log(2).lines().any(|line| line.contains("by=\"client app at") && line.contains("FLUSHDB")));
+    fixture.assert_audited("client app", "FLUSHDB", "ok");
 
     let reload = async |crl: &[u8], users: &str, logged: &str| {
         std::fs::write(&crl_path, crl).unwrap();

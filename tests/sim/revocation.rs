@@ -189,7 +189,7 @@ fn nodes_join_and_return_after_a_node_was_revoked() {
 }
 
 #[test]
-fn expiry_closes_connections_and_ends_gossip() {
+fn expiry_closes_connections() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, 3).await;
         let expiry = Duration::from_secs(45);
@@ -207,6 +207,35 @@ fn expiry_closes_connections_and_ends_gossip() {
         assert_rejected(client.set("k", "v").await, "expired");
         let peers = cluster.node(1).observer().status().await.peers;
         assert!(peers.iter().all(|peer| (peer.state == "up") == (peer.name.as_str() == "n2")), "{peers:?}");
+    });
+}
+
+#[test]
+fn node_is_shut_out_while_a_crl_lists_it() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let issue = |node: usize| cluster.authority.issue(&[&format!("dynamomini://node/n{node}")]);
+        let (_, pem) = x509_parser::pem::parse_x509_pem(issue(3).chain.as_bytes()).unwrap();
+        let serial = rcgen::SerialNumber::from_slice(pem.parse_x509().unwrap().raw_serial());
+        let reload = async |serials: Vec<rcgen::SerialNumber>| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let list = crate::certs::revocation_list(&cluster.authority.issuer, serials.into_iter());
+            std::fs::write(file.path(), list.der()).unwrap();
+            for node in [1, 2] {
+                let material = cluster.load_material(&issue(node), "reload").with_crl_file(file.path()).unwrap();
+                cluster.node(node).renew(&material).await.unwrap();
+            }
+        };
+
+        reload(vec![serial]).await;
+        until("n3 is dead", async || cluster.member_states(1).await["n3"] == MemberState::Failed).await;
+        sleep(3 * DETECTION_TIME).await;
+        assert!(cluster.member_states(2).await["n3"] == MemberState::Failed && !cluster.is_ready(3));
+        assert!(cluster.gossip_counter(1, "dropped_distrusted").await > 0);
+
+        reload(Vec::new()).await;
+        until("n3 is back", async || cluster.member_states(1).await["n3"] == MemberState::Alive && cluster.is_ready(3))
+            .await;
     });
 }
 
@@ -250,7 +279,7 @@ fn changed_users_apply_to_open_connections() {
     const B: &str = "3e23e8160039594a33894f6564e1b1348bbd7a0088d42c4acb73eeaed59c009d";
 
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, 1).await;
+        let cluster = start(simulation, 3).await;
         let names = ["kept", "removed", "rekeyed", "narrowed"];
         let users: Users =
             (names.map(|name| format!("{name} {A} *:*\n")).concat() + "default nopass *:*").parse().unwrap();

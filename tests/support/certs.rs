@@ -6,7 +6,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 
 /// A certificate authority.
 pub(crate) struct Authority {
-    issuer: Issuer<'static, KeyPair>,
+    pub(crate) issuer: Issuer<'static, KeyPair>,
     /// The root certificate, as PEM.
     pub(crate) root: String,
 }
