@@ -6,7 +6,7 @@ mod checker;
 use std::time::Duration;
 
 use dynamomini::common::limits;
-use dynamomini::resp::Settings;
+use dynamomini::resp::{Mode, Settings};
 use dynamomini::storage::Durability;
 use dynamomini::types::Namespace;
 use tokio::time::{Instant, sleep, timeout};
@@ -77,6 +77,12 @@ fn counts_cover_the_cluster() {
         }
         assert_eq!([next(&mut plain).await, next(&mut plain).await], ["[message a one]", "nothing"]);
         assert_eq!([next(&mut sharded).await, next(&mut sharded).await], ["[smessage a two]", "nothing"]);
+
+        // Cluster clients add up the answers of all nodes.
+        cluster.configure_listener(3, Settings { mode: Mode::Cluster, ..settings() });
+        let _local = subscriber(&cluster, 3, "SUBSCRIBE a").await;
+        assert_eq!(call(&mut cluster.listeners.connection(3), "PUBSUB NUMSUB a").await, "[a 1]");
+        assert_eq!(call(&mut cluster.listeners.connection(1), "PUBSUB NUMSUB a").await, "[a 3]");
     });
 }
 
@@ -200,7 +206,7 @@ fn slow_subscriber_is_disconnected() {
 fn channels_need_grants() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, 1).await;
-        let users = "default nopass default:get+scan:in default:put:out\nnobody nopass".parse().unwrap();
+        let users = "default nopass default:get+scan:in default:put:out".parse().unwrap();
         let prefixes = vec![("inner".to_owned(), Namespace::new("other").unwrap())];
         cluster.configure_listener(1, Settings { users: Some(users), prefixes, ..settings() });
 
