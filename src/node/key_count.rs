@@ -3,6 +3,7 @@
 //! Keys are spread evenly over the partitions, so any partitions are a fair sample. The count is exact if the node owns
 //! every partition and the namespace is smaller than the sample.
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use crate::common::limits;
@@ -62,7 +63,7 @@ impl Sample {
 pub(super) async fn estimate(base: &Base, namespace: &Namespace) -> Result<Option<KeyCount>, StoreError> {
     let view = base.view();
     let Some(ring) = view.copies(namespace).and_then(|copies| view.ring(copies)) else { return Ok(None) };
-    let prefix = record::namespaced_key(namespace, &[]);
+    let Some(prefix) = view.keyspace(namespace).map(|keyspace| keyspace.key(&[])) else { return Ok(None) };
     let mut owned = ring.owned(base.id).collect::<Vec<_>>().into_iter();
 
     let mut sample = Sample::default();
@@ -84,7 +85,7 @@ async fn read_partition(base: &Base, partition: PartitionId, prefix: &[u8]) -> R
     let now_ms = base.env.wall_ms();
     let size = (limits::SCAN_PAGE_MAX, limits::TREE_PAGE_BYTES);
     let mut sample = Sample { partitions: 1, ..Sample::default() };
-    let mut after: Option<bytes::Bytes> = None;
+    let mut after: Option<Bytes> = None;
     loop {
         // At the time `NEVER` no value is live, so the engine may return headers alone.
         let mut page = base.replica.scan_live_values(partition, prefix, after.as_deref(), size, NEVER).await?;

@@ -18,7 +18,6 @@ use crate::resp::access::AccessControl;
 use crate::resp::databases;
 use crate::resp::lua::ScriptLimits;
 use crate::resp::measurements::Measurements;
-use crate::resp::reply::may_have_applied;
 use crate::resp::script::ScriptState;
 use crate::resp::slowlog::Slowlog;
 use crate::resp::stats::Stats;
@@ -195,6 +194,9 @@ impl Server {
 
     /// Creates the namespace of a database with the policy of database 0. Concurrent commands share one attempt.
     pub(super) async fn create_database(&self, namespace: &Namespace, deadline: Instant) -> Result<(), ServeError> {
+        // Creation waits for every node that seems to be up, and must leave time for the command itself.
+        let now = Instant::now();
+        let deadline = now + deadline.saturating_duration_since(now) / 2;
         let create = async {
             let _turn = self.database_creation.lock().await;
             if !self.is_unused(namespace) {
@@ -202,17 +204,19 @@ impl Server {
             }
             self.local.create_namespace_like(namespace, self.database(0), deadline).await
         };
+        let outcome = timeout_at(deadline, create).await;
 
-        let timed_out = |_| Err(ServeError::Deadline("a majority of the nodes did not respond in time".to_owned()));
-        timeout_at(deadline, create).await.unwrap_or_else(timed_out).map_err(|error| {
-            // Whether or not the namespace was created, the command that needs it has not run.
-            let text = format!("failed to create namespace {namespace} for this database: {error}");
-            if error.is_retryable() || may_have_applied(&error) {
-                ServeError::Unavailable(text)
-            } else {
-                ServeError::Invalid(text)
-            }
-        })
+        // The command has not run, so no error may suggest that it could have.
+        let explain = |cause: &str| format!("failed to create namespace {namespace} for this database: {cause}");
+        match outcome {
+            // This attempt or that of another node may have succeeded despite an error.
+            _ if !self.is_unused(namespace) => Ok(()),
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(ServeError::Unavailable(cause))) => Err(ServeError::Unavailable(explain(&cause))),
+            Ok(Err(ServeError::Limit(cause) | ServeError::Invalid(cause))) => Err(ServeError::Invalid(explain(&cause))),
+            Ok(Err(error)) => Err(ServeError::Unavailable(explain(&error.to_string()))),
+            Err(_) => Err(ServeError::Unavailable(explain("no majority of the nodes responded in time"))),
+        }
     }
 
     /// Returns the slots whose keys this node lists and counts, or `None` if it covers all keys.

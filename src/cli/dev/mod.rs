@@ -57,6 +57,7 @@ const HELP: &str = "Examples:
   dynamomini dev
   dynamomini dev --nodes 5 --storage redis --dir trial
   dynamomini dev add
+  dynamomini dev -- --redis-transactions per-key
   dynamomini dev --zones 3 -- --set storage.durability=interval --log-level debug
 
 Once all nodes are serving, a line starting with \"ready\" is printed, and DIR/cluster.json lists their addresses and files.
