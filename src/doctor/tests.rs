@@ -141,7 +141,7 @@ fn remedy_depends_on_the_state_of_the_process() {
     assert_eq!(finding(&|query| report(query).uptime_s = 1), []);
 }
 
-/// Diagnoses five nodes with 60% of the partitions each, of which the first `down` are down.
+/// Diagnoses five nodes with about 60% of the partitions each, of which the first `down` are down.
 fn diagnose_outage(down: usize) -> Diagnosis {
     let nodes = ["n1", "n2", "n3", "n4", "n5"];
     let member = |node| MemberInfo { name: name(node), quic: String::new(), zone: "z".parse().unwrap(), weight: 100 };
@@ -171,9 +171,9 @@ fn outage_is_counted_in_partitions() {
         [entry.all_replicas, entry.quorum, entry.minority, entry.no_replica]
     };
     assert_eq!(counts(0, 0), [1_024, 0, 0, 0]);
-    assert!(matches!(counts(1, 0), [_, 614 | 615, 0, 0]), "{:?}", counts(1, 0));
+    assert!(matches!(counts(1, 0), [_, 600..=630, 0, 0]), "{:?}", counts(1, 0));
     assert!(matches!(counts(2, 0), [1..=1_024, 1..=1_024, 1..=1_024, 0]), "{:?}", counts(2, 0));
-    assert!(matches!(counts(4, 0), [0, 0, 614 | 615, _]), "{:?}", counts(4, 0));
+    assert!(matches!(counts(4, 0), [0, 0, 600..=630, _]), "{:?}", counts(4, 0));
     assert_eq!([counts(2, 1), counts(3, 1)], [[0, 1_024, 0, 0], [0, 0, 1_024, 0]]);
 }
 

@@ -3,13 +3,28 @@
 import shutil
 
 import yaml
-from runtime import REPOSITORY, WORK, Container, Image, Mount, Network
-from runtime import check_keys, check_memory_limit, eventually, host, is_healthy, ok, publish, redis_get
+from runtime import (
+    REPOSITORY,
+    WORK,
+    Container,
+    Image,
+    Mount,
+    Network,
+    check_keys,
+    check_memory_limit,
+    eventually,
+    host,
+    is_healthy,
+    ok,
+    publish,
+    redis_get,
+)
 
 FILE = yaml.safe_load((REPOSITORY / "deploy/compose.yaml").read_text().replace("$$", "$"))
 SERVICES = FILE["services"]
 NODES = [name for name, service in SERVICES.items() if service["command"] == ["node"]]
-EMULATED = "command entrypoint environment user volumes read_only mem_limit healthcheck stop_grace_period depends_on ports"
+EMULATED = """command entrypoint environment user volumes read_only mem_limit
+    healthcheck stop_grace_period depends_on ports"""
 IGNORED = "image pull_policy security_opt cap_drop restart network_mode profiles"
 
 
@@ -30,7 +45,9 @@ def create(name):
     check_keys(service, f"{EMULATED} {IGNORED}")
     mounts = [mount(description) for description in service["volumes"]]
     memory_limit = int(service["mem_limit"].removesuffix("g")) << 30 if "mem_limit" in service else None
-    return Container(name, Network(), service.get("environment", {}), service.get("user", Image.user), mounts, memory_limit)
+    return Container(
+        name, Network(), service.get("environment", {}), service.get("user", Image.user), mounts, memory_limit
+    )
 
 
 def argv(name):

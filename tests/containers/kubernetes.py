@@ -1,4 +1,4 @@
-"""Runs deploy/kubernetes as the StatefulSet controller and the kubelet would, with the commands in docs/containers.md."""
+"""Runs deploy/kubernetes as Kubernetes would, with the commands in docs/containers.md."""
 
 import os
 import re
@@ -8,8 +8,24 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import yaml
-from runtime import PROGRAM, REPOSITORY, WORK, Container, Image, Mount, Network
-from runtime import check_keys, check_memory_limit, eventually, host, is_healthy, ok, publish, redis_get, shell
+from runtime import (
+    PROGRAM,
+    REPOSITORY,
+    WORK,
+    Container,
+    Image,
+    Mount,
+    Network,
+    check_keys,
+    check_memory_limit,
+    eventually,
+    host,
+    is_healthy,
+    ok,
+    publish,
+    redis_get,
+    shell,
+)
 
 NAMESPACE = "default"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
@@ -24,6 +40,10 @@ POD = STATEFUL_SET["template"]["spec"]
 PORTS = {port["name"]: port["containerPort"] for port in NODE["ports"]}
 HEADLESS = OBJECTS["Service", STATEFUL_SET["serviceName"]]["spec"]
 MANUAL = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/containers.md").read_text(), re.DOTALL)
+POD_KEYS = """containers volumes securityContext terminationGracePeriodSeconds
+    automountServiceAccountToken enableServiceLinks topologySpreadConstraints"""
+CONTAINER_KEYS = """command args env ports livenessProbe readinessProbe resources volumeMounts
+    name image securityContext lifecycle"""
 
 # Stores secrets as directories, and records the other requests for the test to carry out.
 KUBECTL = f"""
@@ -79,9 +99,9 @@ def expand(text, env):
 
 
 def create(name, spec, claims=()):
-    check_keys(spec, "containers volumes securityContext terminationGracePeriodSeconds automountServiceAccountToken enableServiceLinks topologySpreadConstraints")
+    check_keys(spec, POD_KEYS)
     (container,) = spec["containers"]
-    check_keys(container, "name image command args env ports livenessProbe readinessProbe resources securityContext volumeMounts lifecycle")
+    check_keys(container, CONTAINER_KEYS)
     security = spec["securityContext"]
     assert security["runAsUser"] != 0 and security["fsGroup"] == security["runAsGroup"]
 
@@ -90,11 +110,16 @@ def create(name, spec, claims=()):
     env = {}
     for variable in container["env"]:
         reference = variable.get("valueFrom")
-        env[variable["name"]] = fields[reference["fieldRef"]["fieldPath"]] if reference else expand(variable["value"], env)
+        env[variable["name"]] = (
+            fields[reference["fieldRef"]["fieldPath"]] if reference else expand(variable["value"], env)
+        )
 
     volumes = {volume["name"]: project(volume, name, security["fsGroup"]) for volume in spec["volumes"]}
     volumes |= {template["metadata"]["name"]: claim(template, name, security["fsGroup"]) for template in claims}
-    mounts = [Mount(volumes[item["name"]], item["mountPath"], item.get("readOnly", False)) for item in container["volumeMounts"]]
+    mounts = [
+        Mount(volumes[item["name"]], item["mountPath"], item.get("readOnly", False))
+        for item in container["volumeMounts"]
+    ]
     amount, unit = re.fullmatch(r"(\d+)([MG])i", container["resources"]["limits"]["memory"]).groups()
     memory_limit = int(amount) << {"M": 20, "G": 30}[unit]
     return Container(name, network, env, f"{security['runAsUser']}:{security['runAsGroup']}", mounts, memory_limit)
@@ -123,7 +148,12 @@ def update_dns():
     """Publishes the records of the headless service, including the short names that the search domains resolve."""
     service = STATEFUL_SET["serviceName"]
     listed = [pod for pod in pods.values() if HEADLESS.get("publishNotReadyAddresses") or is_ready(pod)]
-    publish({pod.address: [f"{pod.name}.{service}.{DOMAIN}", f"{pod.name}.{service}", f"{service}.{DOMAIN}"] for pod in listed})
+    publish(
+        {
+            pod.address: [f"{pod.name}.{service}.{DOMAIN}", f"{pod.name}.{service}", f"{service}.{DOMAIN}"]
+            for pod in listed
+        }
+    )
 
 
 def scale(replicas):
@@ -135,7 +165,10 @@ def scale(replicas):
         if STATEFUL_SET.get("podManagementPolicy") != "Parallel":
             update_dns()
             eventually(f"{name} is ready", lambda: is_ready(pod))
-    eventually(f"{replicas} pods are live before DNS knows them", lambda: all(passes(pod, "livenessProbe") for pod in pods.values()))
+    eventually(
+        f"{replicas} pods are live before DNS knows them",
+        lambda: all(passes(pod, "livenessProbe") for pod in pods.values()),
+    )
     update_dns()
     eventually(f"{replicas} pods are ready", lambda: all(map(is_ready, pods.values())))
 
@@ -198,7 +231,10 @@ with host():
 
     admin.output(["dynamomini", "set", "cart:7", "apples"])
     tls = [WORK / "admin" / file for file in ["ca.crt", "admin.crt", "admin.key"]]
-    assert redis_get(pods["dynamomini-1"].address, PORTS["redis"], f"dynamomini-redis.{DOMAIN}", *tls, "cart:7") == "apples"
+    assert (
+        redis_get(pods["dynamomini-1"].address, PORTS["redis"], f"dynamomini-redis.{DOMAIN}", *tls, "cart:7")
+        == "apples"
+    )
     ok("a Redis client reads the key under the service's name")
 
     with ThreadPoolExecutor() as executor:
@@ -222,4 +258,6 @@ with host():
     eventually("the cluster is healthy again", lambda: is_healthy(admin, 4))
 
     carry_out(follow_manual("cluster leave"), admin)
-    eventually("three nodes have all keys after scaling down", lambda: is_healthy(admin, 3) and has_keys(admin, written))
+    eventually(
+        "three nodes have all keys after scaling down", lambda: is_healthy(admin, 3) and has_keys(admin, written)
+    )

@@ -150,9 +150,19 @@ class Container:
     def _command(self, argv):
         steps = [f"mount --bind -o ro {self.root} {self.root}", f"mount -t proc proc {self.root}/proc"]
         for mount in self.mounts:
-            steps.append(f"mount --bind -o {'ro' if mount.read_only else 'rw'} {mount.source} {self.root}{mount.target}")
+            steps.append(
+                f"mount --bind -o {'ro' if mount.read_only else 'rw'} {mount.source} {self.root}{mount.target}"
+            )
         variables = [f"{name}={value}" for name, value in self.env.items()]
-        enter = ["env", "-i", *variables, shutil.which("chroot"), f"--userspec={self.user}", "--groups=", str(self.root)]
+        enter = [
+            "env",
+            "-i",
+            *variables,
+            shutil.which("chroot"),
+            f"--userspec={self.user}",
+            "--groups=",
+            str(self.root),
+        ]
         script = "; ".join([*steps, "exec " + shlex.join(enter + argv)])
         isolate = ["nsenter", f"--net=/run/netns/{self.network.name}", "unshare", "--mount", "--pid", "--fork"]
         return [*isolate, "--kill-child", "sh", "-ec", script]
@@ -164,7 +174,9 @@ class Container:
 
     def run(self, argv):
         """Runs a command with the container's network, files and environment, and returns its result."""
-        return subprocess.run(self._command(argv), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT_S)
+        return subprocess.run(
+            self._command(argv), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT_S
+        )
 
     def output(self, argv):
         """Like `run`, but returns the standard output, and fails unless the command succeeds."""
