@@ -7,6 +7,9 @@ use crate::resp::lua::budget::{Abort, Budget};
 /// The chunk name of every script. Error messages show it without the `@`.
 pub(super) const CHUNK_NAME: &str = "@user_script";
 
+/// The start of an error message whose position is in `sandbox.lua`.
+pub(super) const SANDBOX_POSITION: &str = "sandbox:";
+
 /// The message of a failed allocation in Lua.
 const OUT_OF_MEMORY: &[u8] = b"not enough memory";
 /// The number of stack frames that are searched for a line of the script.
@@ -49,7 +52,11 @@ impl Raised {
             Value::Boolean(boolean) => Self::Message(boolean.to_string()),
             other => {
                 let text = lua.coerce_string(other.clone())?;
-                Self::Message(text.map_or_else(|| other.type_name().to_owned(), |text| text.to_string_lossy()))
+                let text = text.map_or_else(|| other.type_name().to_owned(), |text| text.to_string_lossy());
+                match text.strip_prefix(SANDBOX_POSITION).and_then(|rest| rest.split_once(": ")) {
+                    Some((line, message)) if line.parse::<u32>().is_ok() => Self::Message(message.to_owned()),
+                    _ => Self::Message(text),
+                }
             }
         })
     }

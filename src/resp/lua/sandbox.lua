@@ -1,4 +1,5 @@
--- Builds the environment of scripts. Returns the environment and the table that holds its contents.
+-- Builds the environment of scripts. Returns the environment, the table that holds its contents, and a function that
+-- runs a script.
 --
 -- Scripts of different users share a Lua state, so nothing that a script can reach may be writable. Every shared table
 -- is therefore hidden behind an empty proxy, and the functions that bypass metatables are wrapped.
@@ -99,36 +100,54 @@ function globals.unpack(t, first, last)
 end
 
 -- Catching errors. `host.caught` raises the error again if the script has exceeded a limit.
+--
+-- A protected function always returns one value here. With many values, Lua's pcall and xpcall exceed their stack frame,
+-- which fails an assertion in debug builds.
 
-local function finish_pcall(succeeded, ...)
-  if succeeded then
-    return true, ...
-  end
-  local problem = host.caught((...))
-  if type(problem) == 'table' and type(rawget(problem, 'err')) == 'string' then
-    problem = rawget(problem, 'err')
-  end
-  return false, problem
+local function pack(...)
+  return { n = select('#', ...), ... }
+end
+
+local function all_results(body, ...)
+  return pack(body(...))
+end
+
+local function first_result(body, ...)
+  return (body(...))
 end
 
 function globals.pcall(...)
-  return finish_pcall(pcall(...))
+  local succeeded, result = pcall(all_results, ...)
+  if succeeded then
+    return true, unpack(result, 1, result.n)
+  end
+  result = host.caught(result)
+  if type(result) == 'table' and type(rawget(result, 'err')) == 'string' then
+    result = rawget(result, 'err')
+  end
+  return false, result
 end
 
 -- The handler runs after the stack has unwound. Otherwise it could run inside the hook, where no limit is checked.
-local function finish_xpcall(handler, succeeded, ...)
+function globals.xpcall(body, handler)
+  local succeeded, result = pcall(all_results, body)
   if succeeded then
-    return true, ...
+    return true, unpack(result, 1, result.n)
   end
-  local handled, result = pcall(handler, host.caught((...)))
-  if not handled then
+  succeeded, result = pcall(first_result, handler, host.caught(result))
+  if not succeeded then
     result = host.caught(result)
   end
   return false, result
 end
 
-function globals.xpcall(body, handler)
-  return finish_xpcall(handler, pcall(body))
+-- string.gsub calls a replacement function through this global, which scripts cannot see.
+function call_replacement(...)
+  return pcall(first_result, ...)
+end
+
+local function run_script(script, on_error)
+  return xpcall(function() return (script()) end, on_error)
 end
 
 -- The table library.
@@ -230,4 +249,4 @@ setmetatable(globals, {
 })
 globals._G = read_only(globals, empty)
 
-return globals._G, globals
+return globals._G, globals, run_script

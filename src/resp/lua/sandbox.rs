@@ -13,7 +13,7 @@ use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, RegistryKe
 use crate::common::limits;
 use crate::resp::lua::budget::{Abort, Budget, CHECK_INTERVAL, ScriptLimits};
 use crate::resp::lua::convert::{ReplyBuilder, tagged};
-use crate::resp::lua::errors::{CHUNK_NAME, Raised};
+use crate::resp::lua::errors::{CHUNK_NAME, Raised, SANDBOX_POSITION};
 use crate::resp::lua::library::Library;
 use crate::resp::lua::random::Random;
 use crate::resp::lua::redis::{Host, Session, hex, sha1};
@@ -88,7 +88,7 @@ struct Sandbox {
     /// The read-only view of `globals` that scripts see.
     environment: Table,
     globals: Table,
-    xpcall: Function,
+    run_script: Function,
     /// The message handler of a script, which records the line of an error in `error_line`.
     on_error: Function,
     error_line: Rc<Cell<Option<usize>>>,
@@ -117,7 +117,7 @@ impl Sandbox {
         let random = random::define(&library("math")?)?;
         let session = redis::define(&library("redis")?)?;
         define_host_functions(&library("host")?)?;
-        let (environment, globals) = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(())?;
+        let (environment, globals, run_script) = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(())?;
 
         let error_line = Rc::new(Cell::new(None));
         let recorded_line = error_line.clone();
@@ -134,7 +134,7 @@ impl Sandbox {
         Ok(Self {
             environment,
             globals,
-            xpcall: lua.globals().raw_get("xpcall")?,
+            run_script,
             on_error,
             error_line,
             _chunk_name: lua.create_string(CHUNK_NAME)?,
@@ -171,7 +171,7 @@ impl Sandbox {
         self.session.resp3.set(false);
         self.session.host.replace(Some(invocation.host));
 
-        let (succeeded, value): (bool, Value) = self.xpcall.call((function, &self.on_error))?;
+        let (succeeded, value): (bool, Value) = self.run_script.call((function, &self.on_error))?;
         self.session.host.take();
         // The fields stay in the table, so that its size never changes.
         self.globals.raw_set("KEYS", false)?;
@@ -215,11 +215,13 @@ impl Sandbox {
 /// Defines the functions that only `sandbox.lua` can call.
 fn define_host_functions(host: &Library<'_>) -> mlua::Result<()> {
     host.define("check_limits", |call| call.budget.check())?;
-    // Errors from Rust are userdata, which scripts must not see.
+    // Errors from Rust are userdata, which scripts must not see, and positions in `sandbox.lua` would only confuse.
     host.define("caught", |call| {
         let error = call.value(1);
         errors::check_catchable(call.budget, &error)?;
-        if !error.is_error() {
+        let is_internal =
+            error.as_string().is_some_and(|text| text.as_bytes().starts_with(SANDBOX_POSITION.as_bytes()));
+        if !error.is_error() && !is_internal {
             return Ok(error);
         }
         match Raised::from_value(call.lua, &error)? {

@@ -14,8 +14,7 @@ use crate::resp::lua::pattern::{Capture, Matcher};
 const SPECIAL: &[u8] = b"^$*+?.([%-";
 
 pub(super) fn define(library: &Library<'_>) -> mlua::Result<()> {
-    let pcall: Function = library.lua.globals().raw_get("pcall")?;
-    library.define("gsub", move |call| substitute(&call, &pcall))?;
+    library.define("gsub", |call| substitute(&call))?;
     library.define("find", find)?;
     library.define("match", first_match)?;
     library.define("next_match", next_match)?;
@@ -109,7 +108,7 @@ fn next_match(call: Call<'_>) -> mlua::Result<MultiValue> {
 }
 
 /// Runs `string.gsub`.
-fn substitute(call: &Call<'_>, pcall: &Function) -> mlua::Result<(LuaString, i64)> {
+fn substitute(call: &Call<'_>) -> mlua::Result<(LuaString, i64)> {
     let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
     let replacement = match call.value(3) {
         computed @ (Value::Table(_) | Value::Function(_)) => computed,
@@ -126,7 +125,7 @@ fn substitute(call: &Call<'_>, pcall: &Function) -> mlua::Result<(LuaString, i64
         if let Some(end) = end {
             output.push(&text[copied..offset])?;
             let found = Match { call, text: &text, range: offset..end, captures: &matcher.captures };
-            found.replace(&replacement, pcall, &mut output)?;
+            found.replace(&replacement, &mut output)?;
             (copied, count) = (end, count + 1);
         }
         if is_anchored {
@@ -147,14 +146,18 @@ struct Match<'a> {
 }
 
 impl Match<'_> {
-    fn replace(&self, replacement: &Value, pcall: &Function, output: &mut Buffer<'_>) -> mlua::Result<()> {
+    fn replace(&self, replacement: &Value, output: &mut Buffer<'_>) -> mlua::Result<()> {
         let lua = self.call.lua;
         let values = || match_values(lua, self.text, self.range.clone(), self.captures);
         let computed: Value = match replacement {
             Value::String(template) => return self.expand(&template.as_bytes(), output),
             Value::Table(table) => table.get(values()?.pop_front())?,
             // Calling the function directly would append a traceback to its errors.
-            function => match pcall.call::<(bool, Value)>((function, values()?))? {
+            function => match lua
+                .globals()
+                .raw_get::<Function>("call_replacement")?
+                .call::<(bool, Value)>((function, values()?))?
+            {
                 (true, computed) => computed,
                 (false, error) => {
                     errors::check_catchable(self.call.budget, &error)?;

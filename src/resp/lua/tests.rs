@@ -69,6 +69,10 @@ fn converts_return_values() {
         ("return {map={a={double=1.5}}}", "*2 $1 a $3 1.5"),
         ("return select(2, pcall(redis.call, 'fail')):sub(1, 9)", "$9 WRONGTYPE"),
         ("#!lua\nreturn _G", "*0"),
+        (
+            "local f = function() return ('a'):rep(99):byte(1, -1) end string.gsub('a', 'a', f) xpcall(f, f) return pcall(f)",
+            ":1",
+        ),
     ] {
         assert_eq!(eval(source), reply, "{source}");
     }
@@ -79,7 +83,7 @@ fn converts_return_values() {
 #[test]
 fn dangerous_globals_are_absent() {
     let names = "os io debug package require module load loadstring loadfile dofile getfenv setfenv newproxy coroutine \
-                 collectgarbage gcinfo print host";
+                 collectgarbage gcinfo print host call_replacement";
     for name in names.split(' ') {
         assert!(eval(&format!("return {name}")).contains("nonexistent global variable"), "{name}");
     }
@@ -178,8 +182,9 @@ fn recursion_is_limited() {
     // Test threads have the same stack size as the threads that run scripts.
     let cycle = "local t = {} t[1] = t";
     let at_depth = |action: &str| {
-        format!("{cycle} local function f(n) if n == 0 then {action} end ('a'):gsub('a', function() f(n - 1) end) end f(190)")
-            .replace("end ('a')", "end; ('a')")
+        format!(
+            "{cycle} local function f(n) if n == 0 then {action} end string.gsub('a', 'a', function() f(n - 1) end) end f(95)"
+        )
     };
     for (source, error) in [
         ("local function f() return 1 + f() end f()".to_owned(), "stack overflow"),
