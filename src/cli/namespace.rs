@@ -13,7 +13,7 @@ use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
 use crate::cli::waiting::WaitFlags;
 use crate::cli::{AlreadyReported, Context, Usage, confirm, output};
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 use crate::common::env::millis;
 use crate::common::meter::quantity;
 use crate::model::types::{ConflictPolicy, Invalid, Namespace, NamespacePolicy, NodeName, RateLimit, parse_duration};
@@ -193,13 +193,14 @@ impl CreateArgs {
         let change =
             CatalogChange::CreateNamespace { namespace: name.clone(), like, n: flags.n, settings: flags.settings()? };
         run_with_consensus_timeout(context, flags.connect, async |client| {
-            let outcome = match client.change_catalog(change).await {
+            let admin = Admin::new(client).await?;
+            let outcome = match admin.change(change).await {
                 Ok(outcome) => Some(outcome),
-                Err(_) if if_not_exists && find(client, &name).await.is_ok_and(|found| found.is_some()) => None,
+                Err(_) if if_not_exists && admin.find(&name).await.is_ok_and(|found| found.is_some()) => None,
                 Err(error) => return Err(error.into()),
             };
             let state = if outcome.is_some() { "created" } else { "already exists" };
-            let info = require(client, &name).await?;
+            let info = admin.require(&name).await?;
             context
                 .output
                 .print(&outcome_object(&info, outcome.as_ref()), |_| outcome_text(&info, state, outcome.as_ref()))
@@ -216,7 +217,8 @@ impl SetArgs {
         }
 
         run_with_consensus_timeout(context, flags.connect, async |client| {
-            let current = require(client, &name).await?.policy;
+            let admin = Admin::new(client).await?;
+            let current = admin.require(&name).await?.policy;
             let n = flags.n.filter(|n| *n != current.n);
             if n.is_some() {
                 confirm::check(context, yes, "changing N moves data")?;
@@ -225,23 +227,24 @@ impl SetArgs {
             settings.applied_to(&target)?;
 
             // R and W may never exceed N. They are therefore lowered before N, and raised after it.
-            let alter = async || client.alter_namespace(name.clone(), settings.clone()).await.map(Some);
+            let alter = CatalogChange::AlterNamespace { namespace: name.clone(), settings };
             let must_lower_first = (target.r, target.w) != (current.r, current.w);
-            let mut outcome = if must_lower_first { alter().await? } else { None };
+            let lowered = if must_lower_first { Some(admin.change(alter.clone()).await?) } else { None };
             let copies_change = match n {
                 Some(n) => Some(StartedChange::of_copies(context, client, name.clone(), n, yes, force).await?),
                 None => None,
             };
-            if !must_lower_first {
-                outcome = alter().await?;
-            }
+            let outcome = match lowered {
+                Some(outcome) => outcome,
+                None => admin.change(alter).await?,
+            };
 
-            let info = require(client, &name).await?;
-            let changed = copies_change.is_some() || outcome.as_ref().is_some_and(|outcome| outcome.changed);
-            let mut object = outcome_object(&info, outcome.as_ref());
+            let info = admin.require(&name).await?;
+            let changed = copies_change.is_some() || outcome.changed;
+            let mut object = outcome_object(&info, Some(&outcome));
             object["changed"] = changed.into();
             let text =
-                outcome_text(&info, if changed { "changed" } else { "already has these settings" }, outcome.as_ref());
+                outcome_text(&info, if changed { "changed" } else { "already has these settings" }, Some(&outcome));
             let Some(copies_change) = copies_change else { return context.output.print(&object, |_| text) };
             if !context.output.is_json() {
                 context.output.line(&text)?;
@@ -256,7 +259,8 @@ impl DropArgs {
         let Self { name, yes, if_exists, waiting, connect } = self;
         confirm::check(context, yes, &format!("this command permanently deletes all data in namespace {name}"))?;
         run_with_consensus_timeout(context, connect, async |client| {
-            let Some(info) = find(client, &name).await? else {
+            let admin = Admin::new(client).await?;
+            let Some(info) = admin.find(&name).await? else {
                 if !if_exists {
                     bail!(CatalogError::Unknown(name));
                 }
@@ -271,7 +275,7 @@ impl DropArgs {
 
             // Only the namespace that the user has confirmed is dropped, not a successor with the same name.
             let change = CatalogChange::DropNamespace { namespace: name.clone(), keyspace: Some(info.keyspace) };
-            let outcome = client.change_catalog(change).await?;
+            let outcome = admin.change(change).await?;
             let version = outcome.catalog.version;
             let mut object = json!({"name": name, "changed": true, "version": version, "lagging": outcome.lagging});
             if !context.output.is_json() {
@@ -332,12 +336,28 @@ async fn wait_until_deleted(
     }
 }
 
-async fn find(client: &Client, name: &Namespace) -> anyhow::Result<Option<NamespaceInfo>> {
-    Ok(client.namespaces().await?.namespaces.into_iter().find(|info| info.name == *name))
+/// Sends all requests of a subcommand to one node, so that each of them sees the effects of the earlier ones.
+struct Admin<'a> {
+    client: &'a Client,
+    node: NodeName,
 }
 
-async fn require(client: &Client, name: &Namespace) -> anyhow::Result<NamespaceInfo> {
-    find(client, name).await?.with_context(|| CatalogError::Unknown(name.clone()))
+impl<'a> Admin<'a> {
+    async fn new(client: &'a Client) -> Result<Self, ClientError> {
+        Ok(Self { client, node: client.namespaces().await?.node })
+    }
+
+    async fn change(&self, change: CatalogChange) -> Result<CatalogOutcome, ClientError> {
+        self.client.change_catalog_on(&self.node, change).await
+    }
+
+    async fn find(&self, name: &Namespace) -> Result<Option<NamespaceInfo>, ClientError> {
+        Ok(self.client.namespaces_on(&self.node).await?.namespaces.into_iter().find(|info| info.name == *name))
+    }
+
+    async fn require(&self, name: &Namespace) -> anyhow::Result<NamespaceInfo> {
+        self.find(name).await?.with_context(|| CatalogError::Unknown(name.clone()))
+    }
 }
 
 fn source(info: &NamespaceInfo) -> &'static str {

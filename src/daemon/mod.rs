@@ -39,6 +39,7 @@ use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, Socket, TransportSettings, tls};
 use crate::node::admin::Admin;
 use crate::node::{AdmissionLimits, Node, Parts, ProcessHost};
+use crate::placement::view::ClusterView;
 use crate::storage::lock::Lock;
 use crate::storage::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
@@ -172,6 +173,7 @@ async fn start(
     let process = ProcessHost { host: Arc::new(host.with_data_dir(&config.data_dir)), slow: config.log.slow };
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
     admin_state.set_node(node.observer());
+    warn_about_ignored_namespaces(config, &node.local().view());
     let redis_tasks = env.child();
     match redis {
         Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
@@ -237,6 +239,22 @@ fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
         settings,
     };
     Ok(Endpoint::bind(bind, env)?)
+}
+
+/// Warns about each configured namespace that the catalog overrides with other settings.
+fn warn_about_ignored_namespaces(config: &NodeConfig, view: &ClusterView) {
+    // A node without a member list takes all namespaces from the cluster.
+    if config.members.is_empty() {
+        return;
+    }
+    for (name, configured) in config.namespaces.iter().filter(|(name, _)| view.catalog().overrides(name)) {
+        if view.policy(name) != Some(configured) {
+            tracing::warn!(
+                "ignoring namespaces.{name} in the configuration, because the namespace was changed or dropped at run \
+                 time; see `dynamomini namespace list`"
+            );
+        }
+    }
 }
 
 /// Returns the cluster description from `[[members]]` if it is set. Otherwise waits until a seed provides it.

@@ -198,14 +198,6 @@ fn initial_view(cluster: ClusterInfo, saved: Option<Layout>, catalog: Arc<Catalo
     let newer = saved.filter(|saved| saved.version > cluster.layout.version);
     let info = newer.map_or_else(|| cluster.clone(), |saved| cluster.with_layout(saved));
     let view = ClusterView::with_catalog(info, catalog)?;
-    for (name, configured) in cluster.namespaces.iter().filter(|(name, _)| view.catalog().overrides(name)) {
-        if view.policy(name).is_none_or(|policy| *policy != configured.with_copies(policy.n)) {
-            tracing::warn!(
-                "ignoring namespaces.{name} in the configuration, because the namespace was changed or dropped at run \
-                 time; see `dynamomini namespace list`"
-            );
-        }
-    }
     override_warnings(&view).into_iter().for_each(|text| tracing::warn!("{text}"));
     Ok(view)
 }

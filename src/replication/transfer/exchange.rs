@@ -13,18 +13,18 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::common::env::wait_idle;
-use crate::common::limits;
 use crate::membership::members::peers::{PeerError, unexpected};
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::placement::layout::Report;
-use crate::replication::transfer::{Rebalancer, request_node};
+use crate::replication::transfer::{Rebalancer, poll_interval, request_node, wait_for_change};
 use crate::wire::layout::{LayoutReply, LayoutRequest, Update, Versions};
 use crate::wire::rpc::{Reply, ServeError};
 
 /// The timeout for one message of an exchange.
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which the catalog is offered while some member may lack it.
+const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a voter that did not respond is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -166,13 +166,17 @@ pub(super) async fn spread(rebalancer: Arc<Rebalancer>) {
     let mut known: BTreeMap<NodeId, u64> = BTreeMap::new();
     loop {
         let view = rebalancer.view();
-        let version = view.catalog().version;
+        let has_it = |node: NodeId| known.get(&node).copied().unwrap_or(0) >= view.catalog().version;
+        if view.others().all(has_it) {
+            wait_for_change(rebalancer, &view, poll_interval(rebalancer)).await;
+        }
+        let version = rebalancer.views.catalog().version;
         if version == 0 {
-            wait_idle(rebalancer.views.wait_for_change(view.digest())).await;
             continue;
         }
 
-        rebalancer.env.idle_tick(limits::POLL_INTERVAL).await;
+        // The delay also gives the proposer time to send the catalog first.
+        rebalancer.env.tick(OFFER_INTERVAL).await;
         // A peer that reconnects may have lost its disk, so it is checked again.
         let linked = rebalancer.peers.linked();
         known.retain(|node, _| linked.contains(node));
