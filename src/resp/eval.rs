@@ -42,41 +42,41 @@ const HELP: [&str; 11] = [
 /// The script is expected to use `KEYS[1]`. If the first key that it uses is a different one, the script is aborted
 /// before it has had any effect, and starts again at an owner of that key.
 pub(super) async fn eval(scope: CommandScope, args: Args) -> CommandResult {
-    eval_with_restarts(&scope, args, RESTARTS_MAX).await
+    eval_with_restarts(scope, args, RESTARTS_MAX).await
 }
 
 /// Runs a script that declares no key as part of a transaction. The script cannot use any key, because it does not run
 /// atomically with the other commands.
 pub(super) async fn eval_without_keys(scope: CommandScope, args: Args) -> CommandResult {
-    eval_with_restarts(&scope, args, 0).await
+    eval_with_restarts(scope, args, 0).await
 }
 
-async fn eval_with_restarts(scope: &CommandScope, mut args: Args, mut restarts: usize) -> CommandResult {
+async fn eval_with_restarts(mut scope: CommandScope, mut args: Args, mut restarts: usize) -> CommandResult {
     let mut key = script::keys_and_args(&args)?.0.first().cloned();
-    authorize(scope, key.as_deref())?;
-    if !resolve(scope, &mut args).await {
+    authorize(&scope, key.as_deref())?;
+    if !resolve(&scope, &mut args).await {
         return Err(script::NO_SCRIPT);
     }
 
     let commands = [args];
     loop {
         let reply =
-            submit(scope, key.as_ref(), &commands, None).await.map_err(|error| match EvalKind::of(&commands[0]) {
+            submit(&scope, key.as_ref(), &commands, None).await.map_err(|error| match EvalKind::of(&commands[0]) {
                 Some(kind) if kind.is_read_only && error.is_uncertain() => CommandError::READ_UNAVAILABLE,
                 _ => error,
             })?;
         let mut reply = reply.ok_or(CommandError::MALFORMED_REPLY)?;
 
         let Some(Blob(first_key)) = reply.report.first_key.take().filter(|_| restarts > 0) else {
-            let mut replies = complete(scope, key.as_deref(), &commands, reply).await?;
+            let mut replies = complete(&scope, key.as_deref(), &commands, reply).await?;
             return match replies.pop().ok_or(CommandError::MALFORMED_REPLY)? {
                 Reply::Error(error) => Err(error),
                 reply => Ok(reply),
             };
         };
-        authorize(scope, Some(&first_key))?;
+        authorize(&scope, Some(&first_key))?;
         // The connection has ordered the script by its declared keys, so earlier commands on this key may be in flight.
-        scope.budget.wait_for_turn(scope.sequence).await;
+        scope = scope.after_earlier_commands().await;
         (key, restarts) = (Some(first_key), restarts - 1);
     }
 }

@@ -72,6 +72,11 @@ impl CommandError {
         Self::err(format!("wrong number of arguments for '{command}' command"))
     }
 
+    /// Returns the error for a command whose keys hold too much data in total.
+    pub(super) fn values_too_large() -> Self {
+        Self::err(format!("the values exceed {} bytes in total; request fewer keys", limits::REDIS_REPLY_MAX))
+    }
+
     /// Converts the error of a request that changed nothing. A transient error gets the prefix `UNAVAILABLE`.
     pub(super) fn from_read(error: &ServeError) -> Self {
         let prefix = match error {

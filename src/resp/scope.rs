@@ -162,7 +162,7 @@ impl CommandScope {
     }
 
     /// Waits until all earlier commands of the connection are answered, and returns a scope with a new deadline.
-    async fn after_earlier_commands(&self) -> Self {
+    pub(super) async fn after_earlier_commands(&self) -> Self {
         self.budget.wait_for_turn(self.sequence).await;
         Self { deadline: Instant::now() + self.server.settings.timeout, ..self.clone() }
     }
@@ -188,8 +188,7 @@ impl CommandScope {
                 states.push(state);
             }
             if size > limits::REDIS_REPLY_MAX {
-                let limit = limits::REDIS_REPLY_MAX;
-                return Err(CommandError::err(format!("the values exceed {limit} bytes in total; request fewer keys")));
+                return Err(CommandError::values_too_large());
             }
         }
         Ok(states)

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::common::limits;
 use crate::model::collection::{EncodedValue, ValueKind};
 use crate::resp::envelope::{Caller, DELETE_DENIED, PUT_DENIED};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -84,6 +85,12 @@ impl Workspace {
     fn evaluate(&self, command: &Command, args: &[Bytes]) -> UpdateResult {
         if command.run.is_pure() && command.keys_of(args).any(|key| Some(key) != self.key.as_ref()) {
             return Err(OTHER_KEY);
+        }
+        // A command such as `SUNION` can name the key many times, and then processes the value as often.
+        if matches!(command.run, Run::ReadAll(_) | Run::Store(_))
+            && command.keys_of(args).count().saturating_mul(self.state.size()) > limits::REDIS_REPLY_MAX
+        {
+            return Err(CommandError::values_too_large());
         }
         let states = |skipped| command.keys_of(args).skip(skipped).map(|_| self.state.clone()).collect();
 
@@ -180,6 +187,13 @@ mod tests {
         ] {
             assert_eq!(run(&mut workspace(None), commands), replies, "{commands}");
         }
+    }
+
+    #[test]
+    fn repeated_keys_count_towards_the_size_limit() {
+        let mut workspace = workspace(None);
+        run(&mut workspace, &format!("sadd k {}", "x".repeat(1 << 20)));
+        assert!(run(&mut workspace, &format!("sunion{}", " k".repeat(100))).starts_with("-ERR the values exceed"));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use mlua::{IntoLua, Lua, Table, Value};
 
 use crate::common::limits;
 use crate::resp::lua::budget::{Abort, Budget};
-use crate::resp::lua::library::{as_number, truncate};
+use crate::resp::lua::library::{Call, as_number, truncate};
 use crate::resp::reply::{CommandError, Reply, format_score};
 
 /// The size that every element adds to a reply, besides its contents.
@@ -19,7 +19,9 @@ pub(super) fn tagged(lua: &Lua, field: &str, value: impl IntoLua) -> mlua::Resul
 }
 
 /// Converts the reply of a command. `resp3` is the protocol version that the script has selected.
-pub(super) fn to_lua(lua: &Lua, reply: Reply, resp3: bool) -> mlua::Result<Value> {
+pub(super) fn to_lua(call: &Call<'_>, reply: Reply, resp3: bool) -> mlua::Result<Value> {
+    let lua = call.lua;
+    call.budget.spend(1 + if let Reply::Bulk(bytes) = &reply { bytes.len() / 64 } else { 0 })?;
     match reply {
         Reply::Simple(text) => tagged(lua, "ok", text),
         Reply::Error(CommandError(text)) => tagged(lua, "err", &*text),
@@ -31,28 +33,30 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply, resp3: bool) -> mlua::Result<Value
         Reply::Map(pairs) if resp3 => {
             let map = lua.create_table()?;
             for (key, value) in pairs {
-                map.raw_set(to_lua(lua, key, resp3)?, to_lua(lua, value, resp3)?)?;
+                map.raw_set(to_lua(call, key, resp3)?, to_lua(call, value, resp3)?)?;
             }
             tagged(lua, "map", map)
         }
         Reply::Set(members) if resp3 => {
             let set = lua.create_table()?;
-            members.into_iter().try_for_each(|member| set.raw_set(to_lua(lua, member, resp3)?, true))?;
+            members.into_iter().try_for_each(|member| set.raw_set(to_lua(call, member, resp3)?, true))?;
             tagged(lua, "set", set)
         }
         Reply::Pairs(pairs) if resp3 => {
-            sequence(lua, pairs.into_iter().map(|pair| Reply::Array(<[Reply; 2]>::from(pair).into())), resp3)
+            sequence(call, pairs.into_iter().map(|pair| Reply::Array(<[Reply; 2]>::from(pair).into())), resp3)
         }
-        Reply::Map(pairs) | Reply::Pairs(pairs) => sequence(lua, pairs.into_iter().flat_map(<[Reply; 2]>::from), resp3),
-        Reply::Array(items) | Reply::Set(items) => sequence(lua, items.into_iter(), resp3),
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            sequence(call, pairs.into_iter().flat_map(<[Reply; 2]>::from), resp3)
+        }
+        Reply::Array(items) | Reply::Set(items) => sequence(call, items.into_iter(), resp3),
         _ => Err(mlua::Error::runtime("the reply of the command has no representation in Lua")),
     }
 }
 
-fn sequence(lua: &Lua, items: impl Iterator<Item = Reply>, resp3: bool) -> mlua::Result<Value> {
-    let table = lua.create_table_with_capacity(items.size_hint().0, 0)?;
+fn sequence(call: &Call<'_>, items: impl Iterator<Item = Reply>, resp3: bool) -> mlua::Result<Value> {
+    let table = call.lua.create_table_with_capacity(items.size_hint().0, 0)?;
     for (index, item) in items.enumerate() {
-        table.raw_seti(index + 1, to_lua(lua, item, resp3)?)?;
+        table.raw_seti(index + 1, to_lua(call, item, resp3)?)?;
     }
     Ok(Value::Table(table))
 }
