@@ -42,7 +42,8 @@ fn script_command(cluster: &Cluster, interpreter: &str, script: &str) -> Command
 
 #[tokio::test]
 async fn third_party_clients_work() {
-    let cluster = Cluster::start(&["--storage", "memory"]).await;
+    // A scan visits every partition, which dominates the time of these scripts in a debug build.
+    let cluster = Cluster::start(&["--storage", "memory", "--", "--cluster-partitions", "64"]).await;
     for (interpreter, script) in [
         ("bash", "session.sh"),
         ("python3", "session.py"),

@@ -10,6 +10,7 @@ After each line on standard input, the script waits until the lock and every lim
 
 import collections
 import contextlib
+import functools
 import itertools
 import os
 import sys
@@ -30,10 +31,10 @@ except ImportError as error:
 PORTS = [int(port) for port in sys.argv[1:]]
 # Neither the lock nor a window expires during a run, so the checks do not depend on timing.
 LOCK_SECONDS = 86_400
-LIMIT = limits.parse("20/day")
+LIMIT = limits.parse("10/day")
 STRATEGIES = {"fixed": limits.strategies.FixedWindowRateLimiter, "moving": limits.strategies.MovingWindowRateLimiter}
 # The progress that each line of input waits for: acquisitions of the lock, and exhausted windows.
-STEP = {"lock": 10, "fixed": 2, "moving": 2}
+STEP = {"lock": 5, "fixed": 2, "moving": 2}
 
 stopped = threading.Event()
 mutex = threading.Lock()
@@ -79,11 +80,14 @@ def use_lock(client):
 
 
 def use_limiter(strategy):
+    @functools.cache
+    def limiter(pool):
+        return STRATEGIES[strategy](limits.storage.RedisStorage("redis://", connection_pool=pool))
+
     def hit(client):
         window = progress[strategy]
-        storage = limits.storage.RedisStorage("redis://", connection_pool=client.connection_pool)
         try:
-            outcome = "admitted" if STRATEGIES[strategy](storage).hit(LIMIT, strategy, str(window)) else "rejected"
+            outcome = "admitted" if limiter(client.connection_pool).hit(LIMIT, strategy, str(window)) else "rejected"
         except redis.RedisError as error:
             with mutex:
                 hits[strategy, window, "failed" if was_not_applied(error) else "unknown"] += 1

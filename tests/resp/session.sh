@@ -15,7 +15,7 @@ expect cluster "$(cli -c incr visits)" 1
 expect pipe "$(seq 100 | sed 's/.*/set pipe:& &/' | cli --pipe | tail -1)" 'errors: 0, replies: 100'
 expect scan "$(cli --scan --pattern 'pipe:*' | wc -l)" 100
 # `redis-cli --stat` shows a field that INFO lacks as the smallest integer.
-stat=$(cli --stat -i 0.1 | head -3 || true)
+stat=$(stdbuf -oL redis-cli -p "$port" --stat -i 0.1 | head -3 || true)
 [[ $stat =~ [0-9]M\ +[0-9]+\ +0\  && $stat != *-9223* ]] || expect stat "$stat" 'memory and client counts'
 for options in '-P 1' '-P 16' '--cluster'; do
     # shellcheck disable=SC2086 # the options must be split
