@@ -39,6 +39,11 @@ impl Keyspace {
         !self.0.contains(SEPARATOR)
     }
 
+    /// Returns the layout version that created the namespace, or 0 for a namespace from a configuration file.
+    pub fn generation(&self) -> u64 {
+        self.0.split_once(SEPARATOR).and_then(|(_, generation)| generation.parse().ok()).unwrap_or(0)
+    }
+
     /// Returns the name of the namespace.
     pub fn namespace(&self) -> &str {
         namespace_name(&self.0)
@@ -110,6 +115,7 @@ mod tests {
         let [configured, created] = [Keyspace::configured(&orders), Keyspace::created(&orders, 17)];
         assert_eq!(configured.key(b"a.b"), record::namespaced_key(&orders, b"a.b"));
         assert_eq!(created.key(b"a.b"), &b"orders.17\0a.b"[..]);
+        assert_eq!([configured.generation(), created.generation()], [0, 17]);
         for keyspace in [configured, created] {
             let key = keyspace.key(b"a.b");
             assert_eq!(record::position(&hash, &key), Some(hash.position(&orders, b"a.b")));

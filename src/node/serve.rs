@@ -11,6 +11,7 @@ use crate::common::limits;
 use crate::membership::members::gossip;
 use crate::membership::members::peers::encode;
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace::Keyspace;
 use crate::net::{Handler, Identity, Incoming, Responder};
 use crate::node::admission::Admitted;
 use crate::node::audit::Action;
@@ -143,7 +144,7 @@ impl Serve {
                 }
 
                 let span = caller.span(&traced);
-                match caught_up.and_then(|()| core.rebalancer.ownership.check(traced.layout)) {
+                match caught_up.and_then(|()| self.check_sender_layout(&traced)) {
                     Ok(()) => self.admit(caller, traced.request, scope.borrow()).instrument(span).await,
                     Err(error) => Err(error),
                 }
@@ -174,6 +175,17 @@ impl Serve {
                 !core.client_gate.is_open(caller.arrived)
                     && !matches!(traced.request, Request::Status | Request::Members)
             }
+        }
+    }
+
+    /// Rejects a request from a node whose layout is too old for it.
+    fn check_sender_layout(&self, traced: &Traced) -> Result<(), ServeError> {
+        self.0.rebalancer.ownership.check(traced.layout)?;
+        let (Some(sent), Some(namespace)) = (traced.layout, traced.request.namespace()) else { return Ok(()) };
+        // A sender that predates the namespace means a dropped namespace of the same name.
+        match self.0.view().keyspace(namespace).map(Keyspace::generation) {
+            Some(generation) if generation > sent => Err(ServeError::OldLayout(generation)),
+            _ => Ok(()),
         }
     }
 

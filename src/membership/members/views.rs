@@ -1,9 +1,11 @@
 //! The local view of the cluster: an immutable value that is replaced atomically.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::membership::members::peers::Peers;
 use crate::model::hash::ClusterHash;
@@ -25,6 +27,8 @@ pub(crate) struct Views {
     /// The catalog listeners. The lock also serializes updates: it is held while a view is computed and published.
     changing: Mutex<Vec<CatalogListener>>,
     changed: Notify,
+    /// The time at which this node learned of each namespace that has replaced a dropped one.
+    recreated: RwLock<BTreeMap<Namespace, Instant>>,
     peers: Arc<Peers>,
     listener: ViewListener,
 }
@@ -39,7 +43,14 @@ impl Views {
     ) -> Self {
         let latest = RwLock::new(Arc::new(first));
         let listener = Box::new(listener);
-        Self { latest, changing: Mutex::default(), changed: Notify::new(), peers, listener }
+        Self {
+            latest,
+            changing: Mutex::default(),
+            changed: Notify::new(),
+            recreated: RwLock::default(),
+            peers,
+            listener,
+        }
     }
 
     /// Returns the current view.
@@ -108,10 +119,26 @@ impl Views {
         self.peers.reconcile(&next);
         (self.listener)(&next);
         if next.catalog().version != current.catalog().version {
+            self.record_recreations(&current, &next);
             catalog_listeners.iter().for_each(|listener| listener(next.catalog()));
         }
         self.replace(next);
         Ok(true)
+    }
+
+    fn record_recreations(&self, current: &ClusterView, next: &ClusterView) {
+        let mut recreated = self.recreated.write();
+        recreated.retain(|name, _| next.keyspace(name).is_some());
+        for (name, entry) in &next.catalog().namespaces {
+            if current.keyspace(name) != Some(&entry.keyspace) && next.catalog().has_dropped(name.as_str()) {
+                recreated.insert(name.clone(), Instant::now());
+            }
+        }
+    }
+
+    /// Checks whether this node learned only after the given time that a namespace has replaced a dropped one.
+    pub(crate) fn was_recreated_after(&self, namespace: &Namespace, time: Instant) -> bool {
+        self.recreated.read().get(namespace).is_some_and(|learned| *learned > time)
     }
 
     /// Switches to a layout and a catalog in one step, each only if it is newer than the current one.

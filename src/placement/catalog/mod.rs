@@ -94,7 +94,7 @@ impl Catalog {
     }
 
     /// Returns whether any incarnation of a namespace was dropped.
-    fn has_dropped(&self, name: &str) -> bool {
+    pub fn has_dropped(&self, name: &str) -> bool {
         use std::ops::Bound::{Included, Unbounded};
         let from_name = self.dropped.range::<str, _>((Included(name), Unbounded)).map(|(keyspace, _)| keyspace);
         from_name

@@ -48,6 +48,7 @@ use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
+use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
@@ -63,6 +64,25 @@ fn policy<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Namesp
 /// Returns the prefix of a namespace's stored keys.
 pub(crate) fn keyspace<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Keyspace, ServeError> {
     view.keyspace(namespace).ok_or_else(|| unknown_namespace(view, namespace))
+}
+
+/// Rejects a request that may have been meant for a dropped namespace of the same name. A copy of a write can wait in
+/// the network or in a paused process long after the client has received a response from another node.
+fn check_not_recreated(
+    base: &Base,
+    view: &ClusterView,
+    namespace: &Namespace,
+    scope: RequestScope<'_>,
+) -> Result<(), ServeError> {
+    let may_be_recreated = !view.catalog().dropped.is_empty();
+    if may_be_recreated && scope.sent.is_some_and(|sent| base.views.was_recreated_after(namespace, sent)) {
+        return Err(recreated(namespace));
+    }
+    Ok(())
+}
+
+fn recreated(namespace: &Namespace) -> ServeError {
+    ServeError::Unavailable(format!("namespace {namespace} was dropped after the request was sent"))
 }
 
 fn unknown_namespace(view: &ClusterView, namespace: &Namespace) -> ServeError {

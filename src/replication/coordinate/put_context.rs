@@ -62,6 +62,7 @@ impl PutSettings {
 
         let view = coordinator.view();
         let policy = policy(&view, &request.namespace)?.clone();
+        super::check_not_recreated(coordinator, &view, &request.namespace, scope)?;
         let mut quorums = write_quorums(&view, &request.namespace, &policy, request.w)?;
         if request.w.is_none() && request.items.iter().any(|item| replaces_all(put.mode, item)) {
             // An overwrite must reach at least R replicas, or it could miss an acknowledged write that none of them has

@@ -7,7 +7,7 @@ use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
-use crate::replication::coordinate::{Coordinator, policy, quorum_error};
+use crate::replication::coordinate::{Coordinator, policy, quorum_error, recreated};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::replication::stats::Stage;
@@ -23,6 +23,10 @@ pub(super) enum Forwarded {
 /// Tries the owners in order. The next owner is tried only if the operation has certainly had no effect so far.
 pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pending) -> Forwarded {
     let view = coordinator.view();
+    // The submission names only the namespace, so the next owner would apply it to the current incarnation.
+    if !view.catalog().dropped.is_empty() && coordinator.locator.tree_of(&view, &key.location.storage_key).is_none() {
+        return Forwarded::Done(Err(recreated(&key.namespace)));
+    }
     let owners = Owners::at(&view, &key.namespace, key.location.position).read;
     let (healthy, others): (Vec<NodeId>, Vec<NodeId>) = owners.iter().partition(|node| is_healthy(coordinator, **node));
     let is_read = *pending.operation() == Operation::Read;

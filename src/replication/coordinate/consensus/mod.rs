@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use crate::replication::base::Base;
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum_size};
+use crate::replication::coordinate::{Coordinator, check_not_recreated, keyspace, policy, quorum_size};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;
@@ -55,7 +55,11 @@ pub(crate) async fn run(
     scope: RequestScope<'_>,
 ) -> Result<Applied, ServeError> {
     rpc::check_key(&submission.key)?;
-    let location = coordinator.locator.locate(keyspace(&coordinator.view(), &submission.namespace)?, &submission.key);
+    let location = {
+        let view = coordinator.view();
+        check_not_recreated(coordinator, &view, &submission.namespace, scope)?;
+        coordinator.locator.locate(keyspace(&view, &submission.namespace)?, &submission.key)
+    };
     let key = Key { namespace: submission.namespace.clone(), location };
 
     let (sender, result) = oneshot::channel();
