@@ -180,9 +180,10 @@ async fn start(
         // Even without its own listener, this node executes Redis commands that other nodes forward to a key's owner.
         None => node.local().set_interpreter(crate::resp::CommandInterpreter::new(redis::script_limits(config))),
     }
+    // Scripts that were written for earlier releases wait for the words "node serves".
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
-        version = env!("CARGO_PKG_VERSION"), "node started"
+        version = env!("CARGO_PKG_VERSION"), "node started: the node serves requests"
     );
     Ok(Started { config: config.clone(), node, reloader, redis_tasks, lock })
 }

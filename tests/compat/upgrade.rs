@@ -159,6 +159,15 @@ async fn nodes_report_their_protocols(release: &Release) {
         assert_eq!(resp::call(address, "SUBSCRIBE news").await.unwrap(), "subscribe news 1");
         assert_eq!(resp::call(address, "PUBLISH other hello").await.unwrap(), "0");
         assert_eq!(resp::call(address, "PUBSUB NUMSUB other").await.unwrap(), "other 0");
+
+        // Older nodes do not report their Redis addresses, but are still announced.
+        let port = cluster.field(2, "redis").rsplit(':').next().unwrap();
+        let is_announced = |slots: String| slots.contains(&format!(" 16383 127.0.0.1 {port} "));
+        eventually("n3 is announced", async || is_announced(resp::call(address, "CLUSTER SLOTS").await.unwrap())).await;
+
+        resp::call(address, "SET key value").await.unwrap();
+        let error = resp::call(address, "COPY key key DB 1").await.unwrap_err().to_string();
+        assert!(error.starts_with("TRYAGAIN") && error.contains("requires an upgraded cluster"), "{error}");
     }
 
     assert_catalog_is_rejected(&cluster, &[0, 1], 1).await;
