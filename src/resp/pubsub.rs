@@ -159,7 +159,6 @@ pub(super) fn publish(
 }
 
 /// Runs `PUBLISH` and `SPUBLISH`.
-#[expect(clippy::needless_pass_by_value, reason = "the command table prescribes the signature")]
 pub(super) fn publish_command(scope: CommandScope, args: Args) -> impl Future<Output = CommandResult> + Send {
     let kind = if is(&args[0], "spublish") { ChannelKind::Shard } else { ChannelKind::Plain };
     publish(&scope, kind, &args[1], &args[2])

@@ -288,6 +288,7 @@ pages! {
     getting_started: "docs/getting-started.md",
     monitoring: "docs/monitoring.md",
     namespaces: "docs/namespaces.md",
+    pubsub: "docs/pubsub.md",
     recipes: "docs/recipes.md",
     redis_clients: "docs/redis.md",
 }
