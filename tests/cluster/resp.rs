@@ -170,9 +170,10 @@ async fn replies_match_redis_except_documented_differences() {
     let cluster = Cluster::start(&["--storage", "memory", "--", "--set=redis.transactions=per-key"]).await;
     for hello in ["hello 2", "hello 3"] {
         let mut comparison = Comparison::new(&cluster, &server, hello);
-        lines(SAME).for_each(|line| comparison.compare(line));
-        comparison.call("del k undeclared");
         lines(SCRIPTS).for_each(|script| comparison.compare(&format!("eval {} 1 k a 2", quoted(script))));
+        comparison.call("flushall");
+        // The last of these commands closes the connection.
+        lines(SAME).for_each(|line| comparison.compare(line));
         comparison.assert_no_mismatches(hello);
 
         let (mut comparison, mut rng) = (Comparison::new(&cluster, &server, hello), Lcg(11));
