@@ -21,6 +21,8 @@ use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::wire::catalog::{CatalogOutcome, NamespaceInfo};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time within which a node must learn of a change that has been agreed.
+const LEARN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a node's report on its progress in deleting data.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -231,7 +233,11 @@ impl SetArgs {
             let must_lower_first = (target.r, target.w) != (current.r, current.w);
             let lowered = if must_lower_first { Some(admin.change(alter.clone()).await?) } else { None };
             let copies_change = match n {
-                Some(n) => Some(StartedChange::of_copies(context, client, name.clone(), n, yes, force).await?),
+                Some(n) => {
+                    let started = StartedChange::of_copies(context, client, name.clone(), n, yes, force).await?;
+                    admin.wait_for_copies(&name, n).await?;
+                    Some(started)
+                }
                 None => None,
             };
             let outcome = match lowered {
@@ -353,6 +359,18 @@ impl<'a> Admin<'a> {
 
     async fn find(&self, name: &Namespace) -> Result<Option<NamespaceInfo>, ClientError> {
         Ok(self.client.namespaces_on(&self.node).await?.namespaces.into_iter().find(|info| info.name == *name))
+    }
+
+    /// Waits until the node has learned of a new replica count, which another node may have proposed.
+    async fn wait_for_copies(&self, name: &Namespace, n: u8) -> anyhow::Result<()> {
+        let started = Instant::now();
+        while self.require(name).await?.copies.next != n {
+            if started.elapsed() >= LEARN_TIMEOUT {
+                bail!("{} has not learned of the new N; repeat the command to apply any other settings", self.node);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn require(&self, name: &Namespace) -> anyhow::Result<NamespaceInfo> {

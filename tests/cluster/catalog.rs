@@ -152,6 +152,12 @@ async fn node_that_was_down_enforces_all_changes() {
     for key in 0..KEYS {
         filed.set(format!("key{key}"), "old").await.unwrap();
     }
+    cli(&cluster, "namespace create resized").await;
+    for n in [4, 3] {
+        let resized = cli(&cluster, &format!("namespace set resized -n {n} -w {n} --yes --force --wait")).await;
+        assert_eq!((&resized["n"], &resized["w"]), (&json!(n), &json!(n.to_string())), "{resized}");
+        assert_eq!(resized["waited"]["outcome"], "done");
+    }
     Box::pin(mistakes_are_rejected(&cluster)).await;
     cluster.kill(DOWN).await;
     eventually("n5 is known to be down", async || {
