@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
 
 use crate::backup::waiting;
 use crate::client::{Client, ClientError};
@@ -12,7 +13,12 @@ use crate::common::escape::join;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Namespace, NamespacePolicy, NodeName};
 use crate::placement::catalog::{CatalogChange, NamespaceSettings};
+use crate::wire::catalog::NamespacesReport;
 use crate::wire::rpc::ServeError;
+
+/// The time for which listing the namespaces is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns the cluster's namespaces in sorted order.
 pub(crate) fn existing(client: &Client) -> Vec<Namespace> {
@@ -40,20 +46,8 @@ pub(super) struct NamespaceSurvey {
 pub(super) async fn survey(client: &Client, unresponsive: &[NodeName]) -> anyhow::Result<NamespaceSurvey> {
     let view = client.view();
     let nodes = view.info().members.iter().map(|member| &member.name).filter(|name| !unresponsive.contains(name));
-    let (mut reports, mut last_error) = (Vec::new(), None);
-    for response in waiting::explain_delay(client, join_all(nodes.map(|node| client.namespaces_on(node)))).await {
-        match response {
-            Ok(report) => reports.push(report),
-            // Nodes of earlier releases have no catalog.
-            Err(ClientError::Rejected(ServeError::Unavailable(reason))) => {
-                tracing::info!(reason, "failed to list the namespaces of a node");
-            }
-            Err(error) => last_error = Some(error),
-        }
-    }
-    if let Some(error) = last_error.filter(|_| reports.is_empty()) {
-        return Err(error).context("failed to list the namespaces");
-    }
+    let nodes: Vec<&NodeName> = nodes.collect();
+    let reports = waiting::explain(client, list_on(client, &nodes)).await.context("failed to list the namespaces")?;
 
     let newest = reports.iter().max_by_key(|report| report.version);
     let created = newest.iter().flat_map(|report| &report.namespaces).filter(|info| !info.keyspace.is_configured());
@@ -63,6 +57,29 @@ pub(super) async fn survey(client: &Client, unresponsive: &[NodeName]) -> anyhow
         keyspaces: created.map(|info| (info.name.clone(), info.keyspace.clone())).collect(),
         configured_elsewhere: unknown.map(|info| info.name.clone()).collect(),
     })
+}
+
+/// Returns the reports of the nodes that respond. While all nodes fail, the requests are retried.
+async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesReport>, ClientError> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let (mut reports, mut last_error) = (Vec::new(), None);
+        for response in join_all(nodes.iter().map(|node| client.namespaces_on(node))).await {
+            match response {
+                Ok(report) => reports.push(report),
+                // Nodes of earlier releases have no catalog.
+                Err(ClientError::Rejected(ServeError::Unavailable(reason))) => {
+                    tracing::info!(reason, "failed to list the namespaces of a node");
+                }
+                Err(error) => last_error = Some(error),
+            }
+        }
+        match last_error.filter(|_| reports.is_empty()) {
+            None => return Ok(reports),
+            Some(error) if error.is_retryable() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
+            Some(error) => return Err(error),
+        }
+    }
 }
 
 /// Checks that the namespaces that are about to be written exist. The error has the commands that create the missing

@@ -189,7 +189,8 @@ mod tests {
     fn formats_members_as_text_and_json() {
         let report = report();
         let text = text(&report);
-        assert!(text.contains("n2      down   1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
+        assert!(text.contains("n1      alive  1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
+        assert!(text.contains("n2      down   1m 1s  active  -       -        -      z     0.1.0"), "{text}");
         let object = object(&report);
         assert_eq!(object["members"][1]["state"], "failed");
         assert_eq!(object["counters"]["probes"], 3);
