@@ -183,7 +183,11 @@ impl Survey {
                 .as_ref()
                 .is_ok_and(|report| keys.keys().all(|key| report.catalog.revocations.keys.contains_key(key)))
         };
-        let (enforced_by, pending) = self.0.keys().cloned().partition(enforces);
+        // A member that is itself revoked cannot learn anything.
+        let is_revoked = |name: &NodeName| {
+            self.0[name].is_err() && keys.values().any(|revoked| revoked.is_node() && revoked.name == name.as_str())
+        };
+        let (enforced_by, pending) = self.0.keys().filter(|name| !is_revoked(name)).cloned().partition(enforces);
         Enforcement { enforced_by, pending }
     }
 }

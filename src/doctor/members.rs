@@ -118,8 +118,18 @@ fn down(
         };
     }
     let replace = format!("If its disk or host is lost, run `dynamomini cluster replace {node} NEW`");
+    // A health report describes a connection failure only as text.
+    let is_rejected = connect_failures.iter().any(|(_, failure)| failure.error.contains("certificate"));
     let (summary, observed, remedy) = match process {
         _ if graceful => ("was stopped", "", format!("start it again. {replace}")),
+        Some(ProcessState::Running) | None if is_rejected => (
+            "is cut off from the other members by a certificate problem",
+            "",
+            format!(
+                "give it a valid certificate, with a new key if the old one was revoked. If it should stay out of the \
+                 cluster, run `dynamomini cluster remove {node}`"
+            ),
+        ),
         Some(ProcessState::Exited) => (
             "is down",
             "; its admin port refuses connections, so the process has exited",

@@ -141,6 +141,19 @@ fn remedy_depends_on_the_state_of_the_process() {
     assert_eq!(finding(&|query| report(query).uptime_s = 1), []);
 }
 
+#[test]
+fn revoked_member_needs_a_new_certificate() {
+    let found = examine_with(|queries| {
+        queries[2].report = Err("no response".to_owned());
+        for query in &mut queries[..2] {
+            let mut peer = unreached("n3", MemberState::Failed);
+            peer.connect_failure.as_mut().unwrap().error = "the certificate of node n3 has been revoked".to_owned();
+            report(query).peers.push(peer);
+        }
+    });
+    assert_finding(&only(found), Kind::MemberDown, Severity::Critical, &["n3"], &["new key", "cluster remove n3"]);
+}
+
 /// Diagnoses five nodes with about 60% of the partitions each, of which the first `down` are down.
 fn diagnose_outage(down: usize) -> Diagnosis {
     let nodes = ["n1", "n2", "n3", "n4", "n5"];

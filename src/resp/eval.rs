@@ -256,15 +256,17 @@ pub(super) async fn script(scope: CommandScope, args: Args) -> CommandResult {
             if authorize(&scope, None).is_ok() {
                 scripts.cache.clear();
                 scope.server.local.send_to_script_caches(ScriptRequest::Flush).await;
+                scope.audit("SCRIPT FLUSH", &Ok(Reply::OK));
             }
             Ok(Reply::OK)
         }
         [subcommand] if is(subcommand, "kill") => {
-            authorize(&scope, None)?;
-            match scripts.running.kill_slow() {
+            let result = authorize(&scope, None).and_then(|_| match scripts.running.kill_slow() {
                 0 => Err(CommandError::from_static("NOTBUSY No scripts in execution right now.")),
                 _ => Ok(Reply::OK),
-            }
+            });
+            scope.audit("SCRIPT KILL", &result);
+            result
         }
         [subcommand] if is(subcommand, "help") => Ok(Reply::Array(HELP.map(Reply::Simple).into())),
         _ => {

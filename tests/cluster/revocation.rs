@@ -188,6 +188,7 @@ async fn node_is_revoked(fixture: &Fixture) {
     let list = fixture.certs_json(&["revocations", "--prune"]).await;
     let names: Vec<&Value> = list["revocations"].as_array().unwrap().iter().map(|entry| &entry["name"]).collect();
     assert_eq!((names, &list["pruned"]), (vec![&json!("web"), &json!("n1")], &json!(0)));
+    assert_eq!((&list["enforced_by"], &list["pending"]), (&json!(["n2", "n3"]), &json!([])));
 }
 
 #[tokio::test]

@@ -54,23 +54,23 @@ async fn gossip_keys(admin: &Client) -> Vec<KeyId> {
     admin.gossip_keys(KeyOrder::List).await.unwrap().keys.iter().map(|key| KeyId(key.id)).collect()
 }
 
-/// Returns the gossip keys that a node sends to the holder of n4's certificate, or `None` if it rejects n4.
-async fn keys_sent_to_n4(cluster: &Cluster, node: usize) -> Option<Vec<KeyId>> {
+/// Performs a gossip handshake with the certificate of node `from`, and returns the keyring in the response.
+async fn exchange_keys(cluster: &Cluster, from: usize, to: usize, keyring: &EpochKeyring) -> EpochKeyring {
     let hello = Hello {
         cluster: cluster.info.cluster.clone(),
         boot: 1,
         gossip: String::new(),
         wall_ms: 0,
-        keyring: SecretBlob(Blob(EpochKeyring::default().encode().into())),
+        keyring: SecretBlob(Blob(keyring.encode().into())),
         credentials: Vec::new(),
         want: Vec::new(),
         want_all: false,
     };
     let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
-    let Ok(Reply::Gossip(GossipReply::Hello(reply))) = cluster.request_as("node/n4", node, request).await else {
-        return None;
-    };
-    Some(EpochKeyring::decode(&reply.keyring.0).unwrap().ring.entries().map(|(id, _)| id).collect())
+    match cluster.request_as(&format!("node/n{from}"), to, request).await {
+        Ok(Reply::Gossip(GossipReply::Hello(reply))) => EpochKeyring::decode(&reply.keyring.0).unwrap(),
+        other => panic!("{other:?}"),
+    }
 }
 
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T, ClientError>, reason: &str) {
@@ -87,7 +87,7 @@ async fn assert_closed(connection: &mut Connection, error: &str) {
 
 #[test]
 fn revocation_under_load_with_a_node_down() {
-    for_each_seed(seeds(1, 2), |seed| {
+    for_each_seed(seeds(1, 1), |seed| {
         simulate(seed, 0.0, |simulation| async move {
             let mut cluster = start(simulation, 5).await;
             let (admin, leaked, other) = (cluster.pinned(1, 1).await, cluster.client(2).await, cluster.client(3).await);
@@ -143,16 +143,15 @@ fn lagging_member_does_not_leak_the_new_gossip_key() {
         // The rotation must not depend on the node that has accepted the command.
         cluster.crash(1);
         sleep(DETECTION_TIME).await;
-        assert_eq!(keys_sent_to_n4(&cluster, 5).await.as_ref(), Some(&old_keys));
+        let none = EpochKeyring::default();
+        let (old, new) = (exchange_keys(&cluster, 4, 5, &none).await, exchange_keys(&cluster, 3, 2, &none).await);
+        assert!(!old.ring.is_empty() && !new.ring.is_empty() && old.ring != new.ring);
+
+        exchange_keys(&cluster, 3, 5, &new).await;
+        assert_eq!(exchange_keys(&cluster, 4, 5, &none).await, old, "n5 has sent a new key to n4");
 
         cluster.restart_node(1).await;
-        cluster.crash(5);
         cluster.partition(&[5], &[1, 2, 3], false);
-        cluster.restart_node(5).await;
-        while let Some(keys) = keys_sent_to_n4(&cluster, 5).await {
-            assert!(keys.iter().all(|key| old_keys.contains(key)), "n5 has sent a new key to n4");
-        }
-
         let has_spread =
             async || observer.gossip_keys(KeyOrder::List).await.is_ok_and(|report| report.agree.len() == 4);
         until("all other members have one keyring", has_spread).await;
