@@ -83,11 +83,12 @@ async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesR
 }
 
 /// Checks that the namespaces that are about to be written exist. The error has the commands that create the missing
-/// ones, with the settings in `saved`.
+/// ones with the settings in `saved`, and suggests `alternative`.
 pub(crate) fn require_targets(
     client: &Client,
     names: &[Namespace],
     saved: &BTreeMap<Namespace, NamespacePolicy>,
+    alternative: &str,
 ) -> anyhow::Result<()> {
     let view = client.view();
     let missing: Vec<&Namespace> = names.iter().filter(|name| view.policy(name).is_none()).collect();
@@ -102,7 +103,7 @@ pub(crate) fn require_targets(
         format!("\n  dynamomini namespace create {name}{differences}")
     };
     let commands: String = missing.iter().map(command).collect();
-    bail!("the cluster has no namespace {}; choose another with --namespace, or run:{commands}", join(&missing))
+    bail!("the cluster has no namespace {}; {alternative}, or run:{commands}", join(&missing))
 }
 
 /// Formats a namespace's settings as flags of `namespace create`, each preceded by a space.

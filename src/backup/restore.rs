@@ -76,7 +76,7 @@ pub(crate) async fn restore(
     mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
 ) -> anyhow::Result<RestoreReport> {
     let metadata = reader.metadata.clone();
-    namespaces::require_targets(client, &metadata.namespaces, &metadata.settings)?;
+    namespaces::require_targets(client, &metadata.namespaces, &metadata.settings, "pass --create-namespaces")?;
     let Lineages { ids: lineages, unresponsive } = lineage::get_or_assign(env, client).await?;
     let mut keyspaces = namespaces::survey(client, &unresponsive).await?.keyspaces;
     keyspaces.retain(|name, _| metadata.namespaces.contains(name));

@@ -68,7 +68,12 @@ impl Args {
         // The namespace of each further database that was imported.
         let mut databases = BTreeMap::new();
         let result = connect.run(context, async |client, config| {
-            namespaces::require_targets(client, std::slice::from_ref(&config.namespace), &BTreeMap::new())?;
+            namespaces::require_targets(
+                client,
+                std::slice::from_ref(&config.namespace),
+                &BTreeMap::new(),
+                "check --namespace",
+            )?;
             if is_regular_file {
                 let others = check(open(database)?)?.other_databases.into_keys().filter(|_| all_databases);
                 databases.extend(others.map(|number| (number, Namespace::of_redis_database(number))));

@@ -14,6 +14,7 @@ use crate::backup::writer::{BackupWriter, DirWriter};
 use crate::backup::{BackupMetadata, Entry, KeyPosition, MANIFEST_FILE, Manifest, ResumePoint, Scope};
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
+use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::Namespace;
 use crate::model::version::Siblings;
@@ -227,6 +228,7 @@ fn manifests_without_checksum_are_cross_checked() {
         (1..=3).for_each(|number| fixture.remove_checksum(number));
         assert_eq!(fixture.problems(None), [""; 0]);
         assert_eq!(fixture.keys(NEWEST).unwrap(), "a/1 a/2 a/3");
+        assert_eq!(fixture.plan(all(&["a"], None), false), (4, Some(3)));
         fixture.edit_manifest(3, |text| text.replace(intact, corrupt));
         assert_eq!(fixture.problems(None).len(), 1, "{corrupt}");
         assert!(fixture.keys(NEWEST).is_err(), "{corrupt}");
@@ -296,6 +298,11 @@ fn does_not_resume_a_backup_that_would_be_incomplete() {
     let fixture = Fixture::new();
     fixture.add_unfinished(1, all(&["a"], None));
     assert_eq!(fixture.plan(all(&["a", "new"], None), false), (2, None));
+
+    fixture.add_unfinished(1, all(&["a"], None));
+    let mut recreated = all(&["a"], None);
+    recreated.metadata.keyspaces.insert(namespace("a"), Keyspace::created(&namespace("a"), 2));
+    assert_eq!(fixture.plan(recreated, false), (2, None));
 
     fixture.add_unfinished(1, all(&["a"], None));
     fs::remove_file(fixture.file(1, "000001.dmb")).unwrap();
