@@ -1,7 +1,7 @@
 //! The time and memory that a running script may still use.
 
 use std::cell::{Cell, RefCell};
-use std::sync::Arc;
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -46,7 +46,8 @@ pub(super) struct Budget {
     unchecked_steps: Cell<usize>,
     /// The memory that is left for buffers outside the Lua heap.
     buffer_bytes_left: Cell<usize>,
-    is_killed: RefCell<Arc<AtomicBool>>,
+    /// A weak reference, because a script counts as running while its flag exists.
+    is_killed: RefCell<Weak<AtomicBool>>,
     abort: Cell<Option<Abort>>,
 }
 
@@ -64,7 +65,7 @@ impl Budget {
     }
 
     /// Starts the budget of a script.
-    pub(super) fn reset(&self, limits: ScriptLimits, is_killed: Arc<AtomicBool>) {
+    pub(super) fn reset(&self, limits: ScriptLimits, is_killed: Weak<AtomicBool>) {
         self.deadline.set(Instant::now() + limits.timeout);
         self.steps_left.set(limits.timeout.as_nanos());
         self.unchecked_steps.set(0);
@@ -86,7 +87,9 @@ impl Budget {
         match self.abort.get() {
             Some(reason) => Err(self.abort(reason)),
             None if self.steps_left.get() == 0 || self.deadline.get() <= Instant::now() => Err(self.abort(Abort::Time)),
-            None if self.is_killed.borrow().load(Ordering::Relaxed) => Err(self.abort(Abort::Killed)),
+            None if self.is_killed.borrow().upgrade().is_some_and(|flag| flag.load(Ordering::Relaxed)) => {
+                Err(self.abort(Abort::Killed))
+            }
             None => Ok(()),
         }
     }

@@ -46,24 +46,24 @@ pub(in crate::resp) struct Invocation<'a> {
 
 /// Runs a script and returns its reply. This blocks the thread for up to the script's time limit.
 pub(in crate::resp) fn run(invocation: Invocation<'_>) -> Result<CommandResult, Abort> {
-    with_sandbox(invocation.limits, invocation.is_killed.clone(), |sandbox| sandbox.run(invocation))
+    with_sandbox(invocation.limits, &invocation.is_killed.clone(), |sandbox| sandbox.run(invocation))
 }
 
 /// Compiles a script without running it.
 pub(in crate::resp) fn check_syntax(source: &[u8], limits: ScriptLimits) -> Result<CommandResult, Abort> {
-    with_sandbox(limits, Arc::default(), |sandbox| sandbox.compile(source).map(|_| Ok(Reply::OK)))
+    with_sandbox(limits, &Arc::default(), |sandbox| sandbox.compile(source).map(|_| Ok(Reply::OK)))
 }
 
 fn with_sandbox(
     limits: ScriptLimits,
-    is_killed: Arc<AtomicBool>,
+    is_killed: &Arc<AtomicBool>,
     action: impl FnOnce(&mut Sandbox) -> mlua::Result<CommandResult>,
 ) -> Result<CommandResult, Abort> {
     let mut sandbox = match IDLE.take().map_or_else(|| Sandbox::new().map(Box::new), Ok) {
         Ok(sandbox) => sandbox,
         Err(error) => return Ok(Err(CommandError::err(format!("failed to start Lua: {error}")))),
     };
-    sandbox.budget.reset(limits, is_killed);
+    sandbox.budget.reset(limits, Arc::downgrade(is_killed));
     let memory_limit = sandbox.lua.used_memory().saturating_add(limits.memory);
     let result = sandbox.lua.set_memory_limit(memory_limit).and_then(|_| action(&mut sandbox));
 

@@ -116,6 +116,10 @@ fn no_state_outlives_a_run() {
     let before = eval(observe);
     eval("cjson.encode_number_precision(2) math.randomseed(7) KEYS[1] = 1 ARGV[1] = 1 redis.setresp(3)");
     assert_eq!(eval(observe), before);
+
+    let is_killed = Arc::new(AtomicBool::new(false));
+    assert!(run(Invocation { is_killed: is_killed.clone(), ..invocation(observe, GENEROUS) }).is_ok());
+    assert_eq!(Arc::strong_count(&is_killed), 1, "SCRIPT KILL would take the idle state for a running script");
     assert_ne!(run(Invocation { seed: 2, ..invocation(observe, GENEROUS) }), run(invocation(observe, GENEROUS)));
 }
 
