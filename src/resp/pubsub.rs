@@ -24,6 +24,9 @@ use crate::wire::rpc::check_value;
 
 /// The reply of a command whose confirmations are in the mailbox.
 const NO_REPLY: Reply = Reply::Encoded(Bytes::new());
+/// The commands whose name in an error includes the subcommand.
+const COMMANDS_WITH_SUBCOMMANDS: [&str; 10] =
+    ["client", "cluster", "command", "config", "function", "memory", "object", "pubsub", "script", "slowlog"];
 
 /// Checks the length of a channel name or pattern, and that the client has a permission for it. [`Permission::Scan`]
 /// applies to all channels that a pattern can match.
@@ -80,10 +83,17 @@ pub(super) fn intercept(session: &Session, name: &str, args: &Args) -> Option<Re
         }
         "ping" | "quit" | "reset" => None,
         _ if name.ends_with("subscribe") => None,
-        _ => Some(Reply::Error(CommandError::err(format!(
-            "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
-             context"
-        )))),
+        _ => {
+            let has_subcommands = COMMANDS_WITH_SUBCOMMANDS.contains(&name);
+            let name = match args.get(1).filter(|_| has_subcommands) {
+                Some(subcommand) => format!("{name}|{:.128}", String::from_utf8_lossy(subcommand)).to_ascii_lowercase(),
+                None => name.to_owned(),
+            };
+            Some(Reply::Error(CommandError::err(format!(
+                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
+                 this context"
+            ))))
+        }
     }
 }
 
