@@ -48,6 +48,13 @@ impl Rebalancer {
 
         let catalog_version = catalog.version;
         self.views.adopt(Some(layout), catalog).map_err(|error| ServeError::Invalid(error.to_string()))?;
+        if catalog_version == version && version == previous_view.version() + 1 {
+            // Only the catalog has changed, so this node has nothing new to hand over.
+            let mut state = self.ownership.state();
+            if state.cleaned_up == previous_view.version() {
+                state.cleaned_up = version;
+            }
+        }
         drop(guard);
         if is_new_catalog {
             tracing::info!(version = catalog_version, "adopted a new catalog");

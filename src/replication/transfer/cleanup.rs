@@ -73,7 +73,9 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let version = view.version();
     let trees = not_owned(rebalancer, view);
     let cleanup = &rebalancer.ownership.cleanup;
-    if !trees.is_empty() {
+    // A change of the catalog moves no data. Any trees that remain are held for other nodes, and are not a task.
+    let is_catalog_change = view.catalog().version == version && rebalancer.ownership.state().cleaned_up == version;
+    if !trees.is_empty() && !is_catalog_change {
         cleanup.begin(version, (version, rebalancer.replica.epoch()), rebalancer.env.wall_ms());
         cleanup.set_remaining(trees.len());
     }

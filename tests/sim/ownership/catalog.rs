@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, PutOptions, ScanOptions};
-use dynamomini::cluster::NamespaceSettings;
+use dynamomini::cluster::{NamespaceSettings, TaskKind, TaskOrder};
 use dynamomini::model::record;
 use dynamomini::placement::layout::Change;
 use dynamomini::types::{Bucket, Consistency, Namespace};
@@ -149,6 +149,8 @@ async fn node_misses_changes(simulation: Simulation, is_paused: bool) {
         admin.create_namespace(orders.clone(), Some(5), ttl(2)).await.unwrap();
         assert_eq!(values(&admin.in_namespace(orders.clone())).await, [""; 0]);
         sleep(Duration::from_secs(5)).await;
+        let tasks = admin.tasks(TaskOrder::List).await.unwrap().tasks;
+        assert!(tasks.iter().all(|task| task.kind != TaskKind::Shed), "{tasks:?}");
         history.stop();
     };
     tokio::join!(history.load(&simulation, (&one, &two), 0..KEYS, 5..30), changes);
