@@ -261,7 +261,7 @@ pub(super) async fn script(scope: CommandScope, args: Args) -> CommandResult {
             Ok(Reply::OK)
         }
         [subcommand] if is(subcommand, "kill") => {
-            let result = authorize(&scope, None).and_then(|_| match scripts.running.kill_slow() {
+            let result = authorize(&scope, None).and_then(|()| match scripts.running.kill_slow() {
                 0 => Err(CommandError::from_static("NOTBUSY No scripts in execution right now.")),
                 _ => Ok(Reply::OK),
             });

@@ -161,6 +161,7 @@ async fn replacing_the_ca_fails_no_request() {
         }
     };
     tokio::select! {
+        biased;
         () = load_test => {}
         () = replace => {}
     }
