@@ -64,7 +64,7 @@ const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? mak
 
 // Each chart has a title, a unit and its lines. Each line has a name, a colour, a dotted flag and a value accessor.
 const CHARTS = [
-  ["Operations/s", "", [
+  ["Operations per second", "", [
     ["reads", "blue", false, (part) => part.gets_per_s],
     ["writes", "orange", false, (part) => part.puts_per_s],
     ["scans", "purple", false, (part) => part.scans_per_s],
