@@ -77,9 +77,7 @@ fn parse_change(settings: &[(&str, String)], name: &Bytes, value: &Bytes) -> Res
         let error = || CommandError::err(format!("{SLOWLOG_CAPACITY} must be between 0 and the limit of {limit}"));
         Ok(Some(Change::SlowlogCapacity(capacity.ok_or_else(error)?)))
     } else {
-        Err(CommandError::from_static(
-            "ERR CONFIG SET is not supported; a node is configured by its file, flags and environment",
-        ))
+        Err(CommandError::from_static("ERR CONFIG SET failed: a node is configured by its file, flags and environment"))
     }
 }
 
