@@ -25,8 +25,8 @@ const CONCURRENT_UNITS: usize = 32;
 /// The replies to the commands of each unit, in order.
 type UnitReplies = Vec<vec::IntoIter<Reply>>;
 
-/// Commits a transaction and returns the replies to its commands, or `None` if the watched key has changed.
-pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<Vec<Reply>>, CommandError> {
+/// Commits a transaction and returns the array of replies to its commands, or `None` if the watched key has changed.
+pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<Reply>, CommandError> {
     authorize(scope, &plan).map_err(|error| aborted(&error))?;
     for step in &mut plan.steps {
         // `SCRIPT` runs first, because an `EVALSHA` of the transaction may need the script that it loads.
@@ -60,10 +60,13 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<V
             }
         });
     }
-    if replies.iter().map(Reply::size).sum::<usize>() >= limits::REDIS_REPLY_MAX - 1024 {
+
+    // The connection would replace an oversized reply with an error that says that nothing was applied.
+    let reply = Reply::Array(replies);
+    if reply.size() > limits::REDIS_REPLY_MAX {
         return Err(CommandError::from_static("UNCERTAIN the transaction was applied, but its reply is too large"));
     }
-    Ok(Some(replies))
+    Ok(Some(reply))
 }
 
 /// Returns the scope for one part of a transaction. Each part has its own deadline, so that the number of keys is not

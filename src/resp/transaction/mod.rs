@@ -162,13 +162,13 @@ impl Transaction {
         let is_committed = self.undo.as_ref().map(|undo| undo.is_committed.clone());
         let task: Task = Box::new(move |scope| {
             Box::pin(async move {
-                let replies = commit::run(&scope, plan).await?;
+                let reply = commit::run(&scope, plan).await?;
                 // The commands are charged to the memory budget until here.
                 drop(queue);
                 if let Some(is_committed) = is_committed {
-                    is_committed.store(replies.is_some(), Ordering::Relaxed);
+                    is_committed.store(reply.is_some(), Ordering::Relaxed);
                 }
-                Ok(replies.map_or(Reply::NullArray, Reply::Array))
+                Ok(reply.unwrap_or(Reply::NullArray))
             })
         });
         Ok(Action::Submit(task, receipt))
