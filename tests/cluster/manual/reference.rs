@@ -150,9 +150,15 @@ fn limit_tables() {
             ("Total size of a key's siblings", size(limits::SIBLINGS_BYTES_MAX)),
             ("Redis command", size(limits::REDIS_COMMAND_MAX)),
             ("Commands in a Redis transaction", count(limits::REDIS_TRANSACTION_COMMANDS_MAX)),
-            ("Arguments of a Redis transaction, each counted with 32 extra bytes", size(limits::REDIS_TRANSACTION_BYTES_MAX)),
+            (
+                "Arguments of a Redis transaction, each counted with 32 extra bytes",
+                size(limits::REDIS_TRANSACTION_BYTES_MAX),
+            ),
             ("Replies of a Redis transaction", size(limits::REDIS_TRANSACTION_REPLY_MAX)),
-            ("Bytes that a Redis transaction scans or copies for one key", format!("{} GiB", limits::REDIS_TRANSACTION_WORK_MAX >> 30)),
+            (
+                "Bytes that a Redis transaction scans or copies for one key",
+                format!("{} GiB", limits::REDIS_TRANSACTION_WORK_MAX >> 30),
+            ),
             ("Backups in one series", count(limits::BACKUP_CHAIN_MAX)),
         ],
     );
