@@ -167,7 +167,9 @@ async fn replies_match_redis_except_documented_differences() {
     }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path().to_owned());
-    let cluster = Cluster::start(&["--storage", "memory", "--", "--set=redis.transactions=per-key"]).await;
+    // Scans visit every partition, and `DBSIZE` extrapolates if its scan is slow.
+    let arguments = ["--storage", "memory", "--", "--set=redis.transactions=per-key", "--set=cluster.partitions=64"];
+    let cluster = Cluster::start(&arguments).await;
     for hello in ["hello 2", "hello 3"] {
         let mut comparison = Comparison::new(&cluster, &server, hello);
         lines(SCRIPTS).for_each(|script| comparison.compare(&format!("eval {} 1 k a 2", quoted(script))));
