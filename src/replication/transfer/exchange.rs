@@ -98,19 +98,16 @@ impl Rebalancer {
     }
 
     async fn pull_bare_layout(&self, node: NodeId) -> Result<Versions, PeerError> {
-        let request = |request| request_node(&self.peers, node, request, EXCHANGE_TIMEOUT);
-        // Confirming version 0 has no effect, so this only requests a report.
-        let layout = match request(LayoutRequest::Confirm(0)).await? {
-            LayoutReply::Report(report) => report.adopted,
+        // Confirming version 0 would return a smaller reply, but only after the peer's requests in flight have ended.
+        let layout = match request_node(&self.peers, node, LayoutRequest::Show, EXCHANGE_TIMEOUT).await? {
+            LayoutReply::Show(shown) => shown.layout,
             other => return Err(unexpected(Reply::Layout(other))),
         };
-        if layout > self.view().version() {
-            match request(LayoutRequest::Show).await? {
-                LayoutReply::Show(shown) => self.adopt(Some(shown.layout), None).await?,
-                other => return Err(unexpected(Reply::Layout(other))),
-            }
+        let version = layout.version;
+        if version > self.view().version() {
+            self.adopt(Some(layout), None).await?;
         }
-        Ok(Versions { layout, catalog: 0 })
+        Ok(Versions { layout: version, catalog: 0 })
     }
 
     /// Learns every change that a majority of the voters has adopted. Returns whether a majority responded in time.
