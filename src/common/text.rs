@@ -10,6 +10,9 @@ const PREFIX_LEN: u64 = 4;
 /// The number of bytes of UTF-16 that are converted at once.
 const CHUNK_LEN: usize = 8 * 1024;
 
+/// Decodes a UTF-16 code unit in one byte order.
+type DecodeUnit = fn([u8; 2]) -> u16;
+
 /// Reads a text file of at most `max_bytes`.
 ///
 /// # Errors
@@ -49,7 +52,7 @@ fn invalid(message: impl Into<String>) -> io::Error {
 pub struct Utf8Reader<R> {
     input: BufReader<io::Chain<Cursor<Vec<u8>>, R>>,
     /// Assembles a UTF-16 code unit from two bytes. `None` if the input is not UTF-16.
-    code_unit: Option<fn([u8; 2]) -> u16>,
+    code_unit: Option<DecodeUnit>,
     /// Converted text that has not been read yet.
     converted: Cursor<Vec<u8>>,
 }
@@ -62,7 +65,7 @@ impl<R: Read> Utf8Reader<R> {
     pub fn new(mut input: R) -> io::Result<Self> {
         let mut prefix = Vec::new();
         input.by_ref().take(PREFIX_LEN).read_to_end(&mut prefix)?;
-        let (mark_len, code_unit): (u64, Option<fn([u8; 2]) -> u16>) = match prefix[..] {
+        let (mark_len, code_unit): (u64, Option<DecodeUnit>) = match prefix[..] {
             [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => {
                 return Err(invalid("the file is UTF-32 text, not UTF-8 or UTF-16"));
             }
@@ -80,7 +83,7 @@ impl<R: Read> Utf8Reader<R> {
     }
 
     /// Converts the next chunk of UTF-16. The result is empty at the end of the input.
-    fn convert_chunk(&mut self, code_unit: fn([u8; 2]) -> u16) -> io::Result<Vec<u8>> {
+    fn convert_chunk(&mut self, code_unit: DecodeUnit) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(CHUNK_LEN + 2);
         self.input.by_ref().take(CHUNK_LEN as u64).read_to_end(&mut bytes)?;
         // Keep a surrogate pair in one chunk.

@@ -107,7 +107,7 @@ impl Output {
         stream: &mut (impl AsyncWrite + Unpin),
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.len() > 0 {
+        while !self.is_empty() {
             let bytes = self.blocks.front().map_or(&self.tail[..], |block| &block.bytes[..]);
             let count = ready!(Pin::new(&mut *stream).poll_write(context, bytes))?;
             if count == 0 {

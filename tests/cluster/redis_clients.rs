@@ -106,7 +106,7 @@ async fn lock_and_rate_limiters_stay_correct_under_faults() {
     drop(input);
     let result = timeout(TIMEOUT, script.wait_with_output()).await.expect("the script exits");
     if check_script(SCRIPT, &result.unwrap()) {
-        println!("{}", lines.next_line().await.unwrap().expect("the script prints a summary"));
+        eprintln!("{}", lines.next_line().await.unwrap().expect("the script prints a summary"));
     }
 }
 
