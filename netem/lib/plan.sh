@@ -9,7 +9,8 @@
 plan=()
 add() { plan+=("$*"); }
 
-# peer_matches PEER ADDRESS out|in: sets `matches` to the u32 selectors for a link, by the peer's ports and by ours.
+# peer_matches PEER ADDRESS out|in: sets `matches` to the u32 selectors for a link: one for each of the peer's ports,
+# and one for each of this node's ports.
 peer_matches() {
     local address_field=dst peer_port=dport own_port=sport port match head family
     if [ "$3" = in ]; then address_field=src peer_port=sport own_port=dport; fi
@@ -232,7 +233,8 @@ make_plan() {
     if [ -z "$assume_clear" ] && ! any_desired in && has_ifb; then add ip link del "$ifb_device"; fi
 }
 
-# plan_clear: removes all of netem's objects and nothing else, without relying on the saved state.
+# plan_clear: removes only the qdiscs, ifb device and nftables table that this tool creates, without relying on the
+# saved state.
 plan_clear() {
     local device kind
     plan=()

@@ -129,8 +129,8 @@ impl BackupDirectory {
             _ if self.unreadable.contains_key(&number) => "has a corrupt or missing manifest",
             None => "is missing",
             Some(parent) if !is_candidate(parent) => "is unfinished or belongs to another series",
-            // Releases without manifest checksums always built on the newest candidate. Any other number is corrupt,
-            // and would silently omit the backups in between.
+            // Releases without manifest checksums always built on the newest candidate. Any other parent number means
+            // that the manifest is corrupt, and following it would silently omit the backups in between.
             Some(_)
                 if !child.manifest.has_checksum
                     && self.backups.range(number + 1..child.number).any(|(_, other)| is_candidate(other)) =>

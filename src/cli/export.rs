@@ -19,8 +19,8 @@ use crate::common::escape::join;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, it writes a dump that Redis can \
-load instead. `import` reads both formats. A Redis dump holds only the latest sibling of each key. Only its owner can read \
-FILE.
+load instead. `import` reads both formats. A Redis dump holds only the latest sibling of each key. FILE is created \
+with mode 0600.
 
 With --backup, the keys are read from a backup without contacting a cluster, including keys that have since been deleted.
 

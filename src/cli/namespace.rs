@@ -97,8 +97,8 @@ struct SetArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With --wait, the command ends once every member has deleted the data, including members that \
-are down.")]
+#[command(after_help = "With --wait, the command returns once every member has deleted the data. It also waits for \
+members that are down.")]
 struct DropArgs {
     /// The namespace.
     name: Namespace,

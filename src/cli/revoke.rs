@@ -55,8 +55,8 @@ pub(super) struct Revoke {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Certificates in the CRLs of tls.crl are not listed.
 
-Pruning makes a key usable again. If a revoked certificate was renewed, first revoke the renewal too, so that the \
-revocation lasts until the renewal expires.")]
+Once a revocation is pruned, nodes accept certificates with that key again. If a revoked certificate was renewed, \
+first revoke the renewal too, so that the revocation lasts until the renewal expires.")]
 pub(super) struct List {
     /// First delete the revocations whose certificates have expired.
     #[arg(long)]

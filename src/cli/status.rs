@@ -23,7 +23,7 @@ STATE     up, not ready or down; reasons are printed below the table
 KEYS      the number of stored keys, including tombstones
 COMPARED  the time since anti-entropy checked the node's least recently checked partition; - until all were checked
 PEERS     how many of the other nodes the node is connected to
-GOSSIP    how many of the members that the node knows are alive
+GOSSIP    the number of live members, out of all members known to the node
 
 Examples:
   dynamomini status

@@ -256,7 +256,7 @@ async fn commands_report_exactly_what_they_did() {
     check_restore_of_dropped_namespace(&cluster, &backups).await;
     check_import_of_dump(&cluster, &path("dump.rdb")).await;
 
-    // A corrupt series is followed by a full backup.
+    // If an earlier backup is corrupt, the next backup is full instead of incremental.
     fs::write(&files(Path::new(&backups), "0001")[0], "").unwrap();
     let next = cli(&cluster, &["backup", "create", &backups]).await;
     assert!(next["after"].is_null(), "{next}");
@@ -322,7 +322,7 @@ async fn import_and_backup_explain_and_outlast_an_outage() {
         job.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config()).env("DYNAMOMINI_CLIENT_TIMEOUT_MS", "1000");
         (job.stderr(fs::File::create(&log).unwrap()).spawn().unwrap(), log)
     });
-    // The warning comes long after the request timeout.
+    // Each job warns about the unreachable nodes long after its request timeout, and must still be running then.
     for (job, log) in &mut jobs {
         let names_nodes = async || fs::read_to_string(&log).unwrap().contains("n2, n3");
         eventually("the job names the nodes that it waits for", names_nodes).await;

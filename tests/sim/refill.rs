@@ -16,7 +16,7 @@ const KEYS: usize = 1_000;
 /// The time limit for the refill, including a few seconds to detect the loss.
 const REFILL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Overwrites a few keys 500 times per second, so that some writes have always reached only part of their owners.
+/// Overwrites a few keys 500 times per second, so that at any moment some write is only partly replicated.
 async fn write_continuously(client: &Client) {
     let mut due = Instant::now();
     for number in 0_u64.. {

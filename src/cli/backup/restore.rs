@@ -45,8 +45,8 @@ pub(super) struct Args {
     /// Skip corrupt data. Keys in an unreadable part of an incremental backup are restored from earlier backups.
     #[arg(long)]
     force: bool,
-    /// Also restore keys whose tombstones are gone. Use this after all copies of some keys were lost, because the
-    /// cluster cannot tell those keys from deleted ones.
+    /// Also restore keys that appear to have been deleted and garbage collected. Use this after all replicas of some
+    /// keys were lost, because the cluster cannot tell lost keys from deleted keys.
     #[arg(long)]
     include_deleted: bool,
     /// Create the namespaces that the cluster lacks, with the settings that they had when they were backed up.

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
     after_help = "KIND   rebalance (a whole ownership change), copy (one node fetching its new partitions), shed (one node dropping
        partitions that it no longer owns) or repair (requested anti-entropy)
 STATE  pending, running, paused, done, failed or cancelled
-DONE   completed partitions, counted once per distinct N if namespaces differ in N
+DONE   completed partitions; each partition counts once for every replica count (N) in use
 
 Without a subcommand, the tasks are listed. Each node remembers its last 16 finished tasks, and only its last repair. Changes require an administrator certificate.
 

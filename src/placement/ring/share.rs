@@ -13,7 +13,8 @@ use crate::placement::ring::{RingMember, score};
 const SLACK: f64 = 0.05;
 /// The number of partitions by which a node may exceed its ideal load, if that is more than `SLACK` allows.
 const SLACK_PARTITIONS: f64 = 1.0;
-/// The slack, in partitions, that dithering must leave. With less, evictions cascade through many nodes.
+/// The minimum headroom above the ideal load, in partitions, that remains after `dither` lowers a capacity. With less
+/// headroom, evictions cascade through many nodes.
 const SLACK_KEPT: f64 = 0.75;
 
 /// Bounds on the number of a partition's owners in one zone. They spread owners as evenly as the zone sizes allow.

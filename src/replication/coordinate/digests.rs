@@ -44,7 +44,8 @@ impl Waiter {
         if let Self::Callback(slow_at, _) = self { Some(*slow_at) } else { None }
     }
 
-    /// Invokes a callback with the still pending response, so that the read continues in its own task.
+    /// Converts a `Callback` waiter into a `Task` waiter. The callback receives a channel for the pending response, so
+    /// that the read can continue in its own task.
     fn into_task(self) -> Self {
         let Self::Callback(_, callback) = self else { return self };
         let (reply, receiver) = oneshot::channel();
@@ -64,7 +65,7 @@ impl Waiter {
 /// A queued request for one key's digest.
 pub(crate) struct DigestRequest {
     storage_key: StorageKeyRef,
-    /// Whether the peer must confirm its record.
+    /// Whether the peer must confirm that it has promised no ballot above that of its record (`Request::Confirm`).
     confirmed: bool,
     options: CallOptions,
     /// The span of the read.

@@ -302,7 +302,7 @@ fn only_a_newer_epoch_discards_the_trees() {
     forest.stored(&handle);
 }
 
-/// Otherwise a page that was read before the batch was stored would be trusted.
+/// Without the invalidation, the forest would trust a tree built from a page that was read before the batch was stored.
 #[test]
 fn batch_in_flight_during_clear_invalidates_its_partition() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));

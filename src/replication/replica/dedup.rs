@@ -30,8 +30,8 @@
 //! - If the store may have lost data, its epoch changes, and only the IDs that are still stored remain.
 //! - A corrupt record may have been the only copy of the replacing version, so the batch that overwrites it invalidates
 //!   all IDs for its key.
-//! - If the corruption also affects keys, it is unknown which records are missing, so all IDs that were stored before
-//!   the corruption was detected are invalid.
+//! - If corruption destroys a log range including its record keys, it is unknown which records are missing, so all IDs
+//!   that were stored before the corruption was detected are invalid.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -153,8 +153,8 @@ impl DedupTable {
         Ok(())
     }
 
-    /// Returns the update for a batch that replaces these requests. `retried` lists the replaced retries that their
-    /// records can no longer hold.
+    /// Returns the update for a batch that replaces these requests. `retried` lists the fingerprints to persist, such
+    /// as those of retried requests whose IDs were evicted from their records.
     pub(crate) fn plan_update(&self, mut replaced: Vec<Fingerprint>, mut retried: Vec<Fingerprint>) -> DedupUpdate {
         retried.extend(replaced.iter().filter(|fingerprint| self.persisted.contains(retry_marker(**fingerprint))));
 

@@ -38,8 +38,9 @@ pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
     !fingerprint
 }
 
-/// Returns the marker for a key whose record was corrupt, so that the versions that replaced its requests may be lost.
-/// No request has this fingerprint, because request IDs are hashed without their flag bits.
+/// Returns the marker for a key whose record was corrupt. The marker invalidates the key's fingerprints, because the
+/// replacing versions may have been lost with the record. No request has this fingerprint, because request IDs are
+/// hashed without their flag bits.
 pub(crate) fn corruption_marker(hash: &ClusterHash, storage_key: &StorageKey) -> Fingerprint {
     hash.write(&storage_key.key, u64::MAX, u64::MAX)
 }
@@ -54,8 +55,8 @@ pub(crate) struct DedupStore {
     next: u64,
     /// Entries below this number are no longer needed, because no duplicate of their requests is left.
     needed_from: u64,
-    /// If the store has gaps (log ranges lost to corruption), the tag that ends every entry written since they were
-    /// detected.
+    /// A tag that identifies the current gaps (log ranges lost to corruption), or `None` if there are no gaps. It is
+    /// appended to every new entry, so an entry without it predates the gaps.
     gap_tag: Option<Fingerprint>,
 }
 
@@ -88,7 +89,8 @@ impl DedupStore {
         };
 
         if self.gap_tag.is_some() && fingerprints.pop() != self.gap_tag {
-            // The entry predates the gaps, in which the only copy of the replacing versions may have been lost.
+            // Discard an entry that predates the gaps: the only copies of the versions that replaced its requests may
+            // have been in a lost log range.
             self.add(number, Vec::new());
             return self.release(self.next);
         }
@@ -108,7 +110,7 @@ impl DedupStore {
         self.entries.len()
     }
 
-    /// Returns a number above all current entries, if any entry is still needed.
+    /// Returns the next entry number, as an exclusive bound for `release`, or `None` if all entries are released.
     pub(crate) fn needed_until(&self) -> Option<u64> {
         (self.next > self.needed_from).then_some(self.next)
     }

@@ -75,12 +75,12 @@ impl Writer {
         let env = self.env.clone();
         // Peers may query the deduplication table before the first write.
         if let Err(error) = self.load_dedup_table(self.engine.epoch()).await {
-            tracing::debug!(%error, "failed to load the deduplication table; the first batch will retry");
+            tracing::debug!(%error, "failed to load the deduplication table; will retry on the first write batch");
         }
 
         // Reads need the ceiling, too.
         if let Err(error) = self.load_floor_and_ceiling().await {
-            tracing::debug!(%error, "failed to read the ballot ceiling; the first batch will retry");
+            tracing::debug!(%error, "failed to read the ballot ceiling; will retry on the first write batch");
         }
 
         while let Some(first) = next(&env, &mut inbox).await {

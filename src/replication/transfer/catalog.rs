@@ -1,4 +1,4 @@
-//! Gets a change of the catalog agreed, and waits until the members have adopted it.
+//! Proposes a catalog change to the voters, and waits until the members have adopted it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::replication::transfer::propose::{self, ProposeError, Rejection};
 use crate::wire::catalog::{self, CatalogOutcome};
 use crate::wire::rpc::ServeError;
 
-/// The maximum wait for a majority before anything is proposed.
+/// The timeout for catching up with a majority of the voters before proposing a change.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Rejection for CatalogError {
@@ -57,7 +57,8 @@ impl Rebalancer {
                 return Err(ServeError::Unavailable(format!("{reason}; the change may still take effect")));
             }
         };
-        // The namespace may have been dropped concurrently, which looks like a completed proposal.
+        // `agree` may take an unknown-namespace error to mean that the change was already applied. For an alteration,
+        // the error means that the namespace was dropped concurrently.
         if let CatalogChange::AlterNamespace { namespace, .. } = &change
             && self.view().policy(namespace).is_none()
         {
