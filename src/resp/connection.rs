@@ -400,7 +400,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let call = Call::begin(&self.session.server, command, &args);
         let args = match self.transaction.intercept(&mut self.session, &self.budget, command, args) {
             Action::Run(args) => args,
-            Action::Reply(reply) => return self.end_call(call, reply),
+            Action::Reply(reply) => {
+                if command.subscribes() {
+                    // A transaction has rejected the command, so the subscriber that was prepared for it is not needed.
+                    self.update_subscriber(command);
+                }
+                return self.end_call(call, reply);
+            }
             Action::Submit(task, receipt) => return self.submit(claim, receipt, call, task),
         };
         // Only a lone read is redirected, because the client's retry could overtake the rest of a pipeline.

@@ -105,6 +105,18 @@ fn watch_survives_garbage_collection() {
 }
 
 #[test]
+fn commands_without_keys_can_abort_a_transaction() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, three_nodes()).await;
+        let mut client = cluster.listeners.connection(1);
+        assert_aborts(&mut client, "MULTI; SET k 1; SUBSCRIBE news; EXEC", "not allowed inside a transaction").await;
+        let commands = format!("MULTI; SET k 1; {}EXEC", "COMMAND; ".repeat(4_000));
+        assert_aborts(&mut client, &commands, "the replies of the transaction exceed").await;
+        assert_eq!(run(&mut client, "EXISTS k").await, "0");
+    });
+}
+
+#[test]
 fn several_keys_need_the_setting() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, three_nodes()).await;

@@ -47,8 +47,9 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
 
     let mut next_reply = |unit: usize| unit_replies[unit].next().ok_or(CommandError::MALFORMED_REPLY);
     let mut replies = Vec::with_capacity(plan.steps.len());
+    let mut size = Reply::Array(Vec::new()).size();
     for step in plan.steps {
-        replies.push(match step {
+        let reply: Reply = match step {
             Step::Done(reply) => reply,
             Step::Deferred(command, args, state) if matches!(command.run, Run::Script) => {
                 Box::pin(eval::eval_without_keys(scope_for(scope, &state), args)).await.into()
@@ -58,27 +59,30 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
             Step::Split(combine, units) => {
                 combined(combine, units.into_iter().map(&mut next_reply).collect::<Result<_, _>>()?)?
             }
-        });
+        };
+        // Beyond the limit, the remaining commands still run, but their replies are dropped.
+        size += reply.size();
+        if size <= limits::REDIS_REPLY_MAX {
+            replies.push(reply);
+        }
     }
 
     // The connection would replace an oversized reply with an error that says that nothing was applied.
-    let reply = Reply::Array(replies);
-    if reply.size() > limits::REDIS_REPLY_MAX {
+    if size > limits::REDIS_REPLY_MAX {
         return Err(CommandError::from_static("UNCERTAIN the transaction was applied, but its reply is too large"));
     }
-    Ok(Some(reply))
+    Ok(Some(Reply::Array(replies)))
 }
 
 /// Returns the scope for one part of a transaction. Each part has its own deadline, so that the number of keys is not
 /// limited by the request timeout.
 fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope {
     let deadline = Instant::now() + scope.server.settings.timeout;
-    // The client may have lost grants since it sent `WATCH`.
-    let state = match state.principal == scope.state.principal {
+    // The client may have lost grants, or changed the protocol version, since it sent `WATCH`.
+    let (principal, resp3) = (&scope.state.principal, scope.state.resp3);
+    let state = match state.principal == *principal && state.resp3 == resp3 {
         true => state.clone(),
-        false => {
-            Arc::new(ConnectionState { principal: scope.state.principal.clone(), ..ConnectionState::clone(state) })
-        }
+        false => Arc::new(ConnectionState { principal: principal.clone(), resp3, ..ConnectionState::clone(state) }),
     };
     CommandScope { state, deadline, ..scope.clone() }
 }

@@ -5,16 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::common::limits;
 use crate::model::types::Namespace;
 use crate::node::Receipt;
 use crate::resp::args::is;
 use crate::resp::parse::Args;
-use crate::resp::rate_limit;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Control, KeyAccess, Run};
 use crate::resp::transaction::watch::{self, Watched};
+use crate::resp::{envelope, rate_limit};
 
 pub(super) const NOT_ALLOWED: CommandError = CommandError::from_static("ERR Command not allowed inside a transaction");
 
@@ -123,6 +124,7 @@ impl Plan {
             plan.units.push(Unit::new(state.clone(), key.clone()));
         }
 
+        let mut reply_size = 0;
         for (command, args) in commands {
             let step = match command.run {
                 Run::Immediate(run) => Step::Done(run(session, &args).into()),
@@ -130,6 +132,12 @@ impl Plan {
                 Run::Transaction(Control::Unwatch) => Step::Done(Reply::OK),
                 _ => plan.assign(session, command, args),
             };
+            if let Step::Done(reply) = &step {
+                reply_size += reply.size();
+            }
+            if reply_size > limits::REDIS_TRANSACTION_REPLY_MAX {
+                return Err(envelope::replies_too_large());
+            }
             plan.steps.push(step);
         }
 
