@@ -62,12 +62,12 @@ impl Action {
         let is_node = matches!(from, Identity::Node(_));
         match callers {
             Callers::All | Callers::Granted => None,
-            // Nodes collect each other's health reports continuously.
+            // Nodes collect each other's health reports and Redis addresses continuously.
             Callers::Admins
                 if is_node
                     && matches!(
                         request,
-                        Request::Examine(ExamineRequest::Node | ExamineRequest::Hour | ExamineRequest::Tombstones)
+                        Request::Examine(ExamineRequest::Node | ExamineRequest::Hour | ExamineRequest::Tombstones | ExamineRequest::Load | ExamineRequest::RedisAddress)
                     ) =>
             {
                 None
@@ -215,6 +215,9 @@ mod tests {
         let diagnostics = Request::Examine(ExamineRequest::Node);
         for (from, request) in [(&admin, &Request::Status), (&node, &Request::Drain), (&node, &diagnostics)] {
             assert_eq!(action(from, request), None);
+        }
+        for polled in [ExamineRequest::Load, ExamineRequest::RedisAddress] {
+            assert_eq!(action(&node, &Request::Examine(polled)), None);
         }
         assert!(action(&admin, &diagnostics).unwrap().is_repeated && action(&admin, &Request::Drain).is_some());
         // A node's certificate can be used with the command line too.
