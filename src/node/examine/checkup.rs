@@ -79,7 +79,7 @@ async fn storage(core: &Core) -> StorageState {
         engine: core.replica.engine_name().to_owned(),
         health: health.to_owned(),
         reason: reason.to_owned(),
-        keys: size.keys.saturating_sub(core.replica.hint_budget().total()),
+        keys: size.keys.saturating_sub(size.system),
         bytes: size.bytes,
         corrupt: core.activity.corrupt_records(&core.meters),
         risks: risks.into_iter().map(|risk| (risk.finding, risk.remedy)).chain(storage_alerts(core)).collect(),
