@@ -167,7 +167,8 @@ impl Survey {
     /// Returns the newest catalog that any member has.
     fn newest(&self) -> anyhow::Result<&Catalog> {
         let catalogs = self.responses().map(|(_, report)| &*report.catalog);
-        catalogs.max_by_key(|catalog| catalog.version).ok_or_else(|| self.failure())
+        // A member may have kept revocations that the others lack under the same version.
+        catalogs.max_by_key(|catalog| (catalog.version, catalog.revocations.keys.len())).ok_or_else(|| self.failure())
     }
 
     fn failure(&self) -> anyhow::Error {

@@ -67,7 +67,13 @@ impl Action {
                 if is_node
                     && matches!(
                         request,
-                        Request::Examine(ExamineRequest::Node | ExamineRequest::Hour | ExamineRequest::Tombstones | ExamineRequest::Load | ExamineRequest::RedisAddress)
+                        Request::Examine(
+                            ExamineRequest::Node
+                                | ExamineRequest::Hour
+                                | ExamineRequest::Tombstones
+                                | ExamineRequest::Load
+                                | ExamineRequest::RedisAddress
+                        )
                     ) =>
             {
                 None

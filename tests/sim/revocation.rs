@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, WatchOptions};
 use dynamomini::membership::seal::{EpochKeyring, KeyId};
-use dynamomini::placement::catalog::CatalogChange;
 use dynamomini::placement::catalog::revocations::{Revocation, RevocationChange};
+use dynamomini::placement::catalog::{Catalog, CatalogChange};
 use dynamomini::placement::layout::Change;
 use dynamomini::resp::{Settings, Users};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::gossip::{GossipReply, GossipRequest, Hello, KeyOrder, MemberState, SecretBlob};
+use dynamomini::wire::layout::{LayoutReply, LayoutRequest, Update, Versions};
 use dynamomini::wire::rpc::{Reply, Request};
 use rcgen::{KeyPair, PublicKeyData};
 use tokio::time::{Instant, sleep, timeout};
@@ -157,6 +158,37 @@ fn lagging_member_does_not_leak_the_new_gossip_key() {
         until("all other members have one keyring", has_spread).await;
         let keys = gossip_keys(&observer).await;
         assert!(!keys.is_empty() && keys.iter().all(|key| !old_keys.contains(key)), "n5 has brought an old key back");
+    });
+}
+
+#[test]
+fn newer_catalog_does_not_end_a_revocation() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, 3).await;
+        let admin = cluster.pinned(1, 1).await;
+        revoke(&cluster, &admin, "admin", "c2").await;
+
+        let mut layout = cluster.layout_of(1).layout;
+        layout.version += 1;
+        let version = layout.version;
+        let update = Update {
+            versions: Versions { layout: version, catalog: version },
+            layout: Some(Box::new(layout)),
+            catalog: Some(Catalog { version, ..Catalog::default() }.into()),
+        };
+        let reply = cluster.request_as("node/n3", 2, Request::Layout(LayoutRequest::Sync(update))).await;
+        let Ok(Reply::Layout(LayoutReply::Synced { update, .. })) = reply else { panic!("{reply:?}") };
+        assert_eq!(update.versions.catalog, version);
+        until("n1 has the catalog", async || cluster.layout_of(1).layout.version == version).await;
+
+        cluster.crash(2);
+        cluster.restart_node(2).await;
+        sleep(DETECTION_TIME).await;
+        for node in 1..=3 {
+            let error = cluster.request_as("admin/c2", node, Request::View).await.unwrap_err();
+            assert!(error.contains("has been revoked"), "{error}");
+        }
+        revoke(&cluster, &admin, "admin", "c3").await;
     });
 }
 

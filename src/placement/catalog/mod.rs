@@ -131,6 +131,29 @@ impl Catalog {
         later
     }
 
+    /// Returns this catalog with the unexpired revocations of `previous` that it lacks or shortens, or `None` if there
+    /// are none. If the result would be too large, the revocations of `previous` take precedence over new ones.
+    pub fn with_revocations_of(&self, previous: &Self, now_ms: u64) -> Option<Self> {
+        let unexpired = || previous.revocations.keys.iter().filter(move |(_, known)| !known.has_expired(now_ms));
+        let mut missing = unexpired()
+            .filter(|(key, known)| self.revocations.keys.get(*key).is_none_or(|new| new.expires_ms < known.expires_ms))
+            .peekable();
+        missing.peek()?;
+
+        let mut merged = self.clone();
+        merged.revocations.keys.extend(missing.map(|(key, known)| (*key, known.clone())));
+        if merged.encoded_size() > limits::CATALOG_BYTES_MAX {
+            let mut keys: BTreeMap<_, _> = unexpired().map(|(key, known)| (*key, known.clone())).collect();
+            for (key, revocation) in merged.revocations.keys {
+                if keys.len() < limits::REVOCATIONS_MAX {
+                    keys.entry(key).or_insert(revocation);
+                }
+            }
+            merged.revocations.keys = keys;
+        }
+        Some(merged)
+    }
+
     /// Validates a catalog from an external source.
     pub fn is_sound(&self) -> bool {
         let is_valid = |(name, entry): (&Namespace, &NamespaceEntry)| {

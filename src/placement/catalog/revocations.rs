@@ -158,6 +158,7 @@ impl RevocationChange {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::placement::catalog::Catalog;
 
     fn revoke(key: usize, role: &str, expires_ms: u64) -> RevocationChange {
         let name = "x".repeat(limits::CLIENT_NAME_MAX);
@@ -197,6 +198,38 @@ mod tests {
         prune.apply(&mut revocations).unwrap();
         assert_eq!((revocations.keys.len(), revocations.gossip_epoch), (1, 1));
         assert!(matches!(prune.apply(&mut revocations), Err(CatalogError::Nothing(_))));
+    }
+
+    #[test]
+    fn newer_catalog_ends_only_expired_revocations() {
+        let catalog = |version, changes: &[RevocationChange]| Catalog {
+            version,
+            revocations: after(changes),
+            ..Catalog::default()
+        };
+        let known = catalog(1, &[revoke(1, "client", 1_000), revoke(2, "client", 5_000), revoke(3, "client", 5_000)]);
+        let received = catalog(2, &[revoke(3, "client", 1), revoke(4, "client", 5_000)]);
+        let expected = catalog(2, &[2, 3, 4].map(|key| revoke(key, "client", 5_000)));
+        assert_eq!(received.with_revocations_of(&known, 2_000).as_ref(), Some(&expected));
+        assert_eq!(expected.with_revocations_of(&known, 2_000), None);
+        assert_eq!(received.with_revocations_of(&known, 6_000), None);
+    }
+
+    #[test]
+    fn new_revocations_do_not_displace_known_ones() {
+        let full_list = |round: usize| {
+            let keys = round * limits::REVOCATIONS_MAX..(round + 1) * limits::REVOCATIONS_MAX;
+            let changes: Vec<_> = keys.map(|key| revoke(key, "client", u64::MAX)).collect();
+            Catalog { revocations: after(&changes), ..Catalog::default() }
+        };
+        let mut known = full_list(0);
+        for round in 1..8 {
+            let merged = full_list(round).with_revocations_of(&known, 0).unwrap();
+            assert!(
+                merged.is_sound() && known.revocations.keys.keys().all(|key| merged.revocations.keys.contains_key(key))
+            );
+            known = merged;
+        }
     }
 
     #[test]

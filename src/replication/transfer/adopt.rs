@@ -27,10 +27,16 @@ impl Rebalancer {
 
         let is_new_catalog = catalog.is_some();
         let layout = layout.unwrap_or_else(|| previous_view.layout().clone());
-        let catalog = catalog.unwrap_or_else(|| previous_view.catalog().clone());
+        let catalog = match catalog {
+            Some(catalog) => self.keep_revocations(previous_view.catalog(), catalog)?,
+            None => previous_view.catalog().clone(),
+        };
         let guard = match self.save_layout(&layout, &catalog, guard).await {
             Ok(guard) => guard,
             Err(error) => {
+                if let Some(suppressed) = self.ownership.save_failures.may_log() {
+                    tracing::warn!(version = layout.version, %error, suppressed, "failed to save the layout; will retry");
+                }
                 // A full disk must not keep a revoked certificate or a dropped namespace in use. The layout stays
                 // behind, so the peers send it again, and the catalog is saved with it.
                 self.views.adopt(None, catalog).map_err(|error| ServeError::Invalid(error.to_string()))?;
@@ -69,6 +75,19 @@ impl Rebalancer {
             self.ownership.tasks.end(self, ended).await;
         }
         Ok(())
+    }
+
+    /// Adds the unexpired revocations that a newer catalog omits. Rejecting that catalog instead would leave this node
+    /// behind after a prune by a node whose clock is ahead, or after a removal without a majority.
+    fn keep_revocations(&self, previous: &Catalog, received: Arc<Catalog>) -> Result<Arc<Catalog>, ServeError> {
+        let Some(merged) = received.with_revocations_of(previous, self.env.wall_ms()) else { return Ok(received) };
+        check_soundness(None, Some(&merged))?;
+        tracing::warn!(
+            version = merged.version,
+            "the new catalog omits unexpired revocations, which this node keeps; check the other members with \
+             `dynamomini certs revocations`"
+        );
+        Ok(Arc::new(merged))
     }
 
     async fn save_layout(

@@ -1,5 +1,6 @@
 //! Proposes a catalog change to the voters, and waits until the members have adopted it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +10,13 @@ use tokio::time::{Instant, timeout_at};
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
 use crate::placement::catalog::{CatalogChange, CatalogError};
+use crate::placement::layout::{Change, ChangeError};
 use crate::placement::view::ClusterView;
 use crate::replication::transfer::Rebalancer;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::propose::{self, ProposeError, Rejection};
 use crate::wire::catalog::{self, CatalogOutcome};
+use crate::wire::gossip::{MemberState, MemberStatus};
 use crate::wire::rpc::ServeError;
 
 /// The timeout for catching up with a majority of the voters before proposing a change.
@@ -81,19 +84,40 @@ impl Rebalancer {
         ))
     }
 
-    /// Fails if a member runs a release without a catalog. For a member that is down, its last gossip record counts.
+    /// Fails if a member, or a running node outside the layout, runs a release without a catalog.
     async fn check_upgraded(&self) -> Result<(), ServeError> {
         let gossiped = self.gossip.report().await?.members;
         let view = self.view();
-        let is_old = |name: &&NodeName| {
-            let connected = self.peer(ClusterHash::node_id(name)).protocol().map(u16::from);
-            let last_known = || gossiped.iter().find(|member| member.name == **name).map(|member| member.protocol);
-            connected.or_else(last_known).is_some_and(|protocol| protocol < catalog::PROTOCOL.into())
-        };
-
         let members = view.layout().members().into_keys().filter(|name| !view.layout().is_dead(name));
-        let old: Vec<NodeName> = members.filter(is_old).cloned().collect();
+        let running = gossiped.iter().filter(|node| matches!(node.state, MemberState::Alive | MemberState::Suspect));
+        let nodes: BTreeSet<&NodeName> = members.chain(running.map(|node| &node.name)).collect();
+
+        let old: Vec<NodeName> =
+            nodes.into_iter().filter(|name| self.predates_catalog(name, &gossiped)).cloned().collect();
         if old.is_empty() { Ok(()) } else { Err(ServeError::Unavailable(catalog::upgrade_incomplete(&old))) }
+    }
+
+    /// Returns the reason to reject a change that adds a node which would not enforce the catalog.
+    pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
+        let (Change::Join { name, .. } | Change::Replace { new: name, .. }) = change else { return Ok(None) };
+        if self.views.catalog().version == 0 {
+            return Ok(None);
+        }
+
+        let gossiped = self.gossip.report().await?.members;
+        Ok(self.predates_catalog(name, &gossiped).then(|| {
+            ChangeError::Limit(format!(
+                "{name} runs an older release, which enforces neither revocations nor namespace changes; upgrade it first"
+            ))
+        }))
+    }
+
+    /// Returns whether a node is known to run a release without a catalog. For a node that is not connected, its last
+    /// gossip record counts.
+    fn predates_catalog(&self, name: &NodeName, gossiped: &[MemberStatus]) -> bool {
+        let connected = self.peer(ClusterHash::node_id(name)).protocol().map(u16::from);
+        let last_known = || gossiped.iter().find(|member| member.name == *name).map(|member| member.protocol);
+        connected.or_else(last_known).is_some_and(|protocol| protocol < u16::from(catalog::PROTOCOL))
     }
 
     /// Sends the catalog to the connected members, and returns the members that have not adopted it.

@@ -43,6 +43,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::common::log_limiter::LogLimiter;
 use crate::membership::members::gossip::ownership_phase;
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
 use crate::membership::swim::ClusterState;
@@ -62,6 +63,8 @@ use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 /// The time for which a node that lost its vote file abstains. Any ballot that it may have voted in is assumed to be
 /// decided or abandoned by then.
 const ABSTAIN_PERIOD: Duration = Duration::from_secs(30);
+/// The minimum interval between warnings about a layout that cannot be saved.
+const SAVE_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The polling interval while there is no work.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The polling interval in an idle process. It coincides with the other jobs that run twice a minute.
@@ -231,6 +234,8 @@ pub(crate) struct Ownership {
     files: Files,
     /// Serializes writes of the vote and layout files, so that they reach the disk in order.
     write_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Limits the warnings about a layout that cannot be saved, because peers keep sending it.
+    save_failures: LogLimiter,
     /// Held while a newer layout is fetched on behalf of a request.
     learning: tokio::sync::Mutex<()>,
     /// The progress of fetching gained data.
@@ -294,6 +299,7 @@ impl Ownership {
             state: Mutex::new(state),
             files,
             write_lock: Arc::default(),
+            save_failures: LogLimiter::new(1, SAVE_WARNING_INTERVAL),
             learning: tokio::sync::Mutex::default(),
             copying: ProgressTracker::default(),
             cleanup: ProgressTracker::default(),

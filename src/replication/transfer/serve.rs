@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::placement::catalog::Proposal;
-use crate::placement::layout::Layout;
+use crate::placement::layout::{ChangeError, Layout};
 use crate::replication::transfer::propose::ProposeError;
 use crate::replication::transfer::{Rebalancer, impose, propose};
 use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest};
@@ -50,6 +50,11 @@ async fn execute_change(
     change_request: &ChangeRequest,
     deadline: Instant,
 ) -> Result<Layout, ProposeError> {
+    let checked = rebalancer.check_new_member(&change_request.change).await;
+    if let Some(rejection) = checked.map_err(|error| ProposeError::<ChangeError>::Undecided(error.to_string()))? {
+        return Err(rejection.into());
+    }
+
     let make = |current: &Layout| {
         rebalancer.view().check_change(&change_request.change)?;
         if change_request.despite == Despite::Nothing {
