@@ -150,7 +150,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
             self.serve_subscriber()?;
             self.charge_buffers(stall);
-            if self.in_flight.is_empty() && self.output.is_empty() {
+            if self.in_flight.is_empty() && self.output.is_flushed() {
                 if self.session.closing {
                     return self.shut_down().await;
                 }
@@ -311,7 +311,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let (mode, timeout) = match (self.is_authenticated(), stall) {
             (false, Stall::NeedsInput) => (ReadMode::Parse, Some(Timeout::Login)),
             (false, _) => (ReadMode::Paused, Some(Timeout::Login)),
-            _ if self.session.closing => (ReadMode::Discard, (!self.output.is_empty()).then_some(Timeout::Close)),
+            _ if self.session.closing => (ReadMode::Discard, (!self.output.is_flushed()).then_some(Timeout::Close)),
             (_, Stall::NeedsInput) => (ReadMode::Parse, None),
             (_, Stall::NeedsCoverage) => (ReadMode::Paused, Some(Timeout::Subscribe)),
             _ if !is_output_full || self.input.has_ended() => (ReadMode::Paused, None),

@@ -47,7 +47,7 @@ impl Output {
     }
 
     /// Returns whether everything was written and flushed.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) fn is_flushed(&self) -> bool {
         self.len() == 0 && !self.needs_flush
     }
 
@@ -92,7 +92,7 @@ impl Output {
         stream: &mut (impl AsyncWrite + Unpin),
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_empty() {
+        if self.is_flushed() {
             return Poll::Pending;
         }
         let len_before = self.len();
@@ -107,7 +107,7 @@ impl Output {
         stream: &mut (impl AsyncWrite + Unpin),
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        while !self.is_empty() {
+        while self.len() > 0 {
             let bytes = self.blocks.front().map_or(&self.tail[..], |block| &block.bytes[..]);
             let count = ready!(Pin::new(&mut *stream).poll_write(context, bytes))?;
             if count == 0 {
