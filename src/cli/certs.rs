@@ -160,7 +160,7 @@ const GRANT_HELP: &str =
 joined by +. A * matches every namespace, or every operation except script. PREFIX restricts the grant to keys with that prefix.
 
 Examples:
-  dynamomini certs client web --grant orders:get+put --grant 'catalogue:get'
+  dynamomini certs client web --grant orders:get+put --grant 'settings_table:get'
   dynamomini certs client mail --grant 'users:*:mail/'
   dynamomini certs client locks --grant 'default:*+script:lock:'
   dynamomini certs client batch --all";

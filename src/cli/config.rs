@@ -99,7 +99,7 @@ fn print_settings(context: &Context, merged: MergedSettings) -> anyhow::Result<(
     if merged.problems.is_empty() {
         return Ok(());
     }
-    Err(ConfigError::Invalid { title: merged.catalogue.title, problems: merged.problems }.into())
+    Err(ConfigError::Invalid { title: merged.settings_table.title, problems: merged.problems }.into())
 }
 
 fn print_keys(context: &Context, markdown: bool) -> anyhow::Result<()> {

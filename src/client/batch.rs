@@ -297,7 +297,7 @@ impl Client {
                 let gets =
                     Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
                 let operation = BatchOperation::new(gets, group.iter().map(|index| Blob(keys[*index].clone())));
-                let found = self.run_batch(operation, &keys[group[0]], Strategy::Same, deadline).await;
+                let found = self.run_batch(operation, &keys[group[0]], Strategy::Sticky, deadline).await;
                 (group, found)
             });
 
@@ -356,7 +356,7 @@ impl Client {
     ) -> Vec<Vec<usize>> {
         let mut groups: BTreeMap<Option<u64>, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
         for (index, key, bytes) in keys {
-            let owner = self.order(key, Strategy::Same).next().map(|target| target.id);
+            let owner = self.order(key, Strategy::Sticky).next().map(|target| target.id);
             let owner_groups = groups.entry(owner).or_default();
             let bytes = bytes + ITEM_OVERHEAD;
 

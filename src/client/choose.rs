@@ -38,7 +38,7 @@ pub(crate) enum Strategy {
     /// another node is much cheaper.
     First,
     /// Takes the first node with the best connection state, for writes that depend on the coordinator's local data.
-    Same,
+    Sticky,
 }
 
 /// The factor by which another node must be cheaper for `Strategy::First` to choose it.
@@ -54,7 +54,7 @@ pub(crate) fn choose(candidates: &[Option<Candidate>], strategy: Strategy, rando
         || candidates.iter().enumerate().filter_map(|(index, candidate)| candidate.map(|inner| (index, inner)));
     let state = indexed().map(|(_, candidate)| candidate.state).min()?;
     let best = || indexed().filter(|(_, candidate)| candidate.state == state);
-    if strategy == Strategy::Same {
+    if strategy == Strategy::Sticky {
         return best().next().map(|(first, _)| first);
     }
 
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(chosen(&[with_rtt(50_000), with_rtt(80_000), with_rtt(60_000)], Strategy::Cheapest), [0, 1, 2]);
         assert_eq!(chosen(&[with_rtt(50_000), None, None], Strategy::Cheapest), [0]);
         assert_eq!(chosen(&[with_rtt(50_000), with_rtt(4_000), with_rtt(300)], Strategy::First), [1]);
-        assert_eq!(chosen(&[with_rtt(50_000), with_rtt(4_000), with_rtt(300)], Strategy::Same), [0]);
+        assert_eq!(chosen(&[with_rtt(50_000), with_rtt(4_000), with_rtt(300)], Strategy::Sticky), [0]);
     }
 
     #[test]
@@ -137,8 +137,8 @@ mod tests {
         assert_eq!(chosen(&nodes, Strategy::First), [0]);
         nodes[0] = candidate(NodeState::Ready, true, 41);
         assert_eq!(chosen(&nodes, Strategy::First), [1]);
-        assert_eq!(chosen(&nodes, Strategy::Same), [0]);
+        assert_eq!(chosen(&nodes, Strategy::Sticky), [0]);
         nodes[0] = candidate(NodeState::Down, true, 1);
-        assert_eq!(chosen(&nodes, Strategy::Same), [1]);
+        assert_eq!(chosen(&nodes, Strategy::Sticky), [1]);
     }
 }

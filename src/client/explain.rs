@@ -102,7 +102,7 @@ impl Client {
         let put = BatchPut { key: key.clone(), value: Some(value), context, ttl, condition: None };
 
         let operation = BatchOperation::new(Explaining(puts), [self.new_put_item(put)]);
-        let explained_outcome = self.run_batch(operation, &key, Strategy::Same, self.deadline(timeout)).await.pop();
+        let explained_outcome = self.run_batch(operation, &key, Strategy::Sticky, self.deadline(timeout)).await.pop();
         explained_outcome.unwrap_or_else(|| Err(unexpected()))
     }
 }

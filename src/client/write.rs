@@ -86,7 +86,7 @@ impl Client {
             // Send overwrites of a key to the same coordinator. The coordinator of the previous write already knows the
             // versions to replace, and one clock orders writes more reliably than several.
             let overwrites = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
-            let strategy = if overwrites { Strategy::Same } else { Strategy::First };
+            let strategy = if overwrites { Strategy::Sticky } else { Strategy::First };
 
             let put = BatchPut { key: key.clone(), value: value.clone(), context, ttl, condition };
             let puts = Puts { namespace: self.namespace.clone(), w: w.or(self.inner.w), sloppy, replaces };
@@ -200,7 +200,7 @@ impl Client {
             let batch = Puts { namespace: self.namespace.clone(), w, sloppy, replaces };
             let operation =
                 BatchOperation::new(batch, group.iter().map(|index| self.new_put_item(puts[*index].clone())));
-            let written = self.run_batch(operation, &puts[group[0]].key, Strategy::Same, deadline).await;
+            let written = self.run_batch(operation, &puts[group[0]].key, Strategy::Sticky, deadline).await;
             group.into_iter().zip(written)
         });
 

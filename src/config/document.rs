@@ -10,7 +10,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::common::{limits, text};
 use crate::config::problem::{Problem, Source};
-use crate::config::settings::{Catalogue, Kind, NAMESPACE_DEFAULT, closest};
+use crate::config::settings::{Kind, NAMESPACE_DEFAULT, SettingsTable, closest};
 use crate::config::value::{Value, from_toml};
 use crate::model::types::Namespace;
 
@@ -32,14 +32,14 @@ pub struct Document {
 }
 
 /// Reads and flattens a file.
-pub fn read(catalogue: &'static Catalogue, path: &Path) -> Document {
+pub fn read(settings_table: &'static SettingsTable, path: &Path) -> Document {
     let unparsable = |problem| Document { problems: vec![problem], unparsable: true, ..Document::default() };
-    if path.to_str().is_none() && catalogue.settings.iter().any(|setting| matches!(setting.kind, Kind::Path)) {
+    if path.to_str().is_none() && settings_table.settings.iter().any(|setting| matches!(setting.kind, Kind::Path)) {
         let message = "has a path that is not UTF-8, so relative paths in the file cannot be resolved";
         return unparsable(Problem::at(path.display().to_string(), message, "move the file to another directory"));
     }
     match read_text(path) {
-        Ok(text) => parse(catalogue, path, &text),
+        Ok(text) => parse(settings_table, path, &text),
         Err(problem) => unparsable(problem),
     }
 }
@@ -58,9 +58,9 @@ fn read_text(path: &Path) -> Result<String, Problem> {
 }
 
 /// Parses and flattens the text of a file.
-pub fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> Document {
+pub fn parse(settings_table: &'static SettingsTable, path: &Path, text: &str) -> Document {
     let (table, errors) = DeTable::parse_recoverable(text);
-    let mut flattener = Flattener { catalogue, path: path.to_owned(), text, document: Document::default() };
+    let mut flattener = Flattener { settings_table, path: path.to_owned(), text, document: Document::default() };
     if errors.is_empty() {
         flattener.table("", table.get_ref());
     }
@@ -87,7 +87,7 @@ fn position(text: &str, byte: usize) -> (usize, usize) {
 }
 
 struct Flattener<'a> {
-    catalogue: &'static Catalogue,
+    settings_table: &'static SettingsTable,
     path: PathBuf,
     text: &'a str,
     document: Document,
@@ -112,20 +112,20 @@ impl Flattener<'_> {
 
     fn entry(&mut self, key: String, value: &Spanned<DeValue<'_>>, source: Source) {
         match value.get_ref() {
-            DeValue::Table(inner) if self.catalogue.find(&key).is_none() && self.is_table(&key) => {
+            DeValue::Table(inner) if self.settings_table.find(&key).is_none() && self.is_table(&key) => {
                 if let Some(name) = key.strip_prefix("namespaces.") {
                     self.namespace(name, &source, inner, &key);
                 } else {
                     self.table(&key, inner);
                 }
             }
-            DeValue::Array(items) if key == "members" && !self.catalogue.members.is_empty() => {
+            DeValue::Array(items) if key == "members" && !self.settings_table.members.is_empty() => {
                 for (index, item) in items.iter().enumerate() {
                     let location = self.source(item.span().start);
                     self.member(index, item.get_ref(), location);
                 }
             }
-            leaf => match self.catalogue.find(&key) {
+            leaf => match self.settings_table.find(&key) {
                 Some(setting) => match from_toml(&setting.kind, leaf) {
                     Ok(value) => {
                         let value = self.resolve_path(&setting.kind, value);
@@ -179,9 +179,9 @@ impl Flattener<'_> {
     fn is_table(&self, key: &str) -> bool {
         let prefix = format!("{key}.");
         let is_namespace = key.strip_prefix("namespaces.").is_some_and(|name| !name.contains('.'));
-        let has_namespaces = self.catalogue.find(&format!("{NAMESPACE_DEFAULT}n")).is_some();
+        let has_namespaces = self.settings_table.find(&format!("{NAMESPACE_DEFAULT}n")).is_some();
         (is_namespace && has_namespaces)
-            || self.catalogue.settings.iter().any(|setting| setting.key.starts_with(&prefix))
+            || self.settings_table.settings.iter().any(|setting| setting.key.starts_with(&prefix))
     }
 
     fn report_unknown_key(&mut self, key: &str, value: &DeValue<'_>, source: &Source) {
@@ -199,13 +199,13 @@ impl Flattener<'_> {
         let known: Vec<String> = if is_table {
             self.tables()
         } else if let Some((table, _)) = key.split_once("].") {
-            self.catalogue.members.iter().map(|setting| format!("{table}].{}", setting.key)).collect()
+            self.settings_table.members.iter().map(|setting| format!("{table}].{}", setting.key)).collect()
         } else if let Some((name, _)) = key.strip_prefix("namespaces.").and_then(|rest| rest.rsplit_once('.')) {
             let fields =
-                self.catalogue.settings.iter().filter_map(|setting| setting.key.strip_prefix(NAMESPACE_DEFAULT));
+                self.settings_table.settings.iter().filter_map(|setting| setting.key.strip_prefix(NAMESPACE_DEFAULT));
             fields.map(|field| format!("namespaces.{name}.{field}")).collect()
         } else {
-            self.catalogue.settings.iter().map(|setting| setting.key.to_owned()).collect()
+            self.settings_table.settings.iter().map(|setting| setting.key.to_owned()).collect()
         };
 
         let last = |key: &str| key.rsplit('.').next().map(str::to_owned);
@@ -216,12 +216,12 @@ impl Flattener<'_> {
 
     fn tables(&self) -> Vec<String> {
         let mut tables: Vec<String> = Vec::new();
-        for setting in self.catalogue.settings {
+        for setting in self.settings_table.settings {
             for (offset, _) in setting.key.match_indices('.') {
                 tables.push(setting.key.get(..offset).unwrap_or_default().to_owned());
             }
         }
-        if !self.catalogue.members.is_empty() {
+        if !self.settings_table.members.is_empty() {
             tables.push("members".to_owned());
         }
         tables.dedup();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::config::settings::{CLIENT, Catalogue, DefaultValue, NODE, Setting};
+use crate::config::settings::{CLIENT, DefaultValue, NODE, Setting, SettingsTable};
 
 /// The parsed configuration flags of a node.
 #[derive(Debug, Clone, Default)]
@@ -28,26 +28,26 @@ pub struct ClientFlags {
     pub flags: Vec<(String, String)>,
 }
 
-fn setting_flags(catalogue: &'static Catalogue, mut command: Command) -> Command {
-    for setting in catalogue.settings {
-        command = command.arg(setting_flag(catalogue, setting));
+fn setting_flags(settings_table: &'static SettingsTable, mut command: Command) -> Command {
+    for setting in settings_table.settings {
+        command = command.arg(setting_flag(settings_table, setting));
     }
     command
 }
 
-fn setting_flag(catalogue: &Catalogue, setting: &'static Setting) -> Arg {
+fn setting_flag(settings_table: &SettingsTable, setting: &'static Setting) -> Arg {
     let default = match setting.default {
         DefaultValue::Value(text) => format!(" [default: {text}]"),
         DefaultValue::Absent | DefaultValue::Required => String::new(),
     };
 
-    let env = catalogue.env_name(setting.key);
+    let env = settings_table.env_name(setting.key);
     let arg = Arg::new(setting.key)
         .value_name(setting.kind.placeholder())
         .help(format!("{}{default} [env: {env}]", setting.help))
         .help_heading("Settings")
         .action(ArgAction::Set)
-        .hide_short_help(catalogue.settings.len() > 20);
+        .hide_short_help(settings_table.settings.len() > 20);
 
     let name = setting.flag();
     match name.chars().next() {
@@ -56,8 +56,8 @@ fn setting_flag(catalogue: &Catalogue, setting: &'static Setting) -> Arg {
     }
 }
 
-fn provided_flags(catalogue: &'static Catalogue, matches: &ArgMatches) -> Vec<(String, String)> {
-    let keys = catalogue.settings.iter().map(|setting| setting.key);
+fn provided_flags(settings_table: &'static SettingsTable, matches: &ArgMatches) -> Vec<(String, String)> {
+    let keys = settings_table.settings.iter().map(|setting| setting.key);
     keys.filter_map(|key| Some((key.to_owned(), matches.get_one::<String>(key)?.clone()))).collect()
 }
 

@@ -35,7 +35,7 @@ impl<T> Validated<T> {
     /// # Errors
     /// [`ConfigError::Invalid`] with all problems, including transient ones.
     pub fn into_result(self) -> Result<T, ConfigError> {
-        let title = self.merged.catalogue.title;
+        let title = self.merged.settings_table.title;
         match self.into_config_and_transient_problems()? {
             (config, transient) if transient.is_empty() => Ok(config),
             (_, problems) => Err(ConfigError::Invalid { title, problems }),
@@ -47,10 +47,10 @@ impl<T> Validated<T> {
     /// # Errors
     /// [`ConfigError::Invalid`] with all problems, if any of them is not transient.
     pub fn into_config_and_transient_problems(self) -> Result<(T, Vec<Problem>), ConfigError> {
-        let MergedSettings { catalogue, problems, .. } = self.merged;
+        let MergedSettings { settings_table, problems, .. } = self.merged;
         match self.config {
             Some(config) if problems.iter().all(|problem| problem.transient) => Ok((config, problems)),
-            _ => Err(ConfigError::Invalid { title: catalogue.title, problems }),
+            _ => Err(ConfigError::Invalid { title: settings_table.title, problems }),
         }
     }
 }

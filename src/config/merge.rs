@@ -10,7 +10,7 @@ use crate::config::document;
 use crate::config::document::Document;
 use crate::config::problem::{Problem, Source};
 use crate::config::settings::{
-    CLIENT, Catalogue, DefaultValue, ENV_PREFIX, Kind, NAMESPACE_DEFAULT, NODE, Setting, closest,
+    CLIENT, DefaultValue, ENV_PREFIX, Kind, NAMESPACE_DEFAULT, NODE, Setting, SettingsTable, closest,
 };
 use crate::config::value::{Value, ValueError, from_text};
 use crate::model::types::Namespace;
@@ -54,7 +54,7 @@ pub struct SourcedValue {
 #[derive(Debug)]
 pub struct MergedSettings {
     /// The definitions of these settings.
-    pub catalogue: &'static Catalogue,
+    pub settings_table: &'static SettingsTable,
     /// The configuration file, if any.
     pub file: Option<PathBuf>,
     /// Values by full key.
@@ -75,13 +75,13 @@ pub struct MergedSettings {
 
 impl MergedSettings {
     /// Merges all layers.
-    pub fn new(catalogue: &'static Catalogue, inputs: &Inputs) -> Self {
-        let parsed = inputs.file.as_deref().map(|path| document::read(catalogue, path));
-        let mut merged = Self::from_document(catalogue, inputs.file.clone(), parsed.unwrap_or_default());
+    pub fn new(settings_table: &'static SettingsTable, inputs: &Inputs) -> Self {
+        let parsed = inputs.file.as_deref().map(|path| document::read(settings_table, path));
+        let mut merged = Self::from_document(settings_table, inputs.file.clone(), parsed.unwrap_or_default());
 
         merged.apply_env(&inputs.env);
         for (key, text) in &inputs.flags {
-            let flag = catalogue.find(key).map(flag_with_dashes).unwrap_or_default();
+            let flag = settings_table.find(key).map(flag_with_dashes).unwrap_or_default();
             merged.apply_text(key, text, Source::Flag(flag));
         }
         for set in &inputs.sets {
@@ -95,11 +95,11 @@ impl MergedSettings {
         merged
     }
 
-    fn from_document(catalogue: &'static Catalogue, file: Option<PathBuf>, parsed: Document) -> Self {
+    fn from_document(settings_table: &'static SettingsTable, file: Option<PathBuf>, parsed: Document) -> Self {
         let values =
             parsed.values.into_iter().map(|(key, value, source)| (key, SourcedValue { value, source })).collect();
         Self {
-            catalogue,
+            settings_table,
             file,
             values,
             namespaces: parsed.namespaces.into_iter().chain([Namespace::DEFAULT.to_owned()]).collect(),
@@ -112,8 +112,8 @@ impl MergedSettings {
     }
 
     fn apply_text(&mut self, key: &str, text: &str, source: Source) {
-        let Some(setting) = self.catalogue.find(key) else {
-            let known = self.catalogue.settings.iter().map(|setting| setting.key);
+        let Some(setting) = self.settings_table.find(key) else {
+            let known = self.settings_table.settings.iter().map(|setting| setting.key);
             let fix = closest(key, known).map(|candidate| format!("did you mean {candidate}?"));
             let fix = fix.unwrap_or_else(|| "see `dynamomini config keys`".to_owned());
             self.problems.push(Problem::new(&source, key, "is not a setting", fix));
@@ -133,21 +133,22 @@ impl MergedSettings {
     }
 
     fn apply_env(&mut self, env: &BTreeMap<String, String>) {
-        let catalogue = self.catalogue;
-        let mut keys: Vec<String> = catalogue.settings.iter().map(|setting| setting.key.to_owned()).collect();
+        let settings_table = self.settings_table;
+        let mut keys: Vec<String> = settings_table.settings.iter().map(|setting| setting.key.to_owned()).collect();
         for name in self.namespaces.iter().filter(|name| *name != Namespace::DEFAULT) {
-            let fields = catalogue.settings.iter().filter_map(|setting| setting.key.strip_prefix(NAMESPACE_DEFAULT));
+            let fields =
+                settings_table.settings.iter().filter_map(|setting| setting.key.strip_prefix(NAMESPACE_DEFAULT));
             keys.extend(fields.map(|field| format!("namespaces.{name}.{field}")));
         }
 
         for key in &keys {
-            let name = catalogue.env_name(key);
+            let name = settings_table.env_name(key);
             if let Some(text) = env.get(&name) {
                 self.apply_text(key, text, Source::Env(name));
             }
         }
 
-        if let Some(text) = env.get(ENV_MEMBERS).filter(|_| !catalogue.members.is_empty()) {
+        if let Some(text) = env.get(ENV_MEMBERS).filter(|_| !settings_table.members.is_empty()) {
             let parts = text.split(';').map(str::trim).filter(|part| !part.is_empty());
             self.apply_members(parts, &Source::Env(ENV_MEMBERS.to_owned()));
         }
@@ -158,7 +159,7 @@ impl MergedSettings {
     /// Kubernetes inject variables with the same prefix.
     fn warn_about_typos(&mut self, env: &BTreeMap<String, String>, keys: &[String]) {
         let mut known: BTreeSet<String> = [ENV_CONFIG, ENV_CLIENT_CONFIG, ENV_MEMBERS].map(str::to_owned).into();
-        known.extend(keys.iter().map(|key| self.catalogue.env_name(key)));
+        known.extend(keys.iter().map(|key| self.settings_table.env_name(key)));
         for other in [&NODE, &CLIENT] {
             known.extend(other.settings.iter().map(|setting| other.env_name(setting.key)));
         }
@@ -210,19 +211,19 @@ impl MergedSettings {
     }
 
     fn apply_defaults(&mut self) {
-        let catalogue = self.catalogue;
-        for setting in catalogue.settings {
+        let settings_table = self.settings_table;
+        for setting in settings_table.settings {
             self.apply_default(setting, setting.key.to_owned());
         }
 
         for index in 0..self.members.len() {
-            for setting in catalogue.members {
+            for setting in settings_table.members {
                 self.apply_default(setting, format!("members[{index}].{}", setting.key));
             }
         }
 
         for name in self.namespaces.clone().into_iter().filter(|name| name != Namespace::DEFAULT) {
-            for setting in catalogue.settings {
+            for setting in settings_table.settings {
                 let Some(field) = setting.key.strip_prefix(NAMESPACE_DEFAULT) else { continue };
                 let inherited = self.values.get(setting.key).map(|sourced| sourced.value.clone());
                 let source = Source::Derived(setting.key.to_owned());
@@ -260,7 +261,7 @@ impl MergedSettings {
         }
 
         let flag = flag_with_dashes(setting);
-        let env = self.catalogue.env_name(key);
+        let env = self.settings_table.env_name(key);
         let hint = match &self.file {
             Some(file) => format!("set it in {}, by {flag}, or by {env}", file.display()),
             None => format!("set it in a file named by --config, by {flag}, or by {env}"),

@@ -132,7 +132,7 @@ impl Setting {
 
 /// The complete set of settings for a node or a client.
 #[derive(Debug)]
-pub struct Catalogue {
+pub struct SettingsTable {
     /// The name of the configuration in messages.
     pub title: &'static str,
     /// The settings outside `[[members]]`, in documentation order.
@@ -143,7 +143,7 @@ pub struct Catalogue {
     pub env_prefix: &'static str,
 }
 
-impl Catalogue {
+impl SettingsTable {
     /// Looks up the setting for a full key such as `storage.engine`, `namespaces.orders.n` or `members[0].quic`.
     pub fn find(&self, key: &str) -> Option<&'static Setting> {
         if let Some(found) = self.settings.iter().find(|setting| setting.key == key) {
@@ -204,7 +204,7 @@ const fn client_settings(nodes: Kind, path: Kind, timeout: Kind) -> [Setting; 10
 }
 
 /// The settings of a client, as the command line validates them.
-pub static CLIENT: Catalogue = Catalogue {
+pub static CLIENT: SettingsTable = SettingsTable {
     title: "client",
     settings: &client_settings(Kind::HostPorts, Kind::Path, Kind::Millis(1, 300_000)),
     members: &[],
@@ -214,7 +214,7 @@ pub static CLIENT: Catalogue = Catalogue {
 /// The settings of a client, as the client library validates them. The library is more lenient: a program may add nodes to an
 /// empty list, and a long timeout is capped instead of rejected. Paths are plain text here and are resolved by the
 /// library, which also supports a directory whose name is not UTF-8.
-pub static LIBRARY: Catalogue = Catalogue {
+pub static LIBRARY: SettingsTable = SettingsTable {
     title: "client",
     settings: &client_settings(Kind::Strings, Kind::Text(any_text, "path"), Kind::Millis(0, u64::MAX)),
     members: &[],

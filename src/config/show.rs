@@ -6,23 +6,23 @@ use serde_json::json;
 
 use crate::config::merge::{MergedSettings, SourcedValue};
 use crate::config::redis::mask_url;
-use crate::config::settings::{Catalogue, DefaultValue, Kind, Setting};
+use crate::config::settings::{DefaultValue, Kind, Setting, SettingsTable};
 
 /// Formats a value for display, masking secrets.
 fn display_value(merged: &MergedSettings, key: &str, sourced: &SourcedValue) -> String {
-    match merged.catalogue.find(key) {
+    match merged.settings_table.find(key) {
         Some(Setting { kind: Kind::Secret, key, .. }) if key.ends_with(".url") => mask_url(&sourced.value.to_string()),
         Some(Setting { kind: Kind::Secret, .. }) => "***".to_owned(),
         _ => sourced.value.to_string(),
     }
 }
 
-/// Returns the catalogue's keys in documentation order, followed by those of members and other namespaces.
+/// Returns the settings table's keys in documentation order, followed by those of members and other namespaces.
 fn ordered_keys(merged: &MergedSettings) -> Vec<(String, Option<&SourcedValue>)> {
-    let top_level = merged.catalogue.settings.iter().map(|setting| setting.key.to_owned());
+    let top_level = merged.settings_table.settings.iter().map(|setting| setting.key.to_owned());
     let mut keys: Vec<String> = top_level.collect();
     for key in
-        merged.values.keys().filter(|key| !merged.catalogue.settings.iter().any(|top_level| top_level.key == *key))
+        merged.values.keys().filter(|key| !merged.settings_table.settings.iter().any(|top_level| top_level.key == *key))
     {
         keys.push(key.clone());
     }
@@ -55,7 +55,7 @@ pub fn text(merged: &MergedSettings) -> String {
 pub fn json(merged: &MergedSettings) -> serde_json::Value {
     let settings = ordered_keys(merged).into_iter().map(|(key, sourced)| match sourced {
         Some(sourced) => {
-            let secret = matches!(merged.catalogue.find(&key), Some(Setting { kind: Kind::Secret, .. }));
+            let secret = matches!(merged.settings_table.find(&key), Some(Setting { kind: Kind::Secret, .. }));
             let value = if secret { display_value(merged, &key, sourced).into() } else { sourced.value.to_json() };
             json!({"key": key, "value": value, "source": sourced.source.to_string()})
         }
@@ -76,23 +76,23 @@ struct ReferenceRow {
     help: &'static str,
 }
 
-fn rows(catalogue: &Catalogue) -> Vec<ReferenceRow> {
+fn rows(settings_table: &SettingsTable) -> Vec<ReferenceRow> {
     let default = |fallback| match fallback {
         DefaultValue::Value(text) => text.to_owned(),
         DefaultValue::Absent => "-".to_owned(),
         DefaultValue::Required => "required".to_owned(),
     };
 
-    let top_level = catalogue.settings.iter().map(|setting| ReferenceRow {
+    let top_level = settings_table.settings.iter().map(|setting| ReferenceRow {
         key: setting.key.to_owned(),
         default: default(setting.default),
         shape: setting.kind.format_description(),
-        env: catalogue.env_name(setting.key),
+        env: settings_table.env_name(setting.key),
         flag: if setting.flag().len() == 1 { format!("-{}", setting.flag()) } else { format!("--{}", setting.flag()) },
         help: setting.help,
     });
 
-    let members = catalogue.members.iter().map(|setting| ReferenceRow {
+    let members = settings_table.members.iter().map(|setting| ReferenceRow {
         key: format!("members[].{}", setting.key),
         default: default(setting.default),
         shape: setting.kind.format_description(),
@@ -104,9 +104,9 @@ fn rows(catalogue: &Catalogue) -> Vec<ReferenceRow> {
 }
 
 /// Renders the settings reference as plain text.
-pub fn keys_text(catalogue: &Catalogue) -> String {
+pub fn keys_text(settings_table: &SettingsTable) -> String {
     let mut text = String::new();
-    for row in rows(catalogue) {
+    for row in rows(settings_table) {
         let shape = row.shape.replace("\\|", "|");
         // Writing to a String cannot fail.
         let _ =
@@ -116,9 +116,9 @@ pub fn keys_text(catalogue: &Catalogue) -> String {
 }
 
 /// Renders the settings reference as a Markdown table for the manual.
-pub fn keys_markdown(catalogue: &Catalogue) -> String {
+pub fn keys_markdown(settings_table: &SettingsTable) -> String {
     let mut text = "| key | default | value | meaning |\n|---|---|---|---|\n".to_owned();
-    for row in rows(catalogue) {
+    for row in rows(settings_table) {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "| `{}` | `{}` | {} | {} |", row.key, row.default, row.shape, row.help);
     }
@@ -126,8 +126,8 @@ pub fn keys_markdown(catalogue: &Catalogue) -> String {
 }
 
 /// Renders the settings reference as JSON.
-pub fn keys_json(catalogue: &Catalogue) -> serde_json::Value {
-    let rows = rows(catalogue).into_iter().map(|row| {
+pub fn keys_json(settings_table: &SettingsTable) -> serde_json::Value {
+    let rows = rows(settings_table).into_iter().map(|row| {
         json!({"key": row.key, "default": row.default, "value": row.shape.replace("\\|", "|"),
                "env": row.env, "flag": row.flag, "help": row.help})
     });

@@ -100,7 +100,7 @@ impl ClusterHash {
     }
 
     /// Returns an identifier for one client's write to one key. Two identifiers collide with probability 2^-128.
-    pub fn write(&self, namespaced_key: &[u8], client: u64, sequence: u64) -> u128 {
+    pub fn request_fingerprint(&self, namespaced_key: &[u8], client: u64, sequence: u64) -> u128 {
         let mut hasher = SipHasher13x128::new_with_keys(self.key.0 ^ (Domain::Write as u64), self.key.1);
         write_number(&mut hasher, client);
         write_number(&mut hasher, sequence);

@@ -3,15 +3,15 @@
 use crate::common::limits;
 use crate::config::settings::DefaultValue::{Absent, Required, Value};
 use crate::config::settings::{
-    CLUSTER, Catalogue, ENV_PREFIX, Kind, Setting, ZONE, any_text, validate, validation_result,
+    CLUSTER, ENV_PREFIX, Kind, Setting, SettingsTable, ZONE, any_text, validate, validation_result,
 };
 use crate::model::rate_limits::Rates;
 use crate::model::types::{Invalid, Namespace, NodeName, RateLimit};
 use crate::net::{Grants, Identity};
 
 /// The settings of a node.
-pub static NODE: Catalogue =
-    Catalogue { title: "node", settings: NODE_SETTINGS, members: MEMBER_SETTINGS, env_prefix: ENV_PREFIX };
+pub static NODE: SettingsTable =
+    SettingsTable { title: "node", settings: NODE_SETTINGS, members: MEMBER_SETTINGS, env_prefix: ENV_PREFIX };
 
 const NODE_NAME: Kind = Kind::Text(validate::<NodeName, _>, "node name");
 const WEIGHT: Kind = Kind::Integer(1, limits::WEIGHT_MAX as u64);
@@ -197,11 +197,11 @@ mod tests {
     #[test]
     fn environment_names_and_flags_are_unique() {
         let mut names = BTreeSet::new();
-        for catalogue in [&NODE, &CLIENT] {
+        for settings_table in [&NODE, &CLIENT] {
             let mut flags = BTreeSet::new();
-            for setting in catalogue.settings {
+            for setting in settings_table.settings {
                 assert!(flags.insert(setting.flag()), "{}", setting.key);
-                assert!(names.insert(catalogue.env_name(setting.key)), "{}", setting.key);
+                assert!(names.insert(settings_table.env_name(setting.key)), "{}", setting.key);
             }
         }
         assert!(names.contains("DYNAMOMINI_STORAGE_REDIS_URL"));

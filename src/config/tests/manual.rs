@@ -21,8 +21,8 @@ fn manual_example(needle: &str) -> (tempfile::TempDir, Inputs) {
 
 #[test]
 fn manual_tables_are_current() {
-    for (title, catalogue) in [("Node", &NODE), ("Client", &CLIENT)] {
-        let table = keys_markdown(catalogue);
+    for (title, settings_table) in [("Node", &NODE), ("Client", &CLIENT)] {
+        let table = keys_markdown(settings_table);
         let fix = "replace the tables with the output of: dynamomini config keys --markdown";
         assert!(CONFIGURATION.contains(&table), "docs/configuration.md differs for {title}: {fix}");
     }

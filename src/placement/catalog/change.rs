@@ -163,7 +163,7 @@ impl Draft<'_> {
         };
         let is_unchanged = entry.policy == before && rate_limit == self.catalog.rate_limit(namespace);
         if is_unchanged && self.catalog.namespaces.contains_key(namespace) {
-            return Err(CatalogError::Nothing(format!("namespace {namespace} already has these settings")));
+            return Err(CatalogError::NoChange(format!("namespace {namespace} already has these settings")));
         }
 
         // A namespace that was configured after the cluster's creation takes its replication factor from the file,

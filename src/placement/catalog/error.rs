@@ -9,7 +9,7 @@ use crate::model::types::Namespace;
 pub enum CatalogError {
     /// The change would have no effect.
     #[error("nothing to change: {0}")]
-    Nothing(String),
+    NoChange(String),
     /// The change is invalid.
     #[error("{0}")]
     Invalid(String),

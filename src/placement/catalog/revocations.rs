@@ -88,7 +88,7 @@ impl Revocations {
                 // One key may be in certificates of several roles.
                 let becomes_node = revocation.is_node() && !known.is_node();
                 if known.expires_ms >= revocation.expires_ms && !becomes_node {
-                    return Err(CatalogError::Nothing(format!(
+                    return Err(CatalogError::NoChange(format!(
                         "the key of {} {} is already revoked",
                         known.role, known.name
                     )));
@@ -126,7 +126,7 @@ impl RevocationChange {
                 let before = revocations.keys.len();
                 revocations.keys.retain(|_, revocation| !revocation.has_expired(*now_ms));
                 if revocations.keys.len() == before {
-                    return Err(CatalogError::Nothing("no revoked certificate has expired".to_owned()));
+                    return Err(CatalogError::NoChange("no revoked certificate has expired".to_owned()));
                 }
                 Ok(())
             }
@@ -184,7 +184,7 @@ mod tests {
     fn only_a_new_node_key_advances_the_epoch() {
         let mut revocations = after(&[revoke(1, "client", 5), revoke(2, "node", 5), revoke(2, "node", 6)]);
         assert_eq!((revocations.keys.len(), revocations.gossip_epoch), (2, 1));
-        assert!(matches!(revoke(2, "node", 6).apply(&mut revocations), Err(CatalogError::Nothing(_))));
+        assert!(matches!(revoke(2, "node", 6).apply(&mut revocations), Err(CatalogError::NoChange(_))));
         assert!(matches!(revoke(3, "king", 6).apply(&mut revocations), Err(CatalogError::Invalid(_))));
         revoke(1, "node", 1).apply(&mut revocations).unwrap();
         assert_eq!(revocations.gossip_epoch, 2);
@@ -197,7 +197,7 @@ mod tests {
         let prune = RevocationChange::Prune { now_ms: 2_999 };
         prune.apply(&mut revocations).unwrap();
         assert_eq!((revocations.keys.len(), revocations.gossip_epoch), (1, 1));
-        assert!(matches!(prune.apply(&mut revocations), Err(CatalogError::Nothing(_))));
+        assert!(matches!(prune.apply(&mut revocations), Err(CatalogError::NoChange(_))));
     }
 
     #[test]

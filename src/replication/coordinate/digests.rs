@@ -125,11 +125,11 @@ impl OutboxItem for DigestRequest {
         let mut waiters: Vec<Waiter> = message.iter_mut().filter_map(|item| item.waiter.take()).collect();
         let mut response = std::pin::pin!(request_digests(peers, node, &message));
 
-        let prompt = match waiters.iter().filter_map(Waiter::slow_at).min() {
+        let early_results = match waiters.iter().filter_map(Waiter::slow_at).min() {
             Some(slow_at) => timeout_at(slow_at, &mut response).await.ok(),
             None => None,
         };
-        let results = match prompt {
+        let results = match early_results {
             Some(results) => results,
             None => {
                 waiters = waiters.into_iter().map(Waiter::into_task).collect();

@@ -29,7 +29,7 @@ pub(crate) type FingerprintSet = HashSet<Fingerprint, AlreadyHashed>;
 /// Returns the fingerprint of a request for this key.
 pub(crate) fn fingerprint(hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> Fingerprint {
     let RequestId { client, sequence } = request.plain();
-    hash.write(&storage_key.key, client, sequence)
+    hash.request_fingerprint(&storage_key.key, client, sequence)
 }
 
 /// Returns the marker for a retried request that has not been replaced yet. Fingerprints are hashes, so the complement
@@ -42,7 +42,7 @@ pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
 /// replacing versions may have been lost with the record. No request has this fingerprint, because request IDs are
 /// hashed without their flag bits.
 pub(crate) fn corruption_marker(hash: &ClusterHash, storage_key: &StorageKey) -> Fingerprint {
-    hash.write(&storage_key.key, u64::MAX, u64::MAX)
+    hash.request_fingerprint(&storage_key.key, u64::MAX, u64::MAX)
 }
 
 /// The persisted fingerprints and markers.
@@ -70,7 +70,7 @@ pub(crate) struct DedupStoreUpdate {
 
 impl DedupStore {
     pub(crate) async fn read(engine: &Engine, hash: &ClusterHash, node: NodeId) -> Result<Self, StoreError> {
-        let gap_tag = engine.gaps().map(|gaps| hash.write(&[], u64::MAX, gaps));
+        let gap_tag = engine.gaps().map(|gaps| hash.request_fingerprint(&[], u64::MAX, gaps));
         let mut store = Self { gap_tag, ..Self::default() };
         let mut walk = Walk::system(engine, &system::dedup_prefix(node), limits::SCAN_PAGE_MAX);
         while let Some(page) = walk.next().await? {
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn fingerprints_are_kept_until_released() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        let fingerprint = |number| hash.write(b"key", 1, number);
+        let fingerprint = |number| hash.request_fingerprint(b"key", 1, number);
         let mut stored = BTreeMap::new();
         let mut store = |dedup: &mut DedupStore, added: Vec<Fingerprint>| {
             let update = dedup.update(added);

@@ -54,7 +54,7 @@ impl Rebalancer {
         let make = |view: &ClusterView| change.apply(view.info(), view.catalog());
         let changed = match propose::agree(self, make, deadline).await {
             Ok(_) => true,
-            Err(ProposeError::Impossible(CatalogError::Nothing(_))) => false,
+            Err(ProposeError::Impossible(CatalogError::NoChange(_))) => false,
             Err(ProposeError::Impossible(error)) => return Ok(Err(error)),
             Err(ProposeError::Undecided(reason)) => {
                 return Err(ServeError::Unavailable(format!("{reason}; the change may still take effect")));
