@@ -291,6 +291,7 @@ pages! {
     pubsub: "docs/pubsub.md",
     recipes: "docs/recipes.md",
     redis_clients: "docs/redis.md",
+    redis_transactions: "docs/redis-transactions.md",
 }
 
 #[test]
