@@ -26,7 +26,7 @@ pub(crate) struct BatchEntry {
     pub(crate) name: String,
     /// The writes, or the reason why the entry is invalid.
     pub(super) writes: Result<KeyWrites, String>,
-    /// A difference between the writes and the input.
+    /// A description of how the writes differ from the input, such as dropped expiry times of hash fields.
     pub(super) warning: Option<String>,
 }
 
@@ -115,8 +115,8 @@ impl WriteMode {
     }
 }
 
-/// Writes a chunk. The result for each entry is its last write, `None` if all its values had expired, or an error
-/// message.
+/// Writes a chunk, and returns one result per entry. An entry succeeds with the result of its last write, or with
+/// `None` if all its values had expired. It fails with an error message.
 pub(crate) async fn write_chunk(
     client: &Client,
     mode: &WriteMode,

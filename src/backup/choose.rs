@@ -1,7 +1,8 @@
 //! Chooses the backups that a restore or an export reads.
 //!
 //! A directory may mix backups of all namespaces with backups of single namespaces. Each namespace is read from the
-//! newest complete backup that contains it, so a narrow backup never hides the other namespaces.
+//! newest complete backup that contains it. A recent backup of one namespace therefore does not prevent the other
+//! namespaces from being read from an older backup.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +65,8 @@ pub(super) fn choose(
             }
             chosen.push(ChosenBackup { backup: backup.clone(), namespaces });
         }
-        // A namespace that only older backups contain had been dropped by then.
+        // This backup covers every namespace that existed when it was taken. Any further namespace in an older backup
+        // had been dropped by that time, and must not be read.
         if backup.manifest.scope == Scope::All {
             break;
         }
@@ -72,7 +74,8 @@ pub(super) fn choose(
     Ok(chosen)
 }
 
-/// Returns the metadata of the newest chosen backup, with each namespace as its own backup describes it.
+/// Returns the metadata of the newest chosen backup, extended to all chosen namespaces. The settings and keyspace of
+/// each namespace come from the backup that the namespace is read from.
 pub(super) fn combined_metadata(chosen: &[ChosenBackup]) -> BackupMetadata {
     let newest = chosen[0].backup.manifest.metadata.clone();
     let mut combined = BackupMetadata { namespaces: Vec::new(), settings: [].into(), keyspaces: [].into(), ..newest };

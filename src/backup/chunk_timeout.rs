@@ -7,8 +7,8 @@ use std::time::Duration;
 /// Retrying with new IDs would create siblings if the first attempts were applied late.
 const EXTENDED: Duration = Duration::from_secs(60);
 
-/// Gives each chunk an extended timeout, unless the previous chunk timed out. If owners are down permanently, only the
-/// first chunks wait that long.
+/// Gives each chunk an extended timeout, unless the previous chunk timed out. Without this exception, every chunk would
+/// wait for the extended timeout when owners are down permanently.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkTimeout {
     timed_out: AtomicBool,

@@ -57,7 +57,8 @@ impl BlockReader {
         Ok(self.read_up_to(N)?.try_into().map_err(|_| FormatError::Truncated)?)
     }
 
-    /// Reads the next block. Only after [`FormatError::CorruptBlock`] can the following block be read.
+    /// Reads the next block. After [`FormatError::CorruptBlock`], the caller can continue with the following block.
+    /// After any other error, the rest of the file is unreadable.
     fn next(&mut self) -> anyhow::Result<(BlockKind, Bytes)> {
         let header = BlockHeader::decode(&self.read_array::<BLOCK_HEADER_LEN>()?)?;
         let body = self.read_up_to(header.stored_len)?;
@@ -97,7 +98,8 @@ impl DataReader {
         open().map_err(|error: anyhow::Error| Corruption::new(name, error))
     }
 
-    /// Opens a file of the backup in `dir`, whose manifest has this metadata and lists the file.
+    /// Opens a data file of the backup in `dir`. Both `metadata` and `listed` come from the backup's manifest, and the
+    /// file is checked against them as it is read.
     pub(super) fn open_listed(dir: &Path, metadata: &BackupMetadata, listed: &DataFile) -> Result<Self, Corruption> {
         let path = dir.join(&listed.name);
         let blocks = File::open(&path).map_err(Into::into).and_then(BlockReader::new);

@@ -46,7 +46,7 @@ pub(crate) struct UnreadableBackup {
 pub(crate) struct Chain<'a> {
     /// The backups, newest first.
     pub(super) backups: Vec<&'a Backup>,
-    /// The reason why the chain does not end with a full backup.
+    /// The reason why the chain could not be followed back to a full backup, or `None` if the chain is complete.
     pub(crate) gap: Option<Corruption>,
 }
 
@@ -129,8 +129,9 @@ impl BackupDirectory {
             _ if self.unreadable.contains_key(&number) => "has a corrupt or missing manifest",
             None => "is missing",
             Some(parent) if !is_candidate(parent) => "is unfinished or belongs to another series",
-            // Releases without manifest checksums always built on the newest candidate. Any other parent number means
-            // that the manifest is corrupt, and following it would silently omit the backups in between.
+            // Releases that wrote no manifest checksum always built on the newest complete backup with the same cluster
+            // and scope. If such a manifest names an older parent, it is corrupt, and following it would silently omit
+            // the backups in between.
             Some(_)
                 if !child.manifest.has_checksum
                     && self.backups.range(number + 1..child.number).any(|(_, other)| is_candidate(other)) =>

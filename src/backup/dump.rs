@@ -88,7 +88,8 @@ fn hash_expiry(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<u64>
     [last_field, key_expiry].into_iter().flatten().min()
 }
 
-/// Returns a warning if some fields would have expired before their hash. Only whole keys can expire here.
+/// Returns a warning if Redis would have expired some fields before the hash itself. DynamoMini expires only whole
+/// keys, so these fields will live longer than they would in Redis.
 fn outliving_fields_warning(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<String> {
     let expires_early =
         |field: &&ExpiringField| field.expires_at.is_some_and(|time| time < key_expiry.unwrap_or(u64::MAX));

@@ -28,7 +28,7 @@ pub(crate) enum ExportFormat {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ExportReport {
     pub(crate) keys: u64,
-    /// The number of keys with siblings, of which a Redis dump received only the latest.
+    /// The number of keys that had several siblings and were exported to a Redis dump, which keeps only the latest.
     pub(crate) keys_with_dropped_siblings: u64,
     /// Whether the reader closed the pipe before the end of the export.
     pub(crate) is_cut_short: bool,

@@ -49,7 +49,8 @@ pub(super) fn json_layout(start: &[u8]) -> Result<JsonLayout, String> {
         [b'[', ..] if matches!(start[1..].trim_ascii_start(), [] | [b'{' | b']', ..]) => Ok(JsonLayout::Array),
         // The values in an append-only file may be lines of JSON, so this check comes before the next one.
         [b'*', b'0'..=b'9', ..] | [b'#', b'T', b'S', b':', ..] => Err(APPEND_ONLY.to_owned()),
-        // A stray first line, such as a title or a log message, fails on its own like any other invalid line.
+        // If a later line looks like JSON, treat the input as JSON lines. The first line may be a title or a log
+        // message, and is reported like any other invalid line without stopping the import.
         _ if !start.contains(&0) && lines.any(|line| line.starts_with(b"{\"")) => Ok(JsonLayout::Lines),
         _ => Err(describe_text(first_line, start)),
     }

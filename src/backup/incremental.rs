@@ -42,7 +42,8 @@ impl Diff {
         Ok(())
     }
 
-    /// Reads the rest of the previous backups. A restore will read all of them, so they must not be corrupt.
+    /// Reads the rest of the previous backups to check them for corruption, because restoring this backup will depend
+    /// on all of their data.
     pub(super) fn finish(mut self) -> anyhow::Result<()> {
         while self.previous.next()?.is_some() {}
         Ok(())

@@ -99,7 +99,8 @@ struct ExportedSibling {
     _hlc: Option<IgnoredAny>,
 }
 
-/// Deserializes an optional string. For any other type, the error has this description of the expected value.
+/// A visitor that deserializes an optional string. It holds a description of the expected value, which appears in the
+/// error message if the field has another type.
 struct StringField(&'static str);
 
 impl Visitor<'_> for StringField {
@@ -209,7 +210,8 @@ impl Line {
     }
 }
 
-/// Rejects siblings that do not fit one key. They are written one at a time, so the cluster would keep the first ones.
+/// Rejects siblings that exceed the limits for one key. The check must precede the writes: siblings are written one at
+/// a time, so the cluster would store the first few and reject only the rest.
 fn check_sibling_limits(siblings: &[TimedValue]) -> Result<(), String> {
     let lengths = || siblings.iter().map(|sibling| sibling.value.len());
     let checks = [
@@ -232,7 +234,7 @@ impl ExportedSibling {
     }
 }
 
-/// Decodes a field that is given as text, as base64, or consistently as both.
+/// Decodes a field that is given as text or as base64. If both forms are given, they must be equal.
 fn decode_field(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     let decode = |text: &str| from_base64(text).ok_or_else(|| format!("has a {field}_base64 that is not base64"));
     match (text, base64) {

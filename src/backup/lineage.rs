@@ -17,10 +17,10 @@ use crate::common::env::Env;
 use crate::model::types::NodeName;
 use crate::wire::backup::{BackupReply, BackupRequest};
 
-/// The time for which the other nodes are awaited after the first one has responded.
+/// How long to wait for the remaining nodes after the first node has responded.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The lineage of a cluster, as far as its nodes responded.
+/// The lineage IDs that a cluster's nodes reported.
 pub(super) struct Lineages {
     /// The lineage IDs in hexadecimal.
     pub(super) ids: Vec<String>,

@@ -15,8 +15,8 @@ use crate::wire::rpc::ScanCursor;
 pub const MANIFEST_FILE: &str = "manifest.json";
 /// The format version that this release writes.
 const VERSION: u32 = 1;
-/// The start of the checksum field, which is the last field and covers everything before it. Earlier releases ignore
-/// the field, and do not write it.
+/// The text that starts the checksum field. This field comes last in the manifest, and its checksum covers all the text
+/// before it. Earlier releases ignore the field, and do not write it.
 const CHECKSUM_FIELD: &str = "\"checksum\":";
 
 /// An error from decoding a manifest.
@@ -50,7 +50,8 @@ pub struct BackupMetadata {
     /// The settings of the namespaces, with which a restore can create them. Release b06a88b did not record them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<Namespace, NamespacePolicy>,
-    /// The incarnation of each namespace that was created at run time.
+    /// The keyspace of each namespace that was created at run time. A namespace gets a new keyspace when it is dropped
+    /// and created again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keyspaces: BTreeMap<Namespace, Keyspace>,
 }
@@ -204,7 +205,8 @@ impl Manifest {
                 return Err(ManifestError::ChecksumMismatch);
             }
         } else if serde_json::to_value(&manifest)? != serde_json::from_slice::<serde_json::Value>(bytes)? {
-            // A corrupt field name would otherwise be ignored. Losing `after` makes an incremental backup look full.
+            // Without this check, a field with a corrupt name would be ignored. If that field were `after`, an
+            // incremental backup would be mistaken for a full backup.
             return Err(ManifestError::UnexpectedFields);
         }
         Ok(manifest)

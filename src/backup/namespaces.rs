@@ -34,7 +34,8 @@ pub(crate) fn require_source(client: &Client, name: &Namespace) -> anyhow::Resul
     Ok(())
 }
 
-/// The properties of the cluster's namespaces that a client's view lacks.
+/// Information about the cluster's namespaces that is not in the client's cluster view, and must be requested from the
+/// nodes.
 pub(super) struct NamespaceSurvey {
     /// The incarnation of each namespace that was created at run time.
     pub(super) keyspaces: BTreeMap<Namespace, Keyspace>,
@@ -82,8 +83,8 @@ async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesR
     }
 }
 
-/// Checks that the namespaces that are about to be written exist. The error has the commands that create the missing
-/// ones with the settings in `saved`, and suggests `alternative`.
+/// Checks that the target namespaces of a restore or import exist. If any are missing, the error message suggests
+/// `alternative`, and lists the commands that would create them with their settings from `saved`.
 pub(crate) fn require_targets(
     client: &Client,
     names: &[Namespace],

@@ -27,8 +27,8 @@ impl KeyPosition {
 
 /// Performs one step of a merge. `heads` holds the next key of each backup, newest backup first.
 ///
-/// Returns the indexes of the backups whose next key is the smallest. The entry of the first of them wins. The result
-/// is empty once all backups are exhausted.
+/// Returns the indexes of all backups whose next key is the smallest one in `heads`. The first index belongs to the
+/// newest of these backups, whose entry takes precedence. The result is empty once all backups are exhausted.
 pub fn merge_step(heads: &[Option<&KeyPosition>]) -> Vec<usize> {
     let first = heads.iter().flatten().min();
     let index_if_first =

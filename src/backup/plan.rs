@@ -18,9 +18,12 @@ pub(super) struct Plan {
 
 /// Plans a backup, and deletes the unfinished backups that it supersedes.
 ///
-/// The newest backup is resumed if it is unfinished, intact and of the same data, unless it is incremental and `full`
-/// is set. Otherwise a new backup builds on the newest complete one with the same cluster and scope, provided that its
-/// series can be restored and has not reached the length limit.
+/// An unfinished newest backup is resumed if it is not corrupt and covers the same cluster and namespaces. However, an
+/// incremental backup is not resumed when `full` is set.
+///
+/// If no backup is resumed, a new one is started. Unless `full` is set, it builds on the newest complete backup with
+/// the same cluster and scope, provided that the chain of that backup can be restored and has not reached the length
+/// limit.
 pub(super) fn plan(
     directory: &BackupDirectory,
     metadata: BackupMetadata,
@@ -31,7 +34,8 @@ pub(super) fn plan(
     let newest = directory.newest_number();
     let resumable = directory.backups.get(&newest).filter(|backup| can_resume(directory, backup, &manifest, full));
 
-    // An unfinished backup of data that the new one does not cover is kept, so that `verify` still reports it.
+    // Delete an unfinished backup only if the new backup covers its scope. Other unfinished backups are kept, so that
+    // `verify` still reports them.
     for backup in directory.backups.values().filter(|backup| !backup.is_complete()) {
         let is_covered = manifest.scope == Scope::All || manifest.scope == backup.manifest.scope;
         if is_covered && resumable.is_none_or(|resumed| resumed.number != backup.number) {

@@ -75,7 +75,8 @@ impl Layer {
         Self::new(backup.manifest.files.clone().into_iter().map(open), namespaces)
     }
 
-    /// Buffers at least one key, unless the layer is exhausted. After an error, another call continues.
+    /// Buffers at least one key, unless the layer is exhausted. After an error, calling this method again continues
+    /// with the data that is still readable.
     fn fill(&mut self) -> Result<(), Corruption> {
         while self.buffered.is_empty() {
             let Some(current) = &mut self.current else {
@@ -171,8 +172,8 @@ impl BackupReader {
         let Some(gap) = chain.gap else { return Ok(()) };
         self.handle(gap)?;
 
-        // Data files describe themselves, so they are readable without their manifest. The backups before them are
-        // unknown.
+        // If the chain broke at a backup with an unreadable manifest, read that backup's data files anyway: each file
+        // contains its own metadata. The chain ends there, because only the manifest names the parent backup.
         let parent = chain.backups.last().and_then(|oldest| directory.unreadable.get(&oldest.manifest.after?));
         match parent.map(|parent| data_files(&parent.path).map_err(|error| Corruption::new(&parent.path, error))) {
             Some(Ok(files)) => {
@@ -184,7 +185,8 @@ impl BackupReader {
         Ok(())
     }
 
-    /// Opens every entry of a non-empty chain, given newest first. Corrupt data fails with a [`Corruption`].
+    /// Opens a non-empty chain of backups, given newest first, for reading all namespaces. Reading corrupt data fails
+    /// with a [`Corruption`].
     pub(super) fn from_chain(backups: &[&Backup]) -> Self {
         let layers = backups.iter().map(|backup| Layer::of_backup(backup, None)).collect();
         Self::new(backups[0].manifest.metadata.clone(), layers, OnCorruption::Fail)

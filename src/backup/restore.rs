@@ -49,7 +49,8 @@ pub(crate) struct Selection {
     /// Whether to restore keys that the original cluster appears to have deleted and garbage-collected.
     #[serde(default)]
     pub(crate) include_deleted: bool,
-    /// Whether corrupt data is skipped. A restore that must be complete cannot resume from one that skipped data.
+    /// Whether corrupt data is skipped. This is part of the selection so that a restore without `force` never resumes
+    /// from the checkpoint of a restore that may have skipped data.
     #[serde(default)]
     pub(crate) force: bool,
 }
@@ -80,7 +81,8 @@ pub(crate) async fn restore(
     let Lineages { ids: lineages, unresponsive } = lineage::get_or_assign(env, client).await?;
     let mut keyspaces = namespaces::survey(client, &unresponsive).await?.keyspaces;
     keyspaces.retain(|name, _| metadata.namespaces.contains(name));
-    // A namespace that was dropped and created again shares no history with its backup, like one in another cluster.
+    // Find the namespaces that are being restored into their original cluster. A namespace that was dropped and created
+    // again shares no history with its backup, so it is treated like a namespace of another cluster.
     let is_original =
         |name: &&Namespace| metadata.shares_lineage(&lineages) && metadata.keyspaces.get(*name) == keyspaces.get(*name);
     let originals: &BTreeSet<Namespace> = &metadata.namespaces.iter().filter(is_original).cloned().collect();
@@ -102,7 +104,7 @@ pub(crate) async fn restore(
     let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
         let Batch { namespace, items, last, bytes } = batch?;
         let (sent, bytes) = (u64::try_from(items.len())?, u64::try_from(bytes)?);
-        // Nodes use this flag only to skip collected keys.
+        // Nodes use this flag only to skip keys that were deleted and garbage-collected after the backup.
         let is_same_cluster = originals.contains(&namespace) && !selection.include_deleted;
         let request = BackupRequest::Merge(MergeRequest { namespace, items, w, is_same_cluster });
         let BackupReply::Merged { skipped: left_out } = client.backup(node_index, &request).await? else {
@@ -155,7 +157,8 @@ struct Checkpoint<'a> {
     /// `None` if there is no writable directory for the file.
     path: Option<PathBuf>,
     selection: &'a Selection,
-    /// The incarnations of the target namespaces. Dropping a namespace undoes the progress.
+    /// The keyspaces of the target namespaces. If a namespace is dropped and created again, the keys restored so far
+    /// are gone. Its keyspace then differs, which invalidates the checkpoint.
     keyspaces: BTreeMap<Namespace, Keyspace>,
     last_restored: Option<KeyPosition>,
 }
@@ -214,7 +217,7 @@ struct Batcher<'a> {
     reader: &'a mut BackupReader,
     selection: &'a Selection,
     target_hash: ClusterHash,
-    /// The namespaces whose records return to the namespace that they were read from.
+    /// The namespaces that were backed up from the target cluster and have not been recreated since.
     originals: &'a BTreeSet<Namespace>,
     /// The record that did not fit into the previous batch.
     carried_over: Option<(KeyPosition, Bytes)>,

@@ -18,7 +18,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(20);
 /// The time within which a node must respond to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Awaits a request, and logs a warning with the likely cause for as long as the request is slow.
+/// Awaits a request. While the request is slow, periodically logs a warning with the likely cause.
 pub(super) async fn explain_delay<T>(client: &Client, request: impl Future<Output = T>) -> T {
     // The warnings are boxed only once the request has to wait, which keeps this future small and cheap.
     let warnings = async { Box::pin(warn_periodically(client)).await };
@@ -29,8 +29,8 @@ pub(super) async fn explain_delay<T>(client: &Client, request: impl Future<Outpu
     }
 }
 
-/// Like [`explain_delay`], and also adds the unresponsive nodes to an error. A failed request names at most the nodes
-/// of one partition.
+/// Like [`explain_delay`], but if the request fails with a retryable error, also adds the names of all unresponsive
+/// nodes to the error. The original error mentions at most the owners of one partition.
 pub(super) async fn explain<T, E: Into<anyhow::Error>>(
     client: &Client,
     request: impl Future<Output = Result<T, E>>,

@@ -36,7 +36,8 @@ impl Connect {
         self.parsed_flag("namespace")
     }
 
-    /// Returns a setting if it was given on the command line, and not only in a file or the environment.
+    /// Returns the value of a setting's command-line flag, if the flag was given. The configuration file and the
+    /// environment are ignored.
     pub(crate) fn parsed_flag<T: FromStr<Err = Invalid>>(&self, setting: &str) -> Result<Option<T>, Usage> {
         let given = self.flags.flags.iter().find(|(key, _)| key == setting);
         given.map(|(_, text)| text.parse()).transpose().map_err(|invalid: Invalid| Usage(invalid.to_string()))

@@ -144,7 +144,8 @@ fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKey
         }
         (None, None) => {
             let list = sibling_list(key, found, &options.flags, context.verbose > 0);
-            // Scripts treat standard output as the value, so for them the list is an error.
+            // A script would mistake the list on standard output for the value, so report it as an error unless the
+            // output is a terminal.
             if std::io::stdout().is_terminal() { output.line(&list) } else { Err(anyhow!(list.trim_end().to_owned())) }
         }
     }

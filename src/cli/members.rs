@@ -84,7 +84,7 @@ fn text(report: &MembersReport) -> String {
         .map(str::to_owned);
     let mut rows = vec![head.to_vec()];
     for member in &report.members {
-        // The last values of a member that is not running would suggest that it is healthy.
+        // Hide the last known measurements of a member that is not running, because they would make it look healthy.
         let is_running = !matches!(member.state, MemberState::Failed | MemberState::Left);
         let rtt = member.rtt_us.filter(|_| is_running).map_or_else(|| "-".to_owned(), latency);
         let clock = member

@@ -21,7 +21,7 @@ use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::wire::catalog::{CatalogOutcome, NamespaceInfo};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The time within which a node must learn of a change that has been agreed.
+/// How long to wait for a node to learn of a change after a majority has agreed on it.
 const LEARN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a node's report on its progress in deleting data.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -228,7 +228,8 @@ impl SetArgs {
             let target = current.with_copies(n.unwrap_or(current.n));
             settings.applied_to(&target)?;
 
-            // R and W may never exceed N. They are therefore lowered before N, and raised after it.
+            // R and W must never exceed N. If the new N is too small for the current R or W, change the settings before
+            // N. In all other cases change N first, because the new R or W may need the larger N.
             let alter = CatalogChange::AlterNamespace { namespace: name.clone(), settings };
             let must_lower_first = (target.r, target.w) != (current.r, current.w);
             let lowered = if must_lower_first { Some(admin.change(alter.clone()).await?) } else { None };
@@ -279,7 +280,8 @@ impl DropArgs {
             }
             confirm::prompt(yes)?;
 
-            // Only the namespace that the user has confirmed is dropped, not a successor with the same name.
+            // Pass the keyspace, so that the request cannot drop a namespace that was recreated under the same name
+            // while the user was confirming.
             let change = CatalogChange::DropNamespace { namespace: name.clone(), keyspace: Some(info.keyspace) };
             let outcome = admin.change(change).await?;
             let version = outcome.catalog.version;
@@ -308,8 +310,8 @@ impl DropArgs {
     }
 }
 
-/// Waits until all members have deleted the data of a namespace that was dropped by a catalog version. Returns the
-/// members that have not done so when the time is up.
+/// Waits until all members have deleted the data of a dropped namespace. `version` is the catalog version that dropped
+/// it. If `within` expires first, returns the members that have not finished.
 async fn wait_until_deleted(
     client: &Client,
     name: &Namespace,
@@ -342,7 +344,7 @@ async fn wait_until_deleted(
     }
 }
 
-/// Sends all requests of a subcommand to one node, so that each of them sees the effects of the earlier ones.
+/// Sends all requests of a subcommand to the same node, so that each request sees the effects of the earlier requests.
 struct Admin<'a> {
     client: &'a Client,
     node: NodeName,

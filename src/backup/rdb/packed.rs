@@ -7,7 +7,8 @@ use bytes::Bytes;
 use crate::backup::rdb::MEMBER_COST;
 use crate::common::limits;
 
-/// The number of members that exceeds the memory budget of a key. Such a value is skipped, so decoding can stop.
+/// The smallest number of members that is certain to exceed a key's memory budget. A value with this many members is
+/// skipped, so the decoders need not read further.
 const MEMBERS_MAX: u64 = limits::RDB_ENTRY_MAX as u64 / MEMBER_COST + 1;
 
 /// A forward cursor over a byte buffer.

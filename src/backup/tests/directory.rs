@@ -1,4 +1,5 @@
-//! Tests which backups of a directory are read, verified and built on, when some are narrow, unfinished or corrupt.
+//! Tests which backups in a directory are read, verified and used as parents, when some of them cover only one
+//! namespace, are unfinished or are corrupt.
 
 use std::fs;
 use std::path::{Path, PathBuf};

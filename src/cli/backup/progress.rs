@@ -1,4 +1,5 @@
-//! Shows the progress of a backup or restore: a bar on a terminal, and otherwise occasional JSON lines with `--json`.
+//! Shows the progress of a backup or restore. A terminal gets a progress bar. Without a terminal, progress is printed
+//! as occasional JSON lines if `--json` is given.
 
 use std::io::IsTerminal;
 use std::time::Duration;

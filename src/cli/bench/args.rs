@@ -19,8 +19,9 @@ const IN_FLIGHT_CLOSED: usize = 64;
 const IN_FLIGHT_OPEN: usize = 1_024;
 /// The length of a run without `--duration` or `--count`.
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
-/// A run's first write number is the wall-clock time in milliseconds, shifted left by this many bits. That leaves about
-/// four million numbers per millisecond, so runs do not overlap.
+/// Every value that a run writes contains a write number. A run's first write number is the wall-clock time in
+/// milliseconds, shifted left by this many bits. That leaves about four million numbers per millisecond, so different
+/// runs never use the same numbers.
 const WRITE_NUMBER_SHIFT: u32 = 22;
 
 /// Arguments of `bench`.

@@ -99,7 +99,7 @@ async fn nodes(connector: &Connector, every_node: bool) -> anyhow::Result<Vec<Op
     Ok(nodes)
 }
 
-/// Runs one pass. The flag is false if the pass was interrupted.
+/// Runs one pass. Returns its result, and whether it ran to completion without being interrupted.
 async fn check(connector: &Connector, data: &DataSet, keys: u64, concurrency: usize) -> anyhow::Result<(Pass, bool)> {
     let client = connector.connect().await?;
     let options = GetOptions { r: connector.config.r, ..GetOptions::default() };

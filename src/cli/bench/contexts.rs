@@ -1,7 +1,7 @@
 //! Remembers the causal context of each key, so that a run's writes replace earlier values instead of adding siblings.
 //!
-//! Concurrent writes to one key still become siblings. After several of those, the key is read before its next write,
-//! so that hot keys do not reach the sibling limit.
+//! Concurrent writes to one key still become siblings. After several concurrent writes, the key is read before its next
+//! write. That write then replaces all siblings, which keeps hot keys below the sibling limit.
 
 use std::collections::BTreeMap;
 

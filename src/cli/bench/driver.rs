@@ -86,8 +86,9 @@ impl<T: Target> Driver<T> {
                 () = wait(&mut self.pacer, wake), if wake.is_some() => {}
             }
         }
-        // Report the operations that a stalled target prevented from starting. If the driver had spare capacity, any
-        // operation that is due now was prevented only by the end of the run.
+        // Count the operations that never started because the target was stalled. If the driver had spare capacity, the
+        // target was not the cause: any operation that is due now was cut off by the end of the run, and is not
+        // counted.
         let has_capacity = !exhausted && running.len() < self.in_flight;
         self.recorder.lock().not_started = if has_capacity { 0 } else { self.schedule.overdue_slots(Instant::now()) };
     }

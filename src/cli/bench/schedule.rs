@@ -1,7 +1,8 @@
 //! Decides when operations start. The current time is always passed in.
 //!
-//! A closed loop starts an operation whenever there is capacity. An open loop has fixed time slots, and measures a late
-//! operation from its slot, which avoids coordinated omission.
+//! A closed loop starts an operation whenever there is capacity. An open loop assigns each operation a fixed start
+//! time, called its slot. Latency is measured from that time even if the operation starts late, which avoids
+//! coordinated omission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +29,7 @@ pub(super) struct RunPlan {
     /// The initial period that is not measured.
     pub(super) warmup: Duration,
     pub(super) length: Length,
-    /// How long after the end of an open loop late operations may still start.
+    /// The period after the scheduled end of an open loop during which delayed operations may still start.
     pub(super) grace: Duration,
 }
 

@@ -35,7 +35,8 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
     text
 }
 
-/// Formats the minimum number of available owners during the change, for both placements if the replica count changes.
+/// Formats the minimum number of available owners during the change. If the replica count changes, the current and the
+/// new owners are counted separately.
 fn min_available(ring: &RingPlan) -> String {
     let (current, next) = ring.min_live;
     if ring.copies.is_changing() {

@@ -65,8 +65,8 @@ impl WaitOutcome {
     }
 }
 
-/// The members' combined view: the latest layout, whether every responding member has confirmed it, and the reasons why
-/// the leader cannot advance the change.
+/// The combined responses of all members to a layout request. It holds the latest layout, whether every responding
+/// member has confirmed that layout, and any reasons why the ownership change cannot advance.
 pub(super) struct LayoutSurvey {
     pub(super) layout: Layout,
     pub(super) confirmed: bool,

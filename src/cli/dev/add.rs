@@ -141,7 +141,8 @@ impl Args {
         }
     }
 
-    /// Returns the node's join and the current layout version, once the node is in the layout.
+    /// Returns the `Change::Join` that describes the new node, and the current layout version. Returns `None` if the
+    /// node is not in the layout yet.
     async fn find_join(&self, client: &Client, entry: &NodeEntry) -> anyhow::Result<Option<(Change, u64)>> {
         let view = client.refresh().await?;
         let layout = view.layout();

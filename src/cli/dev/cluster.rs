@@ -85,7 +85,8 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
     outcome.map(drop)
 }
 
-/// Claims the requested ports, or else those of the previous run if they are free, or else the first free range.
+/// Claims the ports for the cluster. With `base_port`, only that range is tried. Without it, the ports of the previous
+/// run are preferred, and the first free range is the fallback.
 fn claim_ports(spec: &Spec, base_port: Option<u16>) -> anyhow::Result<Ports> {
     if let Some(base) = base_port {
         ports::check(base, spec.total())?;
@@ -185,8 +186,8 @@ impl Cluster {
             names: Vec::new(),
             unguarded: Vec::new(),
             stop_nodes: stop(shutdown_timeout),
-            // A guard kills its server after a timeout. Wait longer than that, because killing the guard would orphan
-            // the server.
+            // Each redis-server runs under a guard process, which kills the server after a timeout. Wait longer than
+            // that timeout, because killing the guard would orphan the server.
             stop_redis: stop(guard::STOP_TIMEOUT + NODE_GRACE),
             program: "redis-server",
             redis_cli,

@@ -96,7 +96,8 @@ fn set_identity(table: &mut Table, files: &TlsFiles) {
 pub(super) fn create_certificates(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
     let dir = paths.certs();
     if !dir.join(authority::CA_CERT).exists() {
-        // Overwrite a key without a certificate: an interrupted start left it, and it has signed nothing.
+        // A CA key without a certificate is left over from an interrupted start. It has signed nothing, so it is safe
+        // to overwrite.
         Authority::create(&context.env, &CLUSTER.parse::<ClusterName>()?, DAYS)?.save(&dir, true)?;
     }
     let authority = Authority::load(&dir)?;

@@ -16,7 +16,8 @@ use crate::cli::dev::signals::Signals;
 use crate::cli::dev::{process, redis};
 use crate::daemon::parent::Parent;
 
-/// How long the node, which shuts down at the same time, may keep using the server.
+/// How long to wait for the node to disconnect from its redis-server. The node may be shutting down at the same time as
+/// the guard.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the server may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -67,7 +67,8 @@ pub(super) struct Exited {
     /// A description of the exit status or signal.
     pub(super) exit_status: String,
     pub(super) log: PathBuf,
-    /// Whether a guard exited without reporting its redis-server's exit, so that the server is still running.
+    /// Whether the redis-server is presumed to be still running, because its guard process exited without reporting the
+    /// server's exit.
     pub(super) orphaned: bool,
 }
 

@@ -19,7 +19,7 @@ use crate::placement::view::ClusterView;
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport};
 use crate::wire::rpc::ServeError;
 
-/// The timeout of each step of probing a process.
+/// The timeout for connecting to an unresponsive node's admin listener, and again for its response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `doctor`.
@@ -67,7 +67,8 @@ async fn examine_all(
         let started = Instant::now();
         let sent_ms = context.env.wall_ms();
         let mut result = match timeout(node_timeout, examine_node(client, &member.name)).await {
-            // Missing permission is not a problem of the node, and every node would report the same.
+            // The client lacks permission. This says nothing about the node's health, and every node would return the
+            // same error, so fail the whole command.
             Ok(Err(error @ ClientError::Rejected(ServeError::Forbidden(_)))) => return Err(error),
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
