@@ -9,8 +9,8 @@
 //! 3. Restart both nodes with their saved trees, and let anti-entropy repair the differences. Startup is not counted.
 //! 4. Repeat step 3, now with nothing to repair.
 //!
-//! Each step reports the CPU time of this process and the bytes exchanged. For step 1, those are the bytes of the
-//! messages that carry one side's digests.
+//! Each step reports the CPU time of this process and the bytes exchanged. Step 1 uses no network, so it reports the
+//! size of the messages that would carry one replica's digests to the other.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;

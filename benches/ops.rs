@@ -7,9 +7,9 @@
 //!
 //! To count instructions, pass `--wait`, which prints `ready` after the warmup and waits for a line of input. Run under
 //! `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, and then run `callgrind_control --instr=on`.
-//! Overwrites that are delayed by 0.1 s take a much more expensive path, so also slow down the clock by prefixing the
-//! command with `faketime -m -f '+0 x0.125'`. Add `--toggle-collect=clock_gettime --collect-atstart=yes` to exclude the
-//! overhead of faketime.
+//! Valgrind slows down the nodes, and an overwrite that is delayed by 0.1 s takes a much more expensive code path. To
+//! avoid that path, slow down the clock too, by prefixing the command with `faketime -m -f '+0 x0.125'`. Add
+//! `--toggle-collect=clock_gettime --collect-atstart=yes` to exclude the overhead of faketime.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;

@@ -32,12 +32,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 const IN_FLIGHT_MAX: usize = 4_096;
 /// The number of windows into which the run is divided. The first and the last window are compared.
 const WINDOWS: usize = 6;
-/// The factor by which the peak use in the last window may exceed the peak of the two windows before it.
+/// The allowed growth of memory and disk use: the maximum ratio between the peak in the last window and the peak in the
+/// two windows before it.
 const GROWTH_MAX: f64 = 1.15;
 /// The factor by which p99 in the last window may exceed p99 in the first.
 const SLOWDOWN_MAX: f64 = 2.0;
-/// Tombstones accumulate for about 15 minutes, so memory and disk use cannot level off in the last half of a shorter
-/// run.
+/// The minimum length of a run in which memory and disk use are checked. Tombstones accumulate for about 15 minutes, so
+/// in a shorter run the usage has not leveled off by the second half, which is the part that is compared.
 const STEADY_STATE_SECONDS: u64 = 40 * 60;
 
 #[derive(Parser)]
@@ -179,7 +180,7 @@ struct Writes {
     errors: usize,
 }
 
-/// The measurements of one interval. Memory, disk and tombstones are those of the node that has the most.
+/// The measurements of one interval. Memory, disk and tombstones are each the maximum over all running nodes.
 struct Sample {
     writes: Writes,
     memory: u64,

@@ -24,7 +24,7 @@ groups:
         expr: dynamomini_hints > 100000
       - alert: RecordsDamaged
         expr: increase(dynamomini_records_damaged_total[1h]) + increase(dynamomini_storage_rebuilds_total[1h]) > 0
-      # Fires two weeks before expiry, or in the last quarter of a short validity period, when automatic renewal is
-      # overdue.
+      # Fires two weeks before a certificate expires. For a short-lived certificate, it fires in the last quarter of
+      # the validity period, by which time automatic renewal is overdue.
       - alert: CertificateExpires
         expr: dynamomini_certificate_renewal_timestamp_seconds < time()

@@ -1,6 +1,6 @@
-//! The shopping cart from the Dynamo paper. A cart is a set, two devices update it concurrently, and a read returns the
-//! union. An added item is never lost, but an item that one device removes concurrently with the other's write
-//! reappears.
+//! The shopping cart from the Dynamo paper. The cart is a set of items. Two devices update it concurrently, and a read
+//! returns the union of their versions. An added item is therefore never lost. However, if one device removes an item
+//! while the other device writes, the item reappears.
 //!
 //! Needs only the `client` feature. With `dynamomini dev` running:
 //!

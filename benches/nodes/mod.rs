@@ -30,7 +30,8 @@ use self::certs::Authority;
 /// A timeout long enough that nothing expires under a profiler.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Forces a single lane. Under a profiler, loopback would otherwise look like a high-latency path and get several.
+/// Link settings with a single lane (QUIC stream) per connection. Under a profiler, loopback looks like a high-latency
+/// path, for which the default settings would open several lanes.
 pub(crate) const LINKS: LinkSettings = LinkSettings {
     lanes: 1,
     connect_timeout: Duration::from_secs(3),

@@ -1,4 +1,4 @@
-# A pod for the command line, which needs UDP and therefore cannot use `kubectl port-forward`:
+# A pod for running the CLI inside the cluster. The CLI needs UDP, which `kubectl port-forward` does not support.
 #
 #     kubectl exec dynamomini-admin -- dynamomini doctor
 #

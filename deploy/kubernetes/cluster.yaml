@@ -8,7 +8,7 @@ metadata:
   labels: {app.kubernetes.io/name: dynamomini}
 spec:
   clusterIP: None
-  # A node is ready only after it has reached its peers, so their names must resolve before they are ready.
+  # A node becomes ready only after it has reached its peers, so DNS must also list the pods that are not ready.
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: dynamomini}
   ports:
@@ -79,7 +79,7 @@ spec:
       labels: {app.kubernetes.io/name: dynamomini}
     spec:
       automountServiceAccountToken: false
-      # Service links would add variables that start with DYNAMOMINI_, like the node's settings.
+      # Service links would add environment variables that start with DYNAMOMINI_, the prefix of the node's settings.
       enableServiceLinks: false
       # The time for preStop and twice timeouts.shutdown_ms, plus a margin for closing the store.
       terminationGracePeriodSeconds: 45
@@ -117,7 +117,7 @@ spec:
               value: /var/lib/dynamomini/data
             - name: DYNAMOMINI_ADVERTISE_QUIC
               value: $(POD_NAME).$(DOMAIN):7400
-            # A node resolves this address only at startup, when DNS may still have the address of the previous pod.
+            # Use the IP address: a node resolves this setting only at startup, when DNS may still point to the old pod.
             - name: DYNAMOMINI_ADVERTISE_GOSSIP
               value: $(POD_IP):7401
             # The founding members. Do not change this list when you scale: further pods join through the seeds.
@@ -152,7 +152,7 @@ spec:
           lifecycle:
             preStop:
               sleep: {seconds: 5}
-          # The node reads the limit from its cgroup, and rejects new keys before it would be killed.
+          # The node reads the memory limit from its cgroup, and rejects new keys before it would be OOM-killed.
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}

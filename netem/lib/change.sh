@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Modifies the host: updates the desired state, executes the plan under a lock, and schedules the automatic undo.
 
-# set_path FROM TO SPEC: records the impairment of one link direction, if this host shapes it.
+# set_path FROM TO SPEC: records the netem parameters for traffic from FROM to TO, if this host shapes that traffic.
 set_path() {
     if [ "$1" = "$self" ] && [ "$shape_direction" != in ]; then out_specs[$2]=$3; fi
     if [ "$2" = "$self" ] && [ "$shape_direction" != out ]; then in_specs[$1]=$3; fi

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Inspects this host: its node name, its devices, and the owner of the qdiscs on them. Does not modify the host.
 
-# These names identify netem's own objects, even if the saved state is lost.
+# The names of the kernel objects that this tool creates. They identify the objects even if the saved state is lost.
 root_handle=d1a0
 ifb_device=dmnetem0
 nft_table=dynamomini_netem
@@ -13,8 +13,9 @@ declare -A shape_pref=([4]=7403 [6]=7404)
 self=
 backend=
 
-# The devices that lead to peers, the peers behind each device, and their addresses by `DEVICE PEER`. The ifb device
-# lists all peers.
+# `devices` lists the network devices that lead to peers. `peers_at` maps each device to the peers behind it, and
+# `addresses_at` maps `DEVICE PEER` to the peer's addresses. The ifb device, which shapes incoming traffic, has all
+# peers.
 devices=()
 declare -A peers_at=()
 declare -A addresses_at=()
@@ -22,7 +23,7 @@ declare -A addresses_at=()
 # Cached output of `tc qdisc show`, by device.
 declare -A qdiscs_of=()
 
-# Set when the plan starts by clearing the host, so that netem's existing objects count as absent.
+# Set when the plan starts by clearing the host. The rest of the plan then treats this tool's objects as absent.
 assume_clear=
 
 # The directory for the saved state. Like qdiscs and nftables tables, it does not survive a reboot.

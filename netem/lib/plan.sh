@@ -2,8 +2,8 @@
 # Computes the plan: the commands that bring this host to the desired state. `execute_plan` runs or prints them.
 #
 # Each peer has its own class under an htb qdisc. There is no default class, so all other traffic, including ssh, is
-# unaffected. In each class, a tbf qdisc precedes netem to segment GSO sends. Otherwise netem would count such a send as
-# one packet, and drop ten datagrams at a time.
+# unaffected. In each class, a tbf qdisc precedes netem and splits GSO (segmentation offload) batches into single
+# datagrams. Without it, netem would treat a batch as one packet, and drop ten datagrams at a time.
 
 # The plan, one command per element. For `nft`, the rest of the line is a single argument and runs as one transaction.
 plan=()
@@ -72,8 +72,9 @@ plan_tree() {
     done
 }
 
-# plan_leaves DEVICE out|in: updates the changed links in an existing tree. Leaves are replaced under an alternating
-# handle, because a leaf that is changed in place keeps its old rate and distribution if the new parameters omit them.
+# plan_leaves DEVICE out|in: updates the changed links in an existing tree. Each link's netem qdisc (its leaf) is
+# replaced by a new one, whose handle alternates between d3NN and d4NN. Under the same handle, tc would modify the qdisc
+# in place, and the qdisc would keep its old rate and distribution if the new parameters omit them.
 plan_leaves() {
     local device=$1 direction=$2 name number other spec qdiscs
     load_qdiscs "$device"
@@ -172,8 +173,8 @@ cut_by_tc() {
     return 1
 }
 
-# nft_rules: prints the rules that drop packets from cut peers. The receiver drops them, before any other processing,
-# because a drop at the sender would return an error that a real network does not produce.
+# nft_rules: prints the rules that drop packets from peers that are cut off. The receiver drops the packets before any
+# other processing. Dropping them at the sender would make the send call fail, which does not happen on a real network.
 nft_rules() {
     local name address family ports own
     own=${ports_of[$self]// /, }

@@ -45,8 +45,8 @@ take_numbers() {
 }
 
 
-# Each parse_* function takes the arguments after a parameter's name, and sets `taken` to those that belong to it. It
-# also sets `kept` if tc must receive something other than the name followed by `taken`.
+# Each parse_* function receives the arguments that follow a parameter's name, and sets `taken` to the arguments that it
+# consumed. By default, tc receives the name followed by `taken`. A function can set `kept` to pass other words instead.
 
 parse_delay() {
     take_numbers is_time 2 "$@"

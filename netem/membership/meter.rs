@@ -1,5 +1,5 @@
-//! Measures the machine's load and the members' resource usage. Results from an overloaded machine say nothing about
-//! membership.
+//! Measures the machine's load and the members' resource usage. The load is reported because membership timings from an
+//! overloaded machine are unreliable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

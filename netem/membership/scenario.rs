@@ -15,8 +15,8 @@ pub(crate) const NAMES: [&str; 10] =
 const DETECTION_TARGET: Duration = Duration::from_secs(3);
 const CONVERGENCE_TARGET: Duration = Duration::from_secs(5);
 const FULL_RESTART_TARGET: Duration = Duration::from_secs(10);
-/// Time to wait before measuring an idle cluster. One minute after starting, each member sends its storage position to
-/// all others once.
+/// Time to wait before measuring an idle cluster. It excludes a one-time burst of traffic: one minute after starting,
+/// each member sends its storage position to all other members.
 const IDLE_DELAY: Duration = Duration::from_secs(75);
 
 /// Runs one scenario on a new cluster.

@@ -57,8 +57,8 @@ pub(crate) struct Step {
     pub(crate) action: Action,
 }
 
-/// Parses a line such as `link n1 n3 profile 3g` for a lab with `nodes` nodes. `node_regions` assigns regions to the
-/// nodes, and is repeated if it is too short.
+/// Parses a line such as `link n1 n3 profile 3g` for a lab with `nodes` nodes. `node_regions` lists the region of each
+/// node. If there are more nodes than regions, the regions are assigned round-robin.
 ///
 /// # Errors
 /// Returns a message that names the invalid argument.

@@ -1,5 +1,5 @@
-//! A request-response client over Unix datagrams. The lab uses it to control the emulator, and subcommands use it to
-//! control the lab.
+//! A request-response client over Unix datagrams. A running lab uses it to control the link emulator, and subcommands
+//! such as `show` use it to send requests to a running lab.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,8 @@
 //!
 //! The gauge supports both backends, so the emulator can be compared with the kernel. The sender and receiver are
 //! threads of one process and share a clock. If the machine stalls, datagrams are sent late and in a burst, which
-//! distorts ordering and queueing. Such a case is retried, and the attempt with the fewest late datagrams is reported.
+//! distorts ordering and queueing. The measurement is then repeated, up to `--tries` attempts in total, and the attempt
+//! with the fewest late datagrams is reported.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -90,7 +91,8 @@ struct CaseResult {
     p50: f64,
     p99: f64,
     max: f64,
-    /// Packets dropped outside the link model. The result is valid only if there are none.
+    /// Packets that were dropped for a reason other than the configured impairment, such as a full device queue. The
+    /// result is valid only if there are none.
     unmodelled: u64,
     late_p99_us: Option<u64>,
 }

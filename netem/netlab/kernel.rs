@@ -1,8 +1,9 @@
 //! The kernel backend: each node has a veth pair to one bridge, and netem on the bridge side shapes the node's incoming
 //! traffic separately for each sender.
 //!
-//! A token bucket smaller than two packets precedes netem. It forces the kernel to segment GSO sends, so that netem
-//! drops single datagrams instead of whole batches. Changing a link drops its packets in flight.
+//! A token bucket (tbf) with a burst size of less than two packets precedes netem. It forces the kernel to split GSO
+//! (segmentation offload) batches, so that netem drops single datagrams instead of whole batches. Changing a link drops
+//! its packets in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -53,8 +54,8 @@ fn leaf(operation: &str, to: usize, from: usize, spec: &str) -> String {
     format!("qdisc {operation} dev {device} parent {bucket:x}:1 handle {handle:x}: netem {spec}\n")
 }
 
-/// Registers a node's addresses in the other nodes' neighbour tables and `tc` filters. Neighbour entries are permanent,
-/// because all namespaces share the kernel's table of dynamic entries.
+/// Registers a node's addresses in the other nodes' neighbour tables and `tc` filters. The neighbour entries are
+/// permanent, because the kernel's table of dynamic entries is shared by all namespaces and could overflow.
 pub(crate) fn register_addresses(node: usize, nodes: usize, addresses: &[String; 2]) -> Result<(), String> {
     let mut filters = String::new();
     for other in (0..nodes).filter(|other| *other != node) {

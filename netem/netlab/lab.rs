@@ -11,7 +11,8 @@ use crate::net::{Backend, LinkStats, Net};
 use crate::sandbox::print_line;
 use crate::{groups, net};
 
-/// Time for connections to adapt to a new link. They take twenty seconds to accept that a path's latency has risen.
+/// Time to wait for connections to adapt after a link has changed. A connection needs twenty seconds to adjust to a
+/// higher latency.
 pub(crate) const LINK_ADAPTATION_TIME: Duration = Duration::from_secs(21);
 
 /// The configuration of a lab.
@@ -108,7 +109,7 @@ impl Lab {
     }
 }
 
-/// Returns the directory that `exec` adds to `PATH`. It links to the binary that the nodes run.
+/// Returns the directory that `exec` adds to `PATH`. It contains a symlink to the binary that the nodes run.
 pub(crate) fn bin_dir(dir: &Path) -> PathBuf {
     dir.join("bin")
 }

@@ -20,7 +20,8 @@ use crate::{emulator, groups, kernel, shell};
 const EMULATOR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Amount added to the last byte of a node's address on each move.
 const ADDRESS_STEP: usize = 32;
-/// Maximum number of nodes. It keeps the report within one datagram, and moved addresses from colliding.
+/// Maximum number of nodes. With more nodes, the emulator's report might not fit into one datagram, and the new address
+/// of a moved node could collide with the address of another node.
 pub(crate) const NODES_MAX: usize = 24;
 
 /// The mechanism that shapes the links.
@@ -75,7 +76,8 @@ pub(crate) struct Net {
 pub(crate) struct LinkStats {
     /// `None` with the kernel backend, whose counters are shown by `tc -s qdisc`.
     pub(crate) emulator: Option<Report>,
-    /// Packets dropped outside the link model. A run is valid only if there are none.
+    /// Packets that were dropped for a reason other than the configured impairment, such as a full device queue. A run
+    /// is valid only if there are none.
     pub(crate) unmodelled: u64,
 }
 

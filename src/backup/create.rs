@@ -162,7 +162,7 @@ impl BackupJob {
         if let (Some(diff), Some(resume)) = (&mut self.diff, &self.resume) {
             diff.skip(resume)?;
         }
-        // Selects the coordinator, which changes from page to page.
+        // Selects the node that coordinates a request. It is incremented for each page, to rotate through the nodes.
         let mut node_index = 0;
         for namespace in &self.metadata.namespaces {
             let mut position = match &self.resume {

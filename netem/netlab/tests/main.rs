@@ -33,8 +33,8 @@ fn netlab_output(dir: &Path, arguments: &[&str]) -> String {
 }
 
 /// Builds `dynamomini` into the directory where `netlab` looks for it, because Cargo does not build other packages'
-/// binaries for a test. Building an example too makes Cargo enable the same dependency features as for tests, so
-/// nothing is rebuilt during a full test run.
+/// binaries for a test. An example is built as well, so that Cargo enables the same dependency features as it does for
+/// tests. This avoids a rebuild during a full test run.
 static PROGRAM: LazyLock<()> = LazyLock::new(|| {
     let executable = std::env::current_exe().unwrap();
     let profile = match executable.ancestors().nth(2).unwrap().file_name().unwrap().to_str().unwrap() {

@@ -1,4 +1,4 @@
-//! A timer for open loops that is accurate to about 0.1 ms.
+//! A timer that starts the operations of an open loop (a run at a fixed rate). It is accurate to about 0.1 ms.
 //!
 //! tokio's timers round up to the next millisecond, and an open loop would count that delay as the target's latency.
 //! Instead, a dedicated thread sleeps until each scheduled time and wakes the driver.
