@@ -16,7 +16,8 @@ pub(crate) struct OutFile {
     target: PathBuf,
     /// The temporary file, or `None` if the target can only be written in place.
     temp: Option<PathBuf>,
-    /// Whether the temporary file gets its name only when it is finished, so that a killed process leaves nothing.
+    /// Whether the temporary file was created with `O_TMPFILE`. Such a file has no name until it is finished, so a
+    /// killed process leaves no file behind.
     is_unnamed: bool,
 }
 
@@ -60,8 +61,8 @@ impl OutFile {
         // Resolve symbolic links, so that the rename replaces the link's target.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let temp = target.with_added_extension(format!("draft-{}", std::process::id()));
-        // Process IDs repeat in containers, so a killed process may have left this file. If the removal fails, so does
-        // creating the file again.
+        // Process IDs repeat in containers, so a killed process may have left a file with this name. A failure to
+        // remove it can be ignored here, because creating the new file then fails and reports the error.
         drop(fs::remove_file(&temp));
         let mode = if existing.is_some() { 0o600 } else { mode };
         let (file, is_unnamed) = match create_unnamed(&temp, mode) {

@@ -167,7 +167,8 @@ impl Survey {
     /// Returns the newest catalog that any member has.
     fn newest(&self) -> anyhow::Result<&Catalog> {
         let catalogs = self.responses().map(|(_, report)| &*report.catalog);
-        // A member may have kept revocations that the others lack under the same version.
+        // Two catalogs with the same version can differ, because a member keeps its unexpired revocations when it
+        // adopts a catalog. Prefer the catalog with more revocations.
         catalogs.max_by_key(|catalog| (catalog.version, catalog.revocations.keys.len())).ok_or_else(|| self.failure())
     }
 
@@ -184,7 +185,7 @@ impl Survey {
                 .as_ref()
                 .is_ok_and(|report| keys.keys().all(|key| report.catalog.revocations.keys.contains_key(key)))
         };
-        // A member that is itself revoked cannot learn anything.
+        // Leave out a member that is itself revoked and did not respond. It is shut out, so it will never confirm.
         let is_revoked = |name: &NodeName| {
             self.0[name].is_err() && keys.values().any(|revoked| revoked.is_node() && revoked.name == name.as_str())
         };
@@ -257,7 +258,8 @@ impl Revoke {
     }
 }
 
-/// Revokes a certificate of the node `name`. Also returns that name if the node is a member and has no other key.
+/// Revokes a certificate of the node `name`. The second result is `Some(name)` if the revocation shuts a member out of
+/// the cluster, that is, if the node is a member and is not known to use a different key.
 async fn revoke_node<'a>(
     client: &Client,
     target: &Target,
@@ -271,7 +273,8 @@ async fn revoke_node<'a>(
         check_majority_remains(client, &survey, name)?;
     }
 
-    // The node that is being revoked may be compromised, and is disconnected halfway through the change.
+    // Prefer another node as the proposer. The node that is being revoked may be compromised, and it would be
+    // disconnected halfway through the change.
     let proposer = survey.responses().map(|(member, _)| member).min_by_key(|member| *member == name);
     let proposer = pinned.or(proposer).ok_or_else(|| survey.failure())?;
     let outcome = client.change_catalog_on(proposer, target.change()).await?;
@@ -279,7 +282,7 @@ async fn revoke_node<'a>(
     Ok((outcome, is_shut_out.then_some(name)))
 }
 
-/// Rejects the revocation of a running node without which the cluster would have no majority.
+/// Fails if revoking the running node `holder` would leave the cluster without a majority of its voters.
 fn check_majority_remains(client: &Client, survey: &Survey, holder: &NodeName) -> anyhow::Result<()> {
     let view = client.view();
     let voters: Vec<&NodeName> = view.layout().voters().collect();

@@ -192,7 +192,7 @@ fn rings(view: &ClusterView) -> Vec<&Ring> {
 #[derive(Default)]
 struct ZoneLoad {
     owned: u32,
-    /// Partitions for which the zone has the first owner.
+    /// The number of partitions whose first owner is in this zone.
     first: u32,
     ideal: f64,
 }

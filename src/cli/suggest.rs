@@ -1,4 +1,4 @@
-//! Parses the process's arguments, and suggests an equivalent when the subcommand is one from another store.
+//! Parses the process's arguments. If the user types a command of another database, suggests the equivalent subcommand.
 
 use std::io;
 use std::io::Write;
@@ -60,7 +60,8 @@ fn print_and_exit(error: &Error) -> ! {
     std::process::exit(status)
 }
 
-/// Adds a tip to an unknown-subcommand error if [`SUGGESTIONS`] has one, or if a key directly follows `key`.
+/// Adds a tip to an unknown-subcommand error if [`SUGGESTIONS`] has a tip for the word, or if the user typed
+/// `dynamomini key KEY` and left out `inspect`.
 fn with_suggestion(mut error: Error) -> Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return error };
     let follows_key = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains(" key "));

@@ -96,8 +96,8 @@ impl Detail {
         if context.verbose > 0 { Self::Full } else { Self::Brief }
     }
 
-    /// Like [`Self::from_verbosity`], but always `Full` if standard output is not a terminal, because scripts parse the
-    /// released output of `put` and `delete`.
+    /// Like [`Self::from_verbosity`], but always `Full` if standard output is not a terminal. Earlier releases always
+    /// printed the full output for `put` and `delete`, and scripts may parse it.
     pub(crate) fn full_when_piped(context: &Context) -> Self {
         if std::io::stdout().is_terminal() { Self::from_verbosity(context) } else { Self::Full }
     }

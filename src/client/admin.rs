@@ -142,7 +142,8 @@ impl Client {
         }
     }
 
-    /// Sends a request to one node without retries. The future is boxed so that all callers share one instantiation.
+    /// Sends a request to one node without retries. The future is boxed so that its code is compiled once instead of
+    /// being inlined into every caller.
     pub(super) fn request_node<'a>(
         &'a self,
         node: &'a NodeName,

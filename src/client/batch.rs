@@ -104,7 +104,8 @@ impl Batch for Puts {
         Some(outcomes.into_iter().map(|outcome| outcome.map(Written::from)).collect())
     }
 
-    /// The responding node may not know about the retry, if it got the first attempt and another node got the second.
+    /// Flags the request ID in the returned context as sent twice. The client must do this itself, because the node
+    /// that responded may have received only the first attempt, while the retry went to another node.
     fn mark_retried(item: &PutItem, written: &mut Written) {
         written.context.0.record_write(item.request.sent_twice());
     }

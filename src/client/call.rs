@@ -3,7 +3,7 @@
 //! 1. The operation acquires a concurrency permit and is sent to the best node.
 //! 2. Halfway through the hedging delay, the driver samples how many packets the node has sent.
 //! 3. At the end of the delay, another node is tried in parallel: as a *failover* if the first node has sent nothing
-//!    since the sample, or as a *hedge* if it is alive but slower than usual. Both draw on a budget.
+//!    since the sample, or as a *hedge* if it is alive but slower than usual. Budgets limit how often both happen.
 //! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
 //!    starts after a backoff.
 //! 5. A node that reports a rate limit is healthy, so the same node is tried again after the delay that it returned.
@@ -48,8 +48,8 @@ const OVERLOAD_PENALTY_US: u64 = 200_000;
 const BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Minimum time that must remain for an attempt after a rate limit. A write that times out has an uncertain outcome,
-/// which is worse than the rate limit error.
+/// Minimum time that must remain before the deadline for a rate-limited request to be retried. With less time, a write
+/// could time out with an uncertain outcome, which is worse than returning the rate limit error.
 const RATE_LIMIT_MARGIN: Duration = Duration::from_millis(100);
 
 /// An operation that is sent repeatedly until it has a final result.
@@ -67,8 +67,8 @@ pub(crate) trait Operation {
     fn on_reply(&mut self, sent: &SentItems, reply: Reply) -> Result<Option<ServeError>, ClientError>;
     /// Notifies the operation that the next request duplicates an earlier one, which may still be in flight.
     fn on_duplicate(&mut self) {}
-    /// Notifies the operation that a request without a reply may have been executed. Returns whether that matters,
-    /// which it does only for writes.
+    /// Notifies the operation that a request without a reply may have been executed. Returns `true` if the operation is
+    /// a write, whose outcome is then uncertain.
     fn on_missing_reply(&mut self) -> bool {
         false
     }
@@ -201,8 +201,9 @@ impl<'a> OperationDriver<'a> {
         }
     }
 
-    /// Returns whether the reply acknowledges a write attempt that lacked the retry flag, although another attempt is
-    /// in flight or may have been applied.
+    /// Returns whether an acknowledged write must be resent with the retry flag (see `send_retry_marker`). That is the
+    /// case if the acknowledged attempt did not carry the flag, and another attempt is in flight or may have been
+    /// applied.
     fn needs_retry_marker(&self, attempt: &Attempt, reply: &Reply) -> bool {
         let Reply::Put(outcomes) = reply else { return false };
         let has_duplicate = !self.race.is_empty() || self.failures.may_have_applied;
@@ -537,7 +538,8 @@ impl<'a> OperationDriver<'a> {
         self.try_next_node(operation, reason)
     }
 
-    /// Returns whether a live node has taken longer than the usual latency. If not, postpones the timer until then.
+    /// Returns whether the latest attempt has been in flight for longer than the hedging delay. If it has not,
+    /// postpones the timer until that delay has passed.
     fn is_slow_or_postpone(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = self.race.since_last_attempt(now_us);
         let remaining = match self.call.calls.hedge_policy.hedge_delay(self.shape) {
@@ -551,12 +553,13 @@ impl<'a> OperationDriver<'a> {
         remaining.is_zero()
     }
 
-    /// Returns whether it is too early to expect a reply, given the round trip to the other owners, and postpones the
-    /// timer if so. A coordinator sends nothing while it waits for distant replicas, which must not trigger a failover.
+    /// Postpones the timer and returns `true` if it is too early to expect a reply, judging by the round-trip time to
+    /// the other owners. A coordinator sends nothing while it waits for distant replicas, and that silence must not
+    /// trigger a failover.
     fn postpone_if_early(&mut self, now: Instant, now_us: u64) -> bool {
         let round_trips = match self.shape.kind {
             OperationKind::Read => 1.5,
-            // Wait as long as a second attempt would take, because that attempt would delay the first.
+            // Wait as long as a second attempt would take, because a second attempt would slow down the first.
             OperationKind::Write => 3.0,
             OperationKind::Other => return false,
         };

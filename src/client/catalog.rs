@@ -33,8 +33,8 @@ impl Client {
         }
     }
 
-    /// Creates an empty namespace with `n` replicas of each key, or with as many as the default namespace has. The
-    /// namespace is usable when this returns. Requires an administrator certificate.
+    /// Creates an empty namespace with `n` replicas of each key. If `n` is `None`, the replica count of the default
+    /// namespace is used. The namespace is usable when this returns. Requires an administrator certificate.
     ///
     /// # Errors
     /// Fails if the namespace exists, the settings are invalid, a member runs an older release, or no majority agreed.
@@ -114,7 +114,7 @@ impl Client {
         self.change_catalog_on(&self.responsive_node().await?, change).await
     }
 
-    /// Like [`Client::change_catalog`], with the node that proposes the change.
+    /// Like [`Client::change_catalog`], but sends the change to `node`, which proposes it to the other nodes.
     ///
     /// # Errors
     /// Fails like [`Client::create_namespace`].
@@ -135,7 +135,8 @@ impl Client {
             _ => return Err(unexpected()),
         };
 
-        // Without the new view, the next request would take a detour. The long poll fetches the view if this fails.
+        // Fetch the new view now, so that the next request goes directly to an owner of its key. If this fails, the
+        // background long poll fetches the view later.
         match self.request_node(node, Request::View).await {
             Ok(Reply::View(info)) => drop(self.routes().install_view(info).await?),
             _ => tracing::debug!(%node, "failed to refresh the cluster view after changing the catalog"),

@@ -140,7 +140,7 @@ impl HedgePolicy {
         self.hedges.try_spend(u64::try_from(shape.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
     }
 
-    /// Refunds a successful retry, so that retries continue for as long as they help.
+    /// Returns a token to the retry budget after a retry succeeded, so that only failed retries use up the budget.
     pub(crate) fn refund_retry(&self) {
         self.retries.refund();
     }

@@ -106,7 +106,7 @@ pub struct ClientMetrics {
     pub attempts: u64,
     /// Requests sent to a second node because the first was slow.
     pub hedges: u64,
-    /// Operations that a hedged request completed first.
+    /// Operations for which the hedged request completed before the original request.
     pub hedges_won: u64,
     /// Hedges that were not sent because the hedge budget was exhausted.
     pub hedges_denied: u64,

@@ -32,7 +32,8 @@ pub(crate) enum AttemptReason {
     Failover,
     /// Another attempt failed.
     Retry,
-    /// A write's first attempt was acknowledged, and the owners must learn that a duplicate exists.
+    /// The attempt repeats an acknowledged write with the retry flag set, to tell the owners that a duplicate of the
+    /// write may still arrive.
     RetryMarker,
 }
 

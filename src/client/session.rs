@@ -23,8 +23,8 @@ use crate::model::version::Context;
 /// is stale, the session reads from each replica that the client can reach. A write replaces the versions that the
 /// session has seen. The session tracks the [`limits::SESSION_KEYS_MAX`] most recently used keys.
 ///
-/// If every owner responds and none has a version that the session has seen, the version is considered lost, and the
-/// session continues from the value that the owners have.
+/// If all owners respond but a version that the session has seen is missing from every response, that version is
+/// considered lost. The session then continues from the value that the owners have.
 #[derive(Debug)]
 pub struct Session {
     /// A client without the resolver, which must run only after the responses of several replicas are joined.
@@ -182,7 +182,8 @@ impl SessionState {
 
     fn record_read(&mut self, key: &Bytes, found: &Found) {
         let entry = self.key_state(key);
-        // A read that overlapped a write of this session may not include the write. Keep the write's context then.
+        // A read that overlapped a write of this session may not include that write. In that case, keep the context
+        // that the write returned.
         let is_current = found.context.0.context.includes(&entry.min_context);
         entry.min_context.merge(&found.context.0.context);
         if is_current {
@@ -190,8 +191,9 @@ impl SessionState {
         }
     }
 
-    /// Stops requiring `unsatisfiable` for reads of a key. Does nothing if a concurrent operation has raised the
-    /// requirement, because the newer versions must not be forgotten; a later read then resets it.
+    /// Clears the key's `min_context` after a read found that no owner has the versions in `unsatisfiable`. Does
+    /// nothing if a concurrent operation has since added versions to `min_context`, because those must not be
+    /// forgotten. A later read then clears it.
     fn reset(&mut self, key: &Bytes, unsatisfiable: &Context) {
         let entry = self.key_state(key);
         if unsatisfiable.includes(&entry.min_context) {

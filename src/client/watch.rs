@@ -160,8 +160,8 @@ enum QueueEntry {
 #[derive(Debug)]
 struct NodePoll {
     target: Arc<Target>,
-    /// The progress of the node's scan of its stored records, if the node's change journal does not reach back far
-    /// enough.
+    /// The progress of a record scan. A node scans its stored records for changes when its change journal does not
+    /// reach back to the watch's position.
     record_scan: Option<RecordScan>,
     /// The backoff after a failed poll.
     backoff: Backoff,
@@ -317,8 +317,8 @@ impl Watch {
         self.returned.clone().map(Resume)
     }
 
-    /// Returns whether deletes may be missing, because the watch was resumed from a token so old that nodes may have
-    /// dropped the tombstones written since.
+    /// Returns whether the watch may have missed deletes. This happens if it was resumed from a token so old that nodes
+    /// may already have purged the tombstones of later deletes.
     pub fn lacks_deletes(&self) -> bool {
         self.lacks_deletes
     }

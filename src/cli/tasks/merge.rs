@@ -74,8 +74,8 @@ fn summarize(parts: Vec<Task>) -> TaskSummary {
     }
 }
 
-/// Ranks states for merging. A state that one node has reached applies to the whole task, even if other nodes have not
-/// learned of it yet.
+/// Ranks the states that nodes report for a task. The highest rank becomes the state of the whole task, because the
+/// nodes that report a lower rank may not have learned of the new state yet.
 fn rank(state: TaskState) -> u8 {
     match state {
         TaskState::Pending => 0,

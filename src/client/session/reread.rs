@@ -22,7 +22,8 @@ use crate::wire::blob::Blob;
 pub(super) enum Reread {
     /// The value covers everything that the session has seen.
     CaughtUp(Found),
-    /// Every owner responded and none has a version that the session has seen. The value is the join of the responses.
+    /// Every owner responded, but a version that the session has seen is missing from all responses. The value is the
+    /// join of the responses.
     VersionLost(Found),
     /// The responses lack a version, but an owner that did not respond may have it.
     Behind,
@@ -109,11 +110,12 @@ async fn read_from(
     operation.finish(result).pop().unwrap_or_else(|| Err(crate::client::call::unexpected()))
 }
 
-/// Joins two read results. A sibling survives if both results contain it, or if the result that lacks it has not seen
-/// it.
+/// Joins two read results. A sibling that is in both results is kept. A sibling that is in only one result is kept
+/// unless the other result's context covers it, which means that it was overwritten.
 fn join(left: Found, right: Found, last_wins: bool) -> Found {
-    // A write that was coordinated twice has two dots, which only its request ID links. If one result knows all request
-    // IDs of the other, the other's siblings are duplicates or superseded, and are ignored.
+    // A write that two nodes coordinated has two dots, and only the request ID shows that they are the same write. If
+    // result A contains all request IDs of result B, then B's siblings are duplicates or were superseded, so they are
+    // ignored.
     let has_all_request_ids = |left: &Found, right: &Found| {
         let (left, right) = (&left.context.0.request_ids, &right.context.0.request_ids);
         !right.is_empty() && right.iter().all(|write| left.contains(write))

@@ -28,7 +28,8 @@ pub(super) struct PollState {
 }
 
 impl PollState {
-    /// Waits for a turn. If none is granted, times out two polling intervals after `due`.
+    /// Waits until the scheduler grants this poller a turn to poll. If no turn is granted, returns anyway two polling
+    /// intervals after `due`.
     pub(super) async fn wait(&self, due: Instant, interval: Duration) {
         // Register before reading the idle flag, so that the end of an idle period cannot be missed.
         let turn = self.turn.notified();

@@ -43,7 +43,8 @@ struct Job(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Number of running parts minus the number of idle parts. The job is busy while this is positive.
+    /// Number of the job's parts (its concurrent futures) that are running and not waiting idle. The job is busy while
+    /// this is positive.
     parts: i32,
     /// Time at which `parts` last changed.
     since: Option<Instant>,

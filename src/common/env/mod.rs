@@ -34,7 +34,8 @@ pub(crate) use workers::{WorkerError, Workers};
 use crate::common::env::idle::PollState;
 use crate::common::env::jobs::Jobs;
 
-/// Slot width of the tokio timer wheel level that holds timers due in between 64 ms and a few seconds.
+/// The width of one slot in the second level of tokio's timer wheel. That level holds the timers that are due 64 ms to
+/// a few seconds from now.
 const TIMER_SLOT: Duration = Duration::from_millis(64);
 
 /// Converts a duration to whole milliseconds, saturating on overflow.
