@@ -1,11 +1,13 @@
-//! The `dynamomini` program: parse, run, exit status. Everything else is in the library.
+//! The `dynamomini` program. It parses the arguments, runs the subcommand and sets the exit status. Everything else is
+//! in the library.
 
 use std::process::ExitCode;
 
 use dynamomini::cli::Cli;
 use mimalloc::MiMalloc;
 
-/// Requests allocate much, on threads that free what others allocated.
+/// Uses mimalloc, because requests make many allocations, and memory is often freed by a different thread than the one
+/// that allocated it.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -1,7 +1,7 @@
 //! Every limit and fixed interval in the system. The relations between them are checked at compile time.
 //!
-//! A limit that users can reach has its own error where it is enforced. Reaching the limit of a queue or buffer shows
-//! in the metrics. Sizes are in bytes unless the name says otherwise.
+//! When a user exceeds a limit, the code that enforces the limit returns a specific error. Full queues and buffers are
+//! visible in the metrics. Sizes are in bytes unless the name says otherwise.
 
 use std::time::Duration;
 
@@ -63,16 +63,16 @@ pub const PARTITIONS_MAX: u32 = 65_536;
 pub const PARTITIONS_DEFAULT: u32 = 1024;
 /// Maximum weight of a node.
 pub const WEIGHT_MAX: u32 = 1_000;
-/// Number of failed searches for spare capacity after which placement leaves the remaining nodes above their share.
-/// Failed searches are expensive; none occurred in tens of thousands of random rings.
+/// Number of failed searches for a node with spare capacity after which placement gives up, leaving some nodes with
+/// more than their share. Failed searches are expensive; none occurred in tens of thousands of random rings.
 pub const RING_SEARCHES_FAILED_MAX: u32 = 8;
 
 // Records.
 
 /// Maximum size of a record without its values: context, dots, timestamps and header.
 pub const RECORD_OVERHEAD_MAX: usize = 64 * 1024;
-/// Maximum size of an encoded record. Partitioned coordinators can each fill a key to the sibling limit, so this allows
-/// for merging the writes of three.
+/// Maximum size of an encoded record. During a network partition, several coordinators can each fill the same key up to
+/// the sibling limit. This size leaves space for merging the siblings of three such coordinators.
 pub const RECORD_MAX: usize = 3 * SIBLINGS_BYTES_MAX + RECORD_OVERHEAD_MAX;
 
 // Connections and clients.
@@ -190,9 +190,9 @@ pub const BATCH_LINE_SKIPPED_MAX: usize = 4 * BATCH_LINE_MAX;
 pub const SCAN_PAGE_MAX: usize = 1_000;
 /// Size after which a scan page ends early.
 pub const SCAN_PAGE_BYTES: usize = 1024 * 1024;
-/// Number of dead records after which a replica ends its part of a scan page early.
+/// Number of deleted or expired records that a replica skips before it ends its part of a scan page early.
 pub const SCAN_REPLICA_SKIPPED_MAX: usize = 4 * 1024;
-/// Number of dead records after which a coordinator ends a scan page early.
+/// Number of deleted or expired records that a coordinator skips before it ends a scan page early.
 pub const SCAN_SKIPPED_MAX: usize = 16 * 1024;
 /// Maximum number of records in one restore request.
 pub const RESTORED_RECORDS_MAX: usize = STORE_BATCH_MAX;
@@ -289,7 +289,8 @@ pub const NODE_WORK_MAX: usize = 64 * 1024;
 pub const WORK_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Capacity of a rate limit's token bucket, as time at the full rate.
 pub const RATE_BURST: Duration = Duration::from_secs(1);
-/// Longest time for which earlier traffic can exhaust a rate limit. Any further debt is forgiven.
+/// Maximum time for which a rate limit rejects requests because of earlier traffic. Usage that would take longer to pay
+/// off is not charged.
 pub const RATE_DEBT_MAX: Duration = Duration::from_secs(60);
 /// Number of recently active clients that have their own token buckets on a node. Further clients share one bucket.
 pub const RATE_LIMITED_NAMES_MAX: usize = 16 * 1024;
@@ -326,8 +327,8 @@ pub const KEY_ACTIVATION_DELAY: Duration = Duration::from_secs(10);
 pub const REPLAY_WINDOW: usize = 1024;
 /// Number of senders for which a node keeps a replay window. The least recently heard sender is evicted.
 pub const GOSSIP_SENDERS_MAX: usize = 2 * MEMBERS_MAX;
-/// If a sender has been silent for this long, a seemingly older process ID is accepted, because the sender's clock may
-/// have been set back.
+/// Time for which a gossip sender must be silent before a datagram with a lower process ID than its last one is
+/// accepted. A lower ID normally means an old datagram, but the sender may have restarted with its clock set back.
 pub const BOOT_SILENCE: Duration = Duration::from_secs(10);
 
 // Requests, consensus, garbage collection and hints.
@@ -341,8 +342,8 @@ pub const BACKGROUND_MAX: usize = 4 * 1024;
 pub const PROMISES_MAX: usize = 64 * 1024;
 /// Maximum number of operations that one consensus round applies to a key.
 pub const ROUND_OPERATIONS_MAX: usize = 256;
-/// Maximum number of requests that one proposal applies. The next proposal must be able to list their IDs as well as
-/// its own.
+/// Maximum number of requests that one consensus proposal applies. It is half of `SUPERSEDED_MAX`, because the next
+/// proposal must have space for the request IDs of both proposals.
 pub const PROPOSAL_REQUESTS_MAX: usize = SUPERSEDED_MAX / 2;
 /// Maximum number of proposals in one message.
 pub const PROPOSALS_PER_MESSAGE_MAX: usize = 64;
@@ -352,7 +353,8 @@ pub const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RETRY_AGE_ASSUMED: Duration = Duration::from_secs(10);
 /// Lowest valid `storage.reap_after_ms`. Every request that predates a tombstone has ended by then.
 pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
-/// How long a round of garbage collection waits for messages that their senders have abandoned.
+/// How long a round of garbage collection waits for delayed messages, which may still arrive after their senders have
+/// timed out.
 pub const GC_GRACE: Duration = DEADLINE_MAX;
 /// Timeout for a member's in-flight work during a round of garbage collection.
 pub const GC_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -360,32 +362,37 @@ pub const GC_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 pub const GC_TREES_MAX: usize = 4 * PARTITIONS_MAX as usize;
 /// Interval between two passes that count tombstones and look for values that expire soon.
 pub const SURVEY_INTERVAL: Duration = Duration::from_secs(120);
-/// Time before its expiry at which a value is queued, so that it can be stripped from its record once it expires.
+/// How long before its expiry a value enters the queue of expiring values. When a queued value expires, its record is
+/// rewritten without the value, which is called stripping.
 pub const EXPIRY_HORIZON: Duration = Duration::from_secs(300);
 /// Maximum memory of the queue of expiring values.
 pub const EXPIRY_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Minimum size of the values in an expired record for which stripping saves more than the rewrite costs.
+/// Minimum total size of an expired record's values for the record to be stripped (rewritten without them). Below this
+/// size, the rewrite costs more than it saves.
 pub const STRIPPED_VALUE_MIN: usize = 64;
-/// Highest counter of a node's own dots in a record that may be removed. The counter becomes the floor for all keys,
-/// and clients can put any counter into a context.
+/// A node does not remove a record whose context has a counter above this limit for the node itself. Removing a record
+/// makes its counter the minimum for the node's new dots on all keys. Clients can put any counter into a context, so an
+/// implausibly high counter must not become that minimum.
 pub const REAP_COUNT_MAX: u64 = 1 << 60;
-/// Base-2 logarithm of the range of dot counters that each start of a node uses. It bounds the number of versions that
-/// the node can create for one key between two starts.
+/// Each time a node starts, it takes a new range of dot counters. This is the base-2 logarithm of the size of that
+/// range, which bounds the number of versions that the node can create for one key before it restarts.
 pub const COUNTS_PER_START_BITS: u32 = 32;
-/// Maximum number of starts on one store that get separate ranges of dot counters.
+/// Maximum number of times that a node can start on the same store and still get a new range of dot counters.
 pub const STARTS_MAX: u64 = (1 << 26) - 1;
-/// Maximum number of keys in one query for the versions that another owner has removed.
+/// Maximum number of keys in one request that asks another owner which versions it has already removed.
 pub const DROPPED_KEYS_MAX: usize = 256;
-/// Time for which a node remembers that a request was superseded, unless it remembers more than [`REPLACED_MIN`]
-/// requests.
+/// Time for which a node remembers that a write request was superseded, in order to discard delayed duplicates. The
+/// node may forget a request sooner if it has more than [`REPLACED_MIN`] requests to remember.
 pub const REPLACED_RETENTION: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
-/// Number of retry markers that may wait to be stored. Further retried requests are rejected.
+/// Number of retry markers (records of the request IDs of retried writes) that may wait to be stored. Further retried
+/// requests are rejected.
 pub const PENDING_RETRY_MARKERS_MAX: usize = 65_536;
 /// Number of stored retry markers above which the node warns that it cannot drop them.
 pub const RETRY_MARKERS_WARNING: usize = 1_000_000;
 /// Number of superseded requests that a node is guaranteed to remember. The table then takes about 36 MiB.
 pub const REPLACED_MIN: usize = 1_600_000;
-/// Maximum number of individual hints per target. Further hints collapse into one mark per bucket.
+/// Maximum number of individual hints for one unreachable node. Beyond this, only the bucket of a missed write is
+/// recorded, and the whole bucket is repaired later.
 pub const HINTS_PER_TARGET_MAX: u64 = 1_000_000;
 /// With up to this many hints for a target, anti-entropy waits until they are delivered. With more, both run together.
 pub const HINTS_BEFORE_SYNC_MAX: u64 = 10_000;
@@ -472,11 +479,12 @@ pub const REDIS_TRANSACTION_INLINE_MAX: usize = 32;
 pub const REDIS_TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum size of the replies to the commands in a transaction.
 pub const REDIS_TRANSACTION_REPLY_MAX: usize = 32 * 1024 * 1024;
-/// Maximum number of bytes that a transaction scans or copies for one key. A command counts for the size of the value.
+/// Maximum number of bytes that a transaction scans or copies for one key. Each command is charged the size of the
+/// key's whole value.
 pub const REDIS_TRANSACTION_WORK_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// How long a `WATCH` of a key without a record stays valid.
 pub const REDIS_WATCH_ABSENT_MAX: Duration = Duration::from_secs(120);
-/// The longest time for which an `EXEC` continues after its `WATCH` has ceased to be valid.
+/// The longest time for which an `EXEC` that has already started may keep running after its `WATCH` has expired.
 pub const REDIS_WATCH_COMMIT_MAX: Duration = Duration::from_secs(30);
 /// Number of databases that exist even if `redis.databases` lists fewer.
 pub const REDIS_DATABASES: usize = 16;
@@ -491,7 +499,7 @@ pub const REDIS_LISTED_MAX: usize = 1_000_000;
 
 /// Maximum size of the messages that a node keeps for the other nodes to read.
 pub const PUBSUB_LOG_BYTES: usize = 64 * 1024 * 1024;
-/// Age from which those messages may be freed.
+/// Minimum age at which a message that is kept for the other nodes may be freed.
 pub const PUBSUB_RETENTION: Duration = Duration::from_secs(10);
 /// Size at which a batch of messages between two nodes ends.
 pub const PUBSUB_BATCH_BYTES: usize = 1024 * 1024;
@@ -550,8 +558,8 @@ pub const SCRIPT_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 pub const TREE_LEAVES_MAX: u32 = 1 << 18;
 /// Minimum number of leaves of a hash tree.
 pub const TREE_LEAVES_MIN: u32 = 4;
-/// Number of concurrent writes to a partition that are tracked while a page is read for its trees. After more, the page
-/// is read again.
+/// Maximum number of concurrent writes to a partition that are tracked while a page of its records is read to build its
+/// hash trees. If there are more writes, the page is read again.
 pub const TREE_WRITTEN_MAX: usize = 16 * 1024;
 /// Maximum number of records in a page that is read for the trees.
 pub const TREE_PAGE_MAX: usize = 256;
@@ -587,7 +595,8 @@ pub const SYNC_RECORDS_MAX: usize = 64;
 pub const BACKGROUND_WRITE_STEP: usize = 16;
 /// Number of records that background work drops before it yields to requests. Dropping is cheaper than writing.
 pub const BACKGROUND_DROP_STEP: usize = 64;
-/// Number of writes whose send times a node remembers. An overwrite that is overtaken by more may leave siblings.
+/// Number of recent writes whose send times a node remembers. If more writes than this arrive while an overwrite is
+/// delayed, the overwrite may leave siblings.
 pub const SEND_TIMES_MAX: usize = 4096;
 /// Number of record pages that a node assembles for its peers concurrently.
 pub const SYNC_CONCURRENT_PAGES_MAX: usize = 4;

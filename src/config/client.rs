@@ -38,7 +38,7 @@ pub const DEV_CLIENT_FILE: &str = ".dynamomini/client.toml";
 /// the working directory if it exists, then the user's file if it exists.
 ///
 /// # Errors
-/// [`ConfigError::NotFound`] if there is no file, the other settings are incomplete, and `nodes` is not set.
+/// [`ConfigError::NotFound`] if no file is found and the flags and the environment do not set `nodes`.
 pub fn find(flag: Option<&Path>, inputs: &Inputs) -> Result<Option<PathBuf>, ConfigError> {
     if let Some(path) = flag {
         return Ok(Some(path.to_owned()));
@@ -52,7 +52,8 @@ pub fn find(flag: Option<&Path>, inputs: &Inputs) -> Result<Option<PathBuf>, Con
         return Ok(Some(found.clone()));
     }
 
-    // A user who has set `nodes` without a file should be told which setting is missing, not to write a file.
+    // If the user has set `nodes` without a file, let validation report the settings that are still missing. That is
+    // more helpful than an error about a missing file.
     let merged = MergedSettings::new(&crate::config::settings::CLIENT, inputs);
     if merged.problems.is_empty() || merged.get("nodes").is_some() {
         return Ok(None);

@@ -15,7 +15,7 @@ pub struct RedisListener {
     pub address: SocketAddr,
     /// The address that cluster clients are given, if the operator has set one.
     pub advertise: Option<HostPort>,
-    /// The kind of Redis server that the node presents.
+    /// The kind of Redis server that the node appears to be to clients.
     pub mode: RedisMode,
     /// The namespaces selected by `SELECT 0`, `SELECT 1` and so on. Never empty.
     pub databases: Vec<Namespace>,

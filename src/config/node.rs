@@ -291,7 +291,8 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
     })
 }
 
-/// Warns if there are too few partitions for the members. Every join then moves extra data, until partitions are split.
+/// Warns if there are too few partitions for the number of members. Until the partitions are split, every join moves
+/// more data than necessary.
 fn warn_if_few_partitions(merged: &mut MergedSettings, members: usize) {
     const KEY: &str = "cluster.partitions";
     let Some(partitions) = merged.parsed(KEY).and_then(|count| Partitions::new(count).ok()) else { return };

@@ -44,7 +44,8 @@ use crate::storage::lock::Lock;
 use crate::storage::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
 
-/// The furthest that another node's timestamp may be ahead of the local wall clock and still advance the local clock.
+/// Maximum lead of another node's timestamp over the local wall clock. A timestamp that is further ahead does not
+/// advance the local hybrid logical clock.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 
 /// The time allowed for closing the storage engine, in addition to `timeouts.shutdown_ms`.
@@ -188,7 +189,8 @@ async fn start(
     Ok(Started { config: config.clone(), node, reloader, redis_tasks, lock })
 }
 
-/// Reloads the configuration and checks it against the host. Ports are skipped, since this node already holds one.
+/// Reloads the configuration and checks it against the host. The check for free ports is skipped, because this node has
+/// already bound its admin port.
 fn reload_config(inputs: &Inputs, env: &Env) -> anyhow::Result<NodeConfig> {
     // Certificate files that are still being written can fail any check, so all TLS problems count as transient.
     let is_transient = |problem: &Problem| problem.transient || problem.key.starts_with("tls.");
@@ -242,7 +244,7 @@ fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
     Ok(Endpoint::bind(bind, env)?)
 }
 
-/// Warns about each configured namespace that the catalog overrides with other settings.
+/// Warns about each namespace whose settings in the configuration are ignored because the catalog has different ones.
 fn warn_about_ignored_namespaces(config: &NodeConfig, view: &ClusterView) {
     // A node without a member list takes all namespaces from the cluster.
     if config.members.is_empty() {

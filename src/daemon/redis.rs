@@ -37,7 +37,8 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, S
     Ok(Some((listener, settings)))
 }
 
-/// Returns the limits of scripts. They also apply without a listener, because a script runs at an owner of its key.
+/// Returns the limits for Lua scripts. A node needs them even if it has no Redis listener, because other nodes forward
+/// each script to an owner of the script's key.
 pub(super) fn script_limits(config: &NodeConfig) -> ScriptLimits {
     ScriptLimits { timeout: config.script_timeout, memory: config.script_memory }
 }

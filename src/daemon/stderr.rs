@@ -1,5 +1,5 @@
-//! Lossy line output for standard error and the output of `dev`. The process must keep running when its reader stalls,
-//! as with a pager, a terminal paused by Ctrl-S, or a stuck log shipper.
+//! A writer for standard error and for the output of `dev` that drops lines instead of blocking. The process must keep
+//! running when the reader stalls, as with a pager, a terminal paused by Ctrl-S, or a stuck log shipper.
 
 use std::io;
 use std::io::Write;

@@ -39,7 +39,7 @@ pub enum Kind {
     StorageUnhealthy,
     /// A disk is almost full.
     DiskAlmostFull,
-    /// A store has lost records that are neither repaired nor accepted.
+    /// A store has lost records. They have not been repaired, and no operator has accepted the loss.
     RecordsLost,
     /// A node is close to its memory limit.
     MemoryLow,

@@ -68,7 +68,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     if query.report.is_err() && 2 * down_or_left.len() > observations.others {
         return Some(down(node, query.process, &down_or_left, &connect_failures));
     }
-    // A member that responds is cut off only if a majority of all members says so, and it has not just restarted.
+    // A member that responded to the caller is reported as cut off only if a majority of all members has considered it
+    // down for a while, and it has not just restarted.
     let has_run_long = query.report.as_ref().is_ok_and(|report| report.uptime_s >= UNREACHABLE_MS / 1_000);
     let lasting =
         down_or_left.iter().filter(|(_, peer)| peer.state == MemberState::Failed && peer.since_ms >= UNREACHABLE_MS);

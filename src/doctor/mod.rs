@@ -40,7 +40,7 @@ pub struct QueryResult {
     pub process: Option<ProcessState>,
 }
 
-/// The state of a node's process, as its admin listener shows it.
+/// The state of a node's process, as inferred from connecting to its admin listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProcessState {
     /// The port refuses connections.

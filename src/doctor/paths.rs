@@ -1,4 +1,4 @@
-//! Detects blocked network paths between two members that other members can both reach.
+//! Detects blocked network paths between two members that are both reachable from the rest of the cluster.
 
 use crate::doctor::format::{duration, names};
 use crate::doctor::members::UNREACHABLE_MS;

@@ -1,8 +1,10 @@
 //! A queue for CPU-bound jobs that are usually short, but may be slow.
 //!
-//! One thread runs a burst of jobs and then wakes all of their callers together. The callers therefore stay in step, and
-//! their later network messages and disk writes are still batched. A caller that is not woken in time collects its result
-//! itself, or starts another thread if its job is still queued, so a slow job delays the others only briefly.
+//! One thread runs a burst of jobs and then wakes all of their callers together. The callers therefore continue at the
+//! same time, which lets their later network messages and disk writes be batched.
+//!
+//! A slow job delays the other jobs only briefly, because a caller that is not woken in time checks on its own job. The
+//! caller takes the result if the job has finished, and starts another thread if the job is still queued.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -34,7 +36,7 @@ struct State {
     queue: BTreeMap<u64, Job>,
     next_id: u64,
     threads: usize,
-    /// The time at which a thread or a job last started, unless a thread has exited since.
+    /// The last time that a thread was started or took a job. Reset to `None` whenever a thread exits.
     last_start: Option<Instant>,
 }
 
@@ -118,7 +120,8 @@ impl Workers {
         Ticket { state: &self.state, id }
     }
 
-    /// Starts a thread for a queued job, unless the job is not overdue and a thread is likely to take it soon.
+    /// Starts another thread if job `id` is still queued and the thread limit allows it. If a running thread is likely
+    /// to take the job soon, a thread is started only if `is_overdue` is set.
     fn start_thread(&self, id: u64, is_overdue: bool) {
         let mut state = self.state.lock();
         let is_progressing = state.last_start.is_some_and(|started| started.elapsed() < SLOW);
@@ -138,7 +141,7 @@ impl Workers {
 fn drain(state: &Mutex<State>) {
     let mut wakers = Vec::new();
     while let Some(Job { run, waker }) = next_job(state) {
-        // The panic hook has reported a panic, and the caller finds no result.
+        // If the job panics, the panic hook reports it, and the caller gets `WorkerError::Failed`.
         drop(catch_unwind(AssertUnwindSafe(run)));
         wakers.push(waker);
         if wakers.len() == BURST_MAX {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 /// Base-2 logarithm of the number of buckets per octave.
 const SUB_BUCKET_BITS: u32 = 2;
-/// Number of octaves above the first. They cover at least 134 s, which is longer than any operation without its own
-/// deadline takes.
+/// Number of octaves above the first. The buckets then reach at least 134 s. Only an operation with an explicitly
+/// longer deadline can take longer.
 const OCTAVES: usize = 26;
 const BUCKETS: usize = (OCTAVES + 1) << SUB_BUCKET_BITS;
 /// Number of samples between recomputations of the percentile.

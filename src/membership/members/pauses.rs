@@ -1,7 +1,8 @@
 //! Detects that the process was paused, by a signal, a debugger or an overloaded host.
 //!
-//! The gossip driver wakes up regularly anyway, and announces each wakeup here. A wakeup that is long overdue reveals
-//! a pause, even to a request that runs before the driver does.
+//! The gossip driver wakes up regularly anyway, and records here when its next wakeup is due. If that time is long
+//! past, the process was paused. A request can therefore detect a pause even if it runs before the driver has woken up
+//! again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -94,7 +94,7 @@ impl PeerState {
         self.is_connected() && !matches!(self.storage(), StorageHealth::Down | StorageHealth::CatchingUp)
     }
 
-    /// Checks whether a delete is worth sending. A node whose disk is full still accepts deletes.
+    /// Returns whether the member can accept deletes. Unlike other writes, deletes are accepted when the disk is full.
     pub(crate) fn accepts_deletes(&self) -> bool {
         self.is_connected() && self.storage() != StorageHealth::Down
     }
@@ -134,7 +134,7 @@ impl PeerState {
         self.protocol().is_some_and(|protocol| protocol < consensus::PROTOCOL)
     }
 
-    /// Checks whether the member can vote now, as far as this node knows.
+    /// Returns whether the member can currently take part in a consensus round, as far as this node knows.
     pub(crate) fn can_vote(&self) -> bool {
         self.accepts_reads() && !self.predates_consensus()
     }

@@ -350,7 +350,8 @@ impl Peers {
         }
     }
 
-    /// Makes a peer reject all ballots up to this one. A release without consensus has no ballots to reject.
+    /// Makes a peer reject all consensus ballots up to `ballot`. If the peer runs a release without consensus, succeeds
+    /// without sending a request.
     pub(crate) async fn fence(&self, node: NodeId, ballot: Ballot, options: CallOptions) -> Result<Fenced, PeerError> {
         if self.state(node).predates_consensus() {
             return Ok(Fenced { highest: Ballot::NONE, open: Some(Vec::new()) });

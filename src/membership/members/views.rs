@@ -27,7 +27,7 @@ pub(crate) struct Views {
     /// The catalog listeners. The lock also serializes updates: it is held while a view is computed and published.
     changing: Mutex<Vec<CatalogListener>>,
     changed: Notify,
-    /// The time at which this node learned of each namespace that has replaced a dropped one.
+    /// For each namespace that was dropped and then created again, the time at which this node learned of the new one.
     recreated: RwLock<BTreeMap<Namespace, Instant>>,
     peers: Arc<Peers>,
     listener: ViewListener,
@@ -136,7 +136,7 @@ impl Views {
         }
     }
 
-    /// Checks whether this node learned only after the given time that a namespace has replaced a dropped one.
+    /// Returns whether `namespace` was dropped and created again, and this node learned of that after `time`.
     pub(crate) fn was_recreated_after(&self, namespace: &Namespace, time: Instant) -> bool {
         self.recreated.read().get(namespace).is_some_and(|learned| *learned > time)
     }

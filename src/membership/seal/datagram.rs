@@ -105,8 +105,9 @@ impl Sealer {
         }
     }
 
-    /// Selects the key to encrypt with. As long as the current key is valid, the sealer switches to the preferred key
-    /// only after knowing it for [`limits::KEY_ACTIVATION_DELAY`], which gives peers time to receive it.
+    /// Selects the key to encrypt with. The sealer switches to a new preferred key only
+    /// [`limits::KEY_ACTIVATION_DELAY`] after it first saw that key, which gives peers time to receive it. If the
+    /// sealer has no key or its key was removed, it switches immediately.
     ///
     /// Call this periodically and whenever the keyring changes. `now` is monotonic time from any fixed origin.
     pub fn select_key(&mut self, keyring: &Keyring, now: Duration) {
@@ -297,7 +298,8 @@ impl Opener {
             Some(known) if known.process_id == header.process_id && !known.window.is_fresh(header.counter) => {
                 return Err(DropReason::Replayed);
             }
-            // A lower process ID may be a restart after a clock rollback. Accept it only once the higher ID is silent.
+            // A lower process ID may come from a sender that restarted with its clock set back. Accept it only after
+            // the process with the higher ID has been silent for a while.
             Some(known) if header.process_id < known.process_id && now < known.last_heard + limits::BOOT_SILENCE => {
                 return Err(DropReason::OldBoot);
             }

@@ -20,8 +20,9 @@ pub struct EpochKeyring {
     pub ring: Arc<Keyring>,
 }
 
-/// Releases without revocation read one keyring and ignore the bytes after it. They get the keys of epoch 0, and an
-/// empty keyring in any later epoch.
+/// The encoding stays compatible with releases that predate revocation, which decode one keyring and ignore any bytes
+/// after it. In epoch 0, only the keyring is encoded. In later epochs, an empty keyring comes first, followed by the
+/// epoch and the real keyring, so those releases get no keys.
 impl Serialize for EpochKeyring {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.epoch {

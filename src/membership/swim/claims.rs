@@ -16,7 +16,7 @@ use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
 /// Maximum age, in tenths of a second, of a death claim that can apply to a reachable member. An older claim may come
-/// from the side of a network partition that was itself cut off.
+/// from accusers that were themselves cut off by a network partition.
 const DEATH_CLAIM_MAX_AGE: u32 = 100;
 /// Number of a suspect's predecessors in ID order that probe it immediately to confirm a suspicion.
 const CONFIRMING_PREDECESSORS: usize = 3;
@@ -414,7 +414,8 @@ impl Swim {
         self.events.push(Event::Dead(node));
     }
 
-    /// Tells a member that is reachable from here that `by` considers it dead, so that it can refute the claim.
+    /// Tells `node`, which the local member can still reach, that member `by` considers it dead, so that `node` can
+    /// refute the claim.
     pub(super) fn notify_accused(&mut self, now: Duration, node: NodeId, by: NodeId) {
         let Some(member) = self.table.get(node) else { return };
         let accusation = Accusation {

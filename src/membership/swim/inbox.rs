@@ -15,7 +15,8 @@ use crate::membership::swim::record::RecordVersion;
 use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
-/// Minimum time between unsolicited corrections sent to one member.
+/// Minimum time between corrections sent to one member. A correction is a datagram that the member did not request,
+/// sent because its view or the local view is out of date.
 const CORRECTION_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of records that one reply carries, and also that it requests.
 const RECORDS_PER_REPLY: usize = 8;
@@ -205,7 +206,7 @@ impl Swim {
     /// Applies the rate limit for unsolicited corrections, and returns whether one may be sent to `node`. The limit
     /// keeps two members that cannot agree from flooding each other.
     fn allow_correction(&mut self, now: Duration, node: NodeId) -> bool {
-        // All unknown senders share one rate limit, so it is higher.
+        // All unknown senders share one rate limit, so that limit allows more corrections per second.
         let (last_sent, interval) = match self.table.get_mut(node) {
             Some(member) => (&mut member.last_correction, CORRECTION_INTERVAL),
             None => (&mut self.last_unknown_correction, CORRECTION_INTERVAL / 50),

@@ -27,7 +27,8 @@ const CLOSED_PORT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a locally observed port-unreachable error counts as evidence.
 pub(super) const CLOSED_PORT_TTL: Duration = Duration::from_secs(2);
 
-/// Number of consecutive stream acks despite a closed port after which the member's closed port is ignored.
+/// If a member answers this many consecutive stream pings although its gossip port is closed, it advertises the wrong
+/// address. Its closed port is then no longer treated as a sign of failure.
 const WRONG_ADDRESS_ACKS: u32 = 3;
 
 /// An ack is overdue after this many round-trip times, but no sooner than `OVERDUE_MIN`.
@@ -280,8 +281,9 @@ impl Swim {
             .map_or((0, 0), |member| (member.closed_port_acks, member.indirect_acks));
         let in_time = self.probes.contains_key(&token);
 
-        // The ack in the response completes the probe. Even a late ack shows that the member is alive. Any reply is
-        // dropped because the stream is finished; the next datagram carries the same information.
+        // The ack in the response completes the probe. Even a late ack shows that the member is alive. Processing the
+        // response may produce a reply, which is dropped because the stream is finished. The next datagram to the
+        // member carries the same information.
         drop(self.process_datagram(now, bytes));
         if let Some(from) = from {
             self.on_stream_ack(now, from, before, in_time);
@@ -469,7 +471,8 @@ impl Swim {
     /// Fails a probe early if the port is closed and all relays have sent nacks, at least one for a closed port.
     fn fail_if_port_closed(&mut self, now: Duration, seq: u32) {
         let Some(target) = self.probes.get(&seq).map(|probe| probe.target) else { return };
-        // An existing accuser waits for the full timeout. Otherwise its repeated probes would form a tight loop.
+        // If the local member already accuses the target, let the probe run for its full timeout. An accuser starts a
+        // new probe after each failure, so failing early would cause a tight loop.
         let accused = self
             .accusation(target)
             .is_some_and(|accusation| accusation.accusers.iter().any(|accuser| accuser.node == self.me));

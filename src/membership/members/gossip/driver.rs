@@ -40,8 +40,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const PORT_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum age of a deferred message that is processed again when a certificate arrives.
 const DEFERRED_MAX_AGE: Duration = Duration::from_secs(3);
-/// Time to wait at startup for peers to report the last state of the local store that they saw. If they take longer,
-/// the storage health is published in a later record.
+/// Time to wait at startup for the check of whether the local store was rolled back, which needs responses from peers.
+/// If the check takes longer, its result is published in a later version of the member record.
 const STORAGE_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Initial and maximum backoff for resolving the advertised gossip address.
 const RESOLVE_MIN: Duration = Duration::from_millis(100);
@@ -76,7 +76,8 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>, p
 async fn claim_name(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
     let Some(other) = name_conflict::find(local_state, gossip, quic).await else {
         gossip.name_checked.cancel();
-        // The storage health in the record decides a name conflict that is discovered later, so wait for it.
+        // If a name conflict is discovered later, the storage health in the member record decides which process exits.
+        // Wait for the storage check, so that the first record has the right health.
         local_state.wait_for_storage_check(Instant::now() + STORAGE_CHECK_TIMEOUT).await;
         return true;
     };
@@ -499,8 +500,8 @@ impl Driver {
         self.swim.member(node).map_or_else(|| node.to_string(), |member| member.record.name.to_string())
     }
 
-    /// Logs a membership change in the released format that operators search for, where a dead member is
-    /// called `failed`.
+    /// Logs a membership change. Operators search their logs for these lines, so the format of earlier releases is
+    /// kept, in which a dead member is called `failed`.
     fn log_event(&self, node: NodeId, state: &str) {
         tracing::info!("member {} {state}", self.name_of(node));
     }

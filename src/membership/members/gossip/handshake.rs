@@ -8,8 +8,8 @@
 //!    machine as a seed.
 //!
 //! A node performs a handshake with each newly connected peer, again when the keyring changes or a certificate is
-//! missing, and periodically. Seeds are resolved and contacted indefinitely, except at addresses that a member's
-//! connection already covers.
+//! missing, and periodically. Seeds are resolved and contacted indefinitely. A seed address is skipped while the node
+//! is already connected to the member at that address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,8 +38,10 @@ const IDLE_POLLS: u32 = 40;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between periodic handshakes, which go to one member at a time. Also the interval between seed visits.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval for rechecking a seed address whose member is now connected at a different address, because another node
-/// may have taken the address over. Also the retry interval for an unreachable seed while other members are connected.
+/// How long a seed address is skipped when the member that last responded there is connected at a different address.
+/// The seed address is then contacted again, because another node may have taken it over.
+///
+/// This is also the retry interval for an unreachable seed while other members are connected.
 const SEED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Initial and maximum backoff for reaching a seed.
 const SEED_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
@@ -136,7 +138,8 @@ impl Gossip {
 
         self.apply_hello(node, name, hello)?;
         let mut reply = self.hello(false);
-        // A request without a certificate comes from a peer that received the local one in an earlier handshake.
+        // If the request carries no certificate, the peer already has this node's certificate from an earlier
+        // handshake.
         let is_up_to_date = hello.credentials.is_empty() && hello.want.is_empty() && !hello.want_all;
         reply.credentials =
             if is_up_to_date { Vec::new() } else { self.signer.credentials(&hello.want, hello.want_all) };

@@ -71,8 +71,8 @@ const PAUSE_DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// Clock offsets up to this size are ignored, because compensating for them costs a read before each overwrite.
 const CLOCK_TOLERANCE_MS: i64 = 100;
-/// Time for which a member's fast clock is still taken into account after the member was last connected. Its writes
-/// have been replicated by then.
+/// How long `clock_behind` stays set after a member with a fast clock was last connected. By then, the writes that
+/// carry the member's timestamps have been replicated.
 const CLOCK_SKEW_TTL: Duration = Duration::from_secs(600);
 
 /// The configuration and resources that gossip needs.

@@ -1,6 +1,7 @@
 //! Detects another process that is running under this node's name, before the node announces itself.
 //!
-//! 1. Request the last known address for this name from a peer. There is no conflict if it is the local address.
+//! 1. Ask a peer for the last known address of the member with this name. If that is this process's own address, there
+//!    is no conflict.
 //! 2. Connect to that address. If the process there has a longer uptime, it is the legitimate member, regardless of
 //!    wall clocks. The local process then exits without having displaced it.
 //! 3. If nothing responds, the other process may be unreachable only from here. Poll the peers until they stop

@@ -182,7 +182,8 @@ impl CertificateSigner {
         Ok(CachedCredential { verified, encoded: Blob::copy(encoded), verdict, _monitor: monitor })
     }
 
-    /// Checks whether the certificate in a member's record is no longer trusted, and the member has shown no other.
+    /// Returns whether the certificate in a member's record is no longer trusted and this node knows no other trusted
+    /// certificate for that member.
     pub(crate) fn is_distrusted(&self, record: &swim::Record) -> bool {
         let cache = self.lock();
         let is_replacement = |cached: &CachedCredential| cached.verified.node == record.name && cached.is_trusted();

@@ -27,7 +27,8 @@ const CLOCK_STEP_MS: i32 = 100;
 const FIRST_KEY_DELAY: Duration = Duration::from_millis(400);
 /// Additional delay for each subsequent founding member.
 const KEY_DELAY_PER_RANK: Duration = Duration::from_millis(600);
-/// Maximum rank for staggering that delay. Nodes that are not founding members use this rank.
+/// Maximum rank of a member. The rank is the member's position in the order in which members generate a key, and
+/// multiplies `KEY_DELAY_PER_RANK`. Nodes that are not founding members use this rank.
 const KEY_RANKS: usize = 30;
 
 /// Generates a gossip key whenever the keyring is empty. That is the case in a new cluster and after a node was
@@ -37,7 +38,8 @@ pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
     loop {
         let view = gossip.views.latest();
         let rank = match is_replacement {
-            // Gossip datagrams have stopped, so members that are down or revoked must not delay the new key.
+            // No gossip datagrams can be sent until there is a new key. Rank only the connected members, so that
+            // members that are down or revoked do not add to the delay.
             true => Some(gossip.peers.linked().into_iter().filter(|peer| *peer < gossip.id).count()),
             false => view.info().members.iter().position(|member| member.name == gossip.name),
         };
