@@ -14,7 +14,7 @@ pub struct RateLimits {
     pub namespaces: RateTable,
 }
 
-/// The limits for one kind of name.
+/// The limits of either all clients or all namespaces, keyed by their names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RateTable {
     /// Requests per second.
@@ -35,7 +35,7 @@ impl RateTable {
     }
 }
 
-/// Rates by name, where `None` exempts a name from the rate of [`ANY`].
+/// Rates keyed by client or namespace name. A name that maps to `None` is unlimited, even if [`ANY`] has a rate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rates(BTreeMap<String, Option<u64>>);
 

@@ -39,8 +39,8 @@ pub enum RecordError {
     Malformed,
 }
 
-/// Returns the namespace, a zero byte, and the key. Backups identify records in this form, and a configured namespace
-/// also stores them in it (see [`Keyspace`](keyspace::Keyspace)).
+/// Joins the namespace and the key with a zero byte. Backups identify records by this namespaced key. A namespace from
+/// a configuration file also stores its records under it (see [`Keyspace`](keyspace::Keyspace)).
 pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
     keyspace::prefixed_key(namespace.as_str(), key)
 }
@@ -117,7 +117,8 @@ fn seal(hash: &ClusterHash, namespaced_key: &[u8], format: u8, mut bytes: Vec<u8
     bytes.into()
 }
 
-/// Estimates the encoded size from above. A low estimate would reallocate the buffer and double its memory.
+/// Returns a generous estimate of the encoded size. If the estimate were too low, the buffer would be reallocated at
+/// twice its size.
 fn estimated_size(siblings: &Siblings) -> usize {
     let superseded: usize = siblings.versions().iter().map(|version| version.supersedes.len()).sum();
     let header = 24 * siblings.context().len() + 48 * siblings.versions().len() + 14 * superseded;
@@ -200,8 +201,8 @@ pub(crate) fn is_stripped(record: &[u8]) -> bool {
     record.first() == Some(&FORMAT_STRIPPED)
 }
 
-/// Returns a verified record without its values. The input may end anywhere after its header. Returns `None` if the
-/// record has no values.
+/// Returns a stripped copy of a verified record, or `None` if the record has no values to strip. Only the header is
+/// read, so `record` may be truncated anywhere after the header.
 pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) -> Option<Bytes> {
     let (_, header_end) = read_lifetime(record).filter(|(lifetime, _)| lifetime.value_bytes > 0)?;
     let mut bytes = Vec::with_capacity(STRIPPED_PREFIX_LEN + header_end - PREFIX_LEN);
@@ -217,7 +218,8 @@ pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) ->
 pub(crate) struct Lifetime {
     /// The time from which the record has no value that a reader could see.
     pub(crate) live_until: u64,
-    /// The time by which every version had been written and was deleted or expired. Stripping does not change it.
+    /// The earliest time at which all versions have been written and none is live, because each is a delete or has
+    /// expired. Stripping the record does not change this time.
     pub(crate) dead_at: u64,
     /// Whether any version is an explicit delete.
     pub(crate) has_delete: bool,
@@ -241,7 +243,7 @@ pub(crate) fn lifetime(record: &[u8]) -> Option<Lifetime> {
     read_lifetime(record).map(|(lifetime, _)| lifetime)
 }
 
-/// Checks whether the bytes are a valid header that lacks its values.
+/// Checks whether the bytes are a record that was cut off right after its header, although the header lists values.
 pub(crate) fn is_header_only(record: &[u8]) -> bool {
     read_lifetime(record).is_some_and(|(lifetime, header_end)| lifetime.value_bytes > 0 && header_end == record.len())
 }
@@ -295,8 +297,9 @@ pub fn check(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Resul
     if matches!(format, FORMAT | FORMAT_STRIPPED) { Ok(()) } else { Err(RecordError::UnknownFormat(format)) }
 }
 
-/// Computes the checksum. It depends on the format byte, because a corrupt format byte must not look like a record from
-/// a newer release, which would never be repaired. Format 1 adds zero.
+/// Computes the checksum, which also covers the format byte. Without that, a corrupt format byte would make the record
+/// look as if a newer release had written it, and the record would never be repaired. For format 1, the checksum is
+/// just the hash of the key and the body.
 fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) -> u64 {
     hash.checksum(namespaced_key, body).wrapping_add(u64::from(format.wrapping_sub(1)))
 }

@@ -14,7 +14,7 @@ use crate::net::frame::FrameError;
 
 /// Bodies smaller than this are not worth compressing.
 const COMPRESS_MIN: usize = 1024;
-/// Compression must save at least `1 / MIN_SAVING` of the size, or the body is sent uncompressed.
+/// The body is sent uncompressed unless compression saves at least `1 / MIN_SAVING` of its size.
 const MIN_SAVING: usize = 8;
 
 /// Encodes a body for a bulk stream. Returns the length prefix, which is present only if `is_compressed` is set, and the

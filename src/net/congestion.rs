@@ -28,7 +28,8 @@ const QUEUE_SLACK: Duration = Duration::from_millis(5);
 /// RTT at or above which a path is far. On shorter paths Cubic sees every loss, because it recovers too quickly for the
 /// loss to matter.
 const FAR_RTT: Duration = Duration::from_millis(5);
-/// Paths change, so the minimum RTT covers only the last one to two periods of this length.
+/// The length of one RTT measurement period. Paths change, so the minimum RTT is taken over only the current and the
+/// previous period.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Highest loss rate, in bytes per thousand, that is tolerated when there is no sign of queueing.
 const LOST_MAX: u64 = 100;

@@ -69,7 +69,8 @@ struct ConnectionHandle {
 const LANES_FAR: usize = 16;
 /// Number of requests between checks of the path's latency.
 const RTT_CHECK_INTERVAL: usize = 64;
-/// Maximum number of calibration requests. If the peer answers all of them slowly, it uses the fastest as its baseline.
+/// Maximum number of calibration requests per connection (see `Connection::calibrate`). If none of the exchanges is
+/// prompt, the peer uses the fastest as its baseline for measuring request delays.
 const CALIBRATIONS: usize = 5;
 /// Grace period for reading large replies that have already arrived when the last lane ends.
 const LARGE_REPLY_GRACE: Duration = Duration::from_millis(20);
@@ -204,8 +205,9 @@ impl Connection {
 
     /// Ensures that the peer has a baseline for measuring request delays. See [`transit`].
     ///
-    /// A prompt handshake already provides the baseline. Otherwise this sends the no-op request written by `encode`
-    /// until one exchange is prompt, at most `CALIBRATIONS` times per connection.
+    /// A handshake that was prompt (fast enough to rule out a retransmission) already provides the baseline. After a
+    /// slower handshake, this method sends the no-op request written by `encode` until one exchange is prompt, at most
+    /// `CALIBRATIONS` times per connection.
     pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
         let remaining = &self.0.calibrations;
         if remaining.load(Ordering::Relaxed) == 0 {
@@ -495,8 +497,8 @@ impl ConnectionShared {
 
     /// Returns the error for a request that timed out, and marks the peer as suspect.
     fn on_request_timeout(&self) -> NetError {
-        // Keep timing the silence after the request is gone. Otherwise requests with short timeouts would never detect
-        // a dead peer.
+        // Keep measuring how long the peer has been silent, although this request is no longer pending. If the
+        // measurement stopped here, requests with short timeouts would never detect a dead peer.
         self.silence.keep_monitoring(self, Instant::now());
         self.unanswered_error("no reply before the deadline")
     }

@@ -1,8 +1,8 @@
 //! Certificate revocation lists (CRLs, RFC 5280 section 5) from external CAs.
 //!
-//! A list is parsed and its signature verified once, when it is loaded. A certificate whose issuer has no list is not
-//! revoked, and a list stays in force after its `nextUpdate` time, so that an outage of the CA does not stop the
-//! cluster.
+//! A list is parsed and its signature verified once, when it is loaded. If no list is loaded for a certificate's
+//! issuer, the certificate counts as not revoked. A list stays in force after its `nextUpdate` time, so that an outage
+//! of the CA does not stop the cluster.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -142,7 +142,8 @@ impl Crl {
     }
 }
 
-/// Checks a signature with each algorithm that TLS accepts. An algorithm for another key type rejects the key.
+/// Checks whether the signature is valid under any algorithm that TLS accepts. Trying all algorithms is safe, because
+/// an algorithm that does not match the key's type rejects the key.
 fn is_signed_by(key: &[u8], message: &[u8], signature: &[u8], provider: &CryptoProvider) -> bool {
     let algorithms = provider.signature_verification_algorithms.all;
     algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())

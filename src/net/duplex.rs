@@ -136,7 +136,7 @@ impl Offer {
         lock(&self.latest).as_ref().is_some_and(|latest| latest.is_open_from(from))
     }
 
-    /// Returns whether the node has offered a connection with another certificate than the given one.
+    /// Returns whether the node has offered a connection on which it presents a certificate other than `certificate`.
     pub(super) fn has_other_certificate(&self, certificate: &Certificate) -> bool {
         lock(&self.latest).as_ref().is_some_and(|latest| latest.established.peer.certificate() != certificate)
     }

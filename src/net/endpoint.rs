@@ -314,7 +314,7 @@ impl Endpoint {
         &self.0.revocation_reported
     }
 
-    /// Waits until the endpoint presents another certificate than the one with this fingerprint.
+    /// Waits until the endpoint's own certificate no longer has this fingerprint.
     pub(super) async fn certificate_replaced(&self, fingerprint: [u8; 32]) {
         self.trust().wait_until(|trust| trust.material().certificate().fingerprint != fingerprint).await;
     }

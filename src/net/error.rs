@@ -140,7 +140,7 @@ pub(crate) fn handshake_failure(error: &ConnectionError) -> HandshakeFailure {
     }
 }
 
-/// Returns the reason why the peer does not trust this process's certificate, if the peer closed the connection for it.
+/// If the peer closed the connection because it does not trust this process's certificate, returns the peer's reason.
 pub(super) fn reported_distrust(error: &ConnectionError) -> Option<Distrust> {
     match error {
         ConnectionError::ApplicationClosed(close) => Distrust::from_message(&close.reason),

@@ -17,9 +17,9 @@ use crate::net::trust::{Distrust, Monitor, Trust};
 pub(crate) struct Established {
     pub(super) quic: quinn::Connection,
     pub(super) peer: Arc<Peer>,
-    /// A time no later than this side's first packet.
+    /// The start of the handshake. This side sent its first packet at or after this time.
     pub(super) started: Instant,
-    /// A time no earlier than the arrival of the peer's first packet.
+    /// The time by which the peer's first packet had arrived. The packet may have arrived earlier.
     pub(super) first_packet_at: Instant,
     /// Whether the handshake was fast enough to rule out a retransmission.
     pub(super) is_prompt: bool,

@@ -11,8 +11,9 @@ use crate::model::types::{Invalid, Namespace};
 
 /// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";
-/// Prefix of a grant URI with a permission outside [`Permissions::ALL`]. Release b06a88b rejects a certificate that has
-/// an unknown permission under [`GRANT_URI`], but ignores URIs with another scheme.
+/// Prefix of an *extended* grant URI, which has a permission that is not in [`Permissions::ALL`]. The separate scheme
+/// keeps such certificates usable with release b06a88b. That release rejects a certificate with an unknown permission
+/// under [`GRANT_URI`], but ignores URIs with another scheme.
 pub const EXTENDED_GRANT_URI: &str = "dynamomini-v2://grant/";
 
 /// An operation that a client can be allowed to perform.
@@ -208,7 +209,8 @@ impl Grants {
         Self::new(grants)
     }
 
-    /// Returns the URIs for a certificate. An extended grant is followed by a fallback for older nodes.
+    /// Returns the grant URIs to put in a certificate. Each extended grant is followed by a fallback grant, which holds
+    /// only the permissions that older nodes understand.
     pub fn uris(&self) -> impl Iterator<Item = String> {
         self.0.iter().flat_map(|grant| [Some(grant.clone()), grant.fallback()]).flatten().map(|grant| grant.to_string())
     }

@@ -7,7 +7,8 @@ use bytes::{BufMut, Bytes};
 
 use crate::model::collection::{CollectionError, EncodedValue, Member, Reader, ValueKind, start_encoding};
 
-/// The number of names up to which [`EncodedValue::find_all`] scans once for each name.
+/// Up to this many names, [`EncodedValue::find_all`] scans the collection once per name. With more names, it looks for
+/// all of them in a single scan.
 const SEPARATE_SCANS_MAX: usize = 4;
 
 /// The boundary before a member, or the end of a collection.
@@ -45,7 +46,7 @@ impl EncodedValue {
         })
     }
 
-    /// Returns the entries that have one of the given names, by name.
+    /// Finds the entries with the given names, and returns them in a map keyed by name.
     pub fn find_all<'n>(&self, names: impl ExactSizeIterator<Item = &'n Bytes>) -> BTreeMap<&[u8], Entry<'_>> {
         if names.len() <= SEPARATE_SCANS_MAX {
             let found = names.filter_map(|name| self.entries().find(|entry| entry.member.name == name));
@@ -101,7 +102,7 @@ struct Splice<'a> {
 }
 
 impl<'a> Edit<'a> {
-    /// Inserts a member, after any that were inserted at the same position before.
+    /// Inserts a member. Members that are inserted at the same position keep the order of the calls.
     pub fn insert(&mut self, position: Position, member: Member<'a>) {
         self.replace(position..position, member);
     }

@@ -38,7 +38,8 @@ impl Context {
     /// Returns whether the context is within the size limit, sorted by actor, and free of zero or implausibly large
     /// counts.
     pub fn is_valid(&self) -> bool {
-        // No counter reaches half of the range by counting. Accepting one would let a client exhaust an actor's dots.
+        // No real counter ever reaches half of the `u64` range. If such counts were accepted, a client could send a
+        // context that leaves an actor with no unused dots.
         self.0.len() <= limits::CONTEXT_ACTORS_MAX
             && self.0.is_sorted_by(|a, b| a.0 < b.0)
             && self.0.iter().all(|(_, count)| (1..=u64::MAX / 2).contains(count))

@@ -6,9 +6,10 @@
 //!
 //! A proposal uses two more fields in a special way:
 //!
-//! - `supersedes` lists request IDs, oldest first: some that were applied before the proposal, then its own.
-//! - `request` holds the number of own IDs and the ballot. It is unique to the proposal, so an older release never
-//!   mistakes a value that is proposed again for a delayed duplicate.
+//! - `supersedes` lists request IDs, oldest first. It starts with recent requests that were applied before the
+//!   proposal, and ends with the proposal's *own* requests, which are the requests that the proposal applies.
+//! - `request` is not a real request ID: it holds the number of own requests and the ballot. It is therefore unique
+//!   to the proposal, and an older release never mistakes a value that is proposed again for a delayed duplicate.
 
 use std::fmt;
 
@@ -67,7 +68,8 @@ pub struct NewValue {
     /// The IDs of the requests that the proposal applies, at most [`limits::PROPOSAL_REQUESTS_MAX`]. The last ID
     /// identifies the value.
     pub requests: Vec<RequestId>,
-    /// Versions that the writers have read and that the proposal replaces, in addition to those of its base.
+    /// The versions that the writers have read. The proposal replaces these versions as well as all versions of the
+    /// record that it is based on.
     pub seen: Context,
 }
 
@@ -96,8 +98,9 @@ impl Siblings {
         seen.merge(self.context());
         seen.add(ballot.dot());
 
-        // The base's own requests come last, so they are the last to be dropped. Every request is thus listed as applied
-        // by at least one later proposal, which is when the owners learn of it.
+        // The list is trimmed from the front, so put the own requests of this record's proposal after all older
+        // requests. That way, at least one later proposal lists each request as applied, which is how the owners learn
+        // that the request was applied.
         let mut supersedes = Vec::with_capacity(limits::SUPERSEDED_MAX + requests.len());
         for version in self.versions().iter().rev() {
             supersedes.extend_from_slice(&version.supersedes);
@@ -124,8 +127,9 @@ impl Siblings {
         Self::assemble(context, versions)
     }
 
-    /// Returns the request IDs that this record's proposal listed as recently applied and that no longer fit in the
-    /// list of its successor. The result is empty unless both proposals apply several requests.
+    /// Returns the recently applied request IDs that this record's proposal lists, but that were dropped from the
+    /// bounded list of the next proposal, `successor`. The result is empty unless both proposals apply several
+    /// requests.
     pub fn displaced_by(&self, successor: &Self) -> Vec<RequestId> {
         let Some((proposal, next)) = self.proposal().zip(successor.proposal()) else { return Vec::new() };
         let recent = proposal.own_requests().len() + limits::PROPOSAL_REQUESTS_MAX;
@@ -140,8 +144,9 @@ impl Siblings {
         is_continuous && self.versions().iter().all(|version| version.supersedes.len() < limits::SUPERSEDED_MAX)
     }
 
-    /// Turns the proposal of another cluster into an ordinary version, because its ballot means nothing here. `origin`
-    /// identifies that cluster, so that later records from it still replace earlier ones.
+    /// Turns a proposal that was imported from another cluster into an ordinary version, because its ballot means
+    /// nothing in this cluster. `origin` identifies the other cluster and determines the version's actor, so that a
+    /// later import from the same cluster still replaces an earlier import.
     #[must_use]
     pub fn imported_from(self, origin: u64) -> Self {
         let ballot = self.ballot();

@@ -8,7 +8,8 @@
 //! Each version therefore lists the request IDs that it superseded, including those that its predecessors listed. The
 //! list is bounded, and a hot key fills it within milliseconds. But only a retried request can have a duplicate, so
 //! retried IDs carry a flag ([`RequestId::sent_twice`]) and are evicted last. A flagged ID survives any number of
-//! ordinary writes. If other flagged IDs evict it, the replica stores it as a retry marker.
+//! ordinary writes. If newer flagged IDs evict it from the list, the replica stores the ID outside the record, as a
+//! *retry marker*.
 //!
 //! A coordinator sets the flag in the version when it receives a retry, and the client sets it in the context for its
 //! next write. A reader can then hide a duplicate immediately. If no record lists the ID, the deduplication state of
@@ -33,7 +34,8 @@ pub(super) fn add(ids: &mut Vec<RequestId>, id: RequestId) {
 /// Evicts IDs until the list is within the limit: the oldest unflagged ID if there is one, otherwise the oldest ID.
 pub fn trim(ids: &mut Vec<RequestId>) {
     while ids.len() > limits::SUPERSEDED_MAX {
-        // Never evict the last ID. A writer that continues from its own write has no other way to identify that write.
+        // Never evict the last ID. When a client writes again without reading first, this ID is its only way to
+        // identify the previous write that it replaces.
         let earlier = &ids[..ids.len() - 1];
         ids.remove(earlier.iter().position(|listed| !listed.is_sent_twice()).unwrap_or(0));
     }

@@ -79,9 +79,10 @@ impl Version {
 pub struct NewVersion {
     /// The client's request ID, with the retry flag if this is a retry.
     pub request: RequestId,
-    /// The requests that the writer has made or read, oldest first. A version vector cannot replace this list: it
-    /// cannot cover the writer's own write without the actor's earlier writes, it does not cover duplicates, and a
-    /// coordinator that lacks a version cannot look up its request ID.
+    /// The IDs of the requests that the writer has sent itself or whose values it has read, oldest first. A version
+    /// vector cannot replace this list, for three reasons. It cannot cover the writer's own write without also covering
+    /// the actor's earlier writes. It does not cover duplicates, which have different dots. And a coordinator that
+    /// lacks a version cannot look up that version's request ID from its dot.
     pub after: Vec<RequestId>,
     /// The coordinator's timestamp. It is raised if necessary to exceed the timestamps of the existing versions.
     pub stamp: Stamp,
@@ -157,8 +158,8 @@ impl Siblings {
         self.versions.is_empty() && self.context.is_empty()
     }
 
-    /// Returns the values that a reader sees: those that are neither deleted nor expired. Duplicates count once, and
-    /// not at all if one of them has been superseded.
+    /// Returns the values that a reader sees: those that are neither deleted nor expired. If a request has several
+    /// duplicate versions, only one is returned. If any of the duplicates has been superseded, none is returned.
     pub fn live(&self, wall_ms: u64) -> impl Iterator<Item = &Version> {
         self.current().filter(move |version| version.is_live(wall_ms))
     }
@@ -200,8 +201,8 @@ impl Siblings {
         self.current().filter(move |version| !seen.covers(version.dot) && !known.contains(&version.origin()))
     }
 
-    /// Returns the request IDs for a reader's context: the recently superseded ones, then those of the versions, oldest
-    /// first.
+    /// Returns the request IDs to put in a reader's context: first the IDs of recently superseded requests, then the
+    /// IDs of the surviving versions. Both groups are ordered oldest first.
     pub fn requests_seen(&self) -> Vec<RequestId> {
         let mut versions: Vec<&Version> = self.versions.iter().collect();
         versions.sort_by_key(|version| version.time_order());
@@ -255,9 +256,9 @@ impl Siblings {
         writes.fold((0, 0), |(count, total), version| (count + 1, total + bytes(version)))
     }
 
-    /// Adds a write. It supersedes exactly the versions that the writer's context `seen` covers, and is concurrent with
-    /// the others. Its counter is above `floor`, the highest counter that the actor may have used in a record that has
-    /// been dropped.
+    /// Adds a write. The write supersedes exactly the versions that the writer's context `seen` covers, and becomes a
+    /// sibling of all other versions. The counter of its dot is greater than `floor`, which is the highest counter that
+    /// the actor may have used in a record that has since been dropped.
     pub fn put(&mut self, seen: &Context, new: NewVersion, actor: Actor, floor: u64) -> PutOutcome {
         let NewVersion { request: id, expires_at, value, .. } = new;
         let request = id.plain();
@@ -281,8 +282,9 @@ impl Siblings {
         PutOutcome::Added(dot)
     }
 
-    /// Removes the versions that `seen` covers, their duplicates, and the versions that those superseded. Returns the
-    /// superseded requests, oldest first.
+    /// Removes the versions that `seen` covers or whose requests are listed in `after`. Also removes their duplicates,
+    /// and any version whose request a removed version lists as superseded. Returns the IDs of all superseded requests,
+    /// oldest first.
     fn supersede(&mut self, seen: &Context, after: Vec<RequestId>) -> Vec<RequestId> {
         let mut requests = after;
         loop {
@@ -338,11 +340,12 @@ impl Siblings {
         self.context.merge(&other.context);
     }
 
-    /// Returns a context for the earlier versions that an overwrite has missed. Returns `None` if there are none, or if
-    /// the overwrite has itself been superseded.
+    /// Returns a context that covers the versions in this state that are older than the overwrite `write` but absent
+    /// from it. Returns `None` if there are no such versions, or if the overwrite has itself been superseded.
     ///
-    /// Of two concurrent overwrites, only the later replaces the earlier. If each replaced the other, no value would
-    /// remain. An overwrite with an earlier duplicate replaces only the versions that precede that duplicate.
+    /// When two overwrites are concurrent, only the later overwrite replaces the earlier one. If each replaced the
+    /// other, no value would remain. If a retry produced duplicates of the overwrite, the time of the earliest
+    /// duplicate decides which versions are older.
     pub fn unseen_by(&self, write: &Self) -> Option<Context> {
         let has = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |candidate| candidate.dot).is_ok();
         if !write.versions.iter().all(|version| has(&self.versions, version.dot)) {
@@ -367,7 +370,8 @@ impl Siblings {
         cover(self.versions.iter(), select)
     }
 
-    /// Returns this state with its versions also superseding everything else that `seen` covers.
+    /// Extends this state's context to cover `seen`. When the result is merged with another state, it supersedes every
+    /// version that `seen` covers and that this state does not hold.
     #[must_use]
     pub fn superseding(mut self, seen: &Context) -> Self {
         self.context.merge(seen);
@@ -394,7 +398,8 @@ impl Siblings {
     pub fn replaced_since(&self, before: Option<&Self>) -> Vec<RequestId> {
         let old = before.map_or(&[][..], |before| &before.versions);
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-        // An overwrite may have replaced its own duplicate, which does not supersede the request.
+        // A removed version does not count if this state still holds a duplicate of it. That happens when an overwrite
+        // replaces its own duplicate, and the request is then still current.
         let removed = old.iter().filter(|version| !is_in(&self.versions, version.dot) && !self.holds(version.request));
         // A proposal that is gone may have lost to a competitor. Only a later proposal can tell that it was applied.
         let removed = removed.filter(|version| !version.is_proposal());
@@ -416,7 +421,8 @@ impl Siblings {
         replaced
     }
 
-    /// Returns the retried requests that `before` listed and that this state has evicted from its lists.
+    /// Returns the IDs of retried requests that `before` listed, but that were evicted from the bounded lists of this
+    /// state.
     pub fn retries_evicted_since(&self, before: &Self) -> Vec<RequestId> {
         let listed =
             before.versions.iter().flat_map(|version| version.supersedes.iter().copied().chain([version.flagged_id()]));
@@ -424,8 +430,9 @@ impl Siblings {
         listed.filter(|id| id.is_sent_twice() && !is_listed(*id)).collect()
     }
 
-    /// Removes the duplicates of superseded requests, as identified by the other versions or by `supersedes_request`. The context
-    /// still covers them, so the removal spreads to all replicas. Returns whether any were removed.
+    /// Removes the delayed duplicates of superseded requests. A version is removed if another version lists its request
+    /// as superseded, or if it is not a proposal and `replaced` returns true for it. The context still covers the
+    /// removed versions, so the removal spreads to all replicas. Returns whether any version was removed.
     pub fn forget_replaced(&mut self, replaced: impl Fn(&Version) -> bool) -> bool {
         let is_replaced = |version: &&Version| self.is_replaced(version) || !version.is_proposal() && replaced(version);
         let removed: Vec<Dot> = self.versions.iter().filter(is_replaced).map(|version| version.dot).collect();

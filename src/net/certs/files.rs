@@ -35,10 +35,10 @@ pub fn read_private(path: &Path) -> Result<String, FileError> {
 
 /// Returns whether a secret's permissions are too broad. `is_owner` is whether the current user owns the file.
 ///
-/// Normally only the owner may have access. Group read access is also allowed for secrets provided by the system:
+/// Normally only the owner may have access. Group read access is also allowed for secrets provided by the system.
 /// Kubernetes secrets and systemd credentials are owned by root and readable by the service's group, and the service
-/// can change neither. The same applies to a key that root has shared with a service's group, even if root runs the
-/// check.
+/// cannot change their owner or mode. Group read access is likewise allowed for a root-owned key that was shared with a
+/// service's group, even if root runs the check.
 fn is_exposed(mode: u32, owner: u32, group: u32, is_owner: bool) -> bool {
     let is_system_secret = owner == 0 && (!is_owner || group != 0 || mode & 0o200 == 0);
     mode & if is_system_secret { 0o037 } else { 0o077 } != 0
