@@ -27,8 +27,8 @@ use crate::net::tls::FIRST_PROTOCOL;
 
 /// Factor by which the reconnect backoff is multiplied while the peer is known to be down.
 const DOWN_BACKOFF_FACTOR: u32 = 60;
-/// Time for which a connection stays open after a certificate renewal has replaced it. Within this time, the peer moves
-/// its requests to the new connection, or rejects the new certificate.
+/// Time for which the old connection stays open after a certificate renewal has opened a new one. Within this time, the
+/// peer either moves its requests to the new connection or rejects the new certificate.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
 
 /// Connection settings of a link.
@@ -501,16 +501,17 @@ impl LinkCore {
         }
     }
 
-    /// Keeps the link up until its connection is lost, and returns that connection with the error. Switches to new
-    /// addresses, to a renewed certificate, or to a connection offered by the peer, without interruption. `certificate`
-    /// is the fingerprint of the local certificate with which the connection was opened.
+    /// Keeps the link up until its connection is lost, and returns that connection with the error. Meanwhile, it
+    /// replaces the connection without interrupting requests if the peer's addresses change, the local certificate is
+    /// renewed, or the peer offers a connection. `certificate` is the fingerprint of the local certificate with which
+    /// the connection was opened.
     async fn run_connected(
         &self,
         mut connection: Connection,
         mut addresses_in_use: Vec<String>,
         mut certificate: [u8; 32],
     ) -> (Connection, NetError) {
-        // The connection that a renewal has replaced, during the handover period.
+        // After a certificate renewal, this keeps the old connection open for `HANDOVER_PERIOD`.
         let mut replaced: Option<Connection> = None;
         loop {
             self.phase.set(Phase::Up(connection.clone()));
@@ -532,7 +533,8 @@ impl LinkCore {
                     connection = chosen;
                     continue;
                 }
-                // The peer would close the connection when the old certificate expires, and fail the requests in flight.
+                // Reconnect with the renewed certificate. If the link stayed on the old connection, the peer would
+                // close it when the old certificate expires, and the requests in flight would fail.
                 () = self.endpoint.certificate_replaced(certificate) => {
                     certificate = self.endpoint.certificate().fingerprint;
                     match self.try_connect().await {
@@ -594,7 +596,8 @@ impl LinkCore {
         };
 
         offered_connection.unwrap_or_else(|| {
-            // Unless both sides connected simultaneously, the peer reconnected because it lost this connection.
+            // The peer may have opened a new connection because it lost the current one, so probe the current one. The
+            // only other explanation is that both sides connected simultaneously.
             current.mark_suspect();
             current
         })

@@ -78,7 +78,8 @@ impl Pending {
         matched.into_iter().map(delivered).filter(|delivered| !delivered).count()
     }
 
-    /// Fails all pending and future requests. The error of the first call is kept; it replaces an error set by `drain`.
+    /// Fails all pending and future requests with `error`. If `end` was called before, the earlier error stays in
+    /// effect. An error that was set by `drain` is replaced.
     pub(crate) fn end(&self, error: NetError) {
         let mut state = self.lock();
         let reason = match state.end_error.clone() {

@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 const SAMPLE_TRIPS: u32 = 3;
 /// Loss rate, in bytes per thousand, above which a sample counts as lossy.
 const LOSSY_PER_MILLE: u64 = 80;
-/// Number of consecutive lossy samples that are left to Cubic, because a sender overshoots once when it starts.
+/// Number of consecutive lossy samples that are tolerated before a ceiling is set. Cubic handles these losses alone,
+/// because every sender overshoots the path's rate once when it starts.
 const LOSSY_SAMPLES: u32 = 2;
 /// Highest loss rate, in bytes per thousand, at which a ceiling is considered effective.
 const TOLERATED_PER_MILLE: u64 = 20;

@@ -319,8 +319,8 @@ pub(crate) struct ServeContext {
     pub(crate) bulk_budget: Arc<BulkBudget>,
 }
 
-/// Endpoint-wide byte budgets for requests on bulk streams. Nodes have a separate budget because client requests wait
-/// for requests between nodes, so a shared budget could deadlock.
+/// Endpoint-wide byte budgets for requests on bulk streams. Nodes and clients have separate budgets. A client request
+/// holds its share while it waits for requests between nodes, so a single shared budget could deadlock.
 #[derive(Debug)]
 pub(crate) struct BulkBudget {
     nodes: Semaphore,

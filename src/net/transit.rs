@@ -9,10 +9,13 @@
 //! 3. The smallest recent difference is the baseline, and a request's delay is its excess over the baseline. The first
 //!    packet of the handshake provides the initial baseline of zero.
 //!
-//! If that packet was itself delayed, the first requests would appear less delayed than they are. Only the sender can
-//! detect this, from the duration of the exchange. Before a time-sensitive request, it therefore ensures that one
-//! exchange has completed promptly (`Connection::calibrate`). A delay can still be underestimated by the transit time
-//! of the fastest request, and overestimated by the clock drift of two minutes.
+//! If the first packet was itself delayed, the first requests would appear less delayed than they are. Only the sender
+//! can detect this, because only the sender sees how long the whole exchange took. Before a time-sensitive request, the
+//! sender therefore makes sure that one exchange was *prompt*: fast enough to rule out a retransmission (see
+//! `Connection::calibrate`).
+//!
+//! The estimate can still be too low by the transit time of the fastest request. It can be too high by the amount that
+//! the two clocks drift apart in two minutes.
 
 use std::time::Duration;
 
@@ -84,8 +87,8 @@ impl Transit {
         let mut baseline = self.baseline.lock();
         let age = arrived.saturating_duration_since(baseline.since);
         if age >= WINDOW {
-            // Carry over the old baseline, relaxed by the maximum drift. Even after a long silence, it then reveals a
-            // stall that drift cannot explain.
+            // Keep the old baseline as `previous`, but raise it by the most that the clocks can have drifted apart.
+            // Even after a long silence, a delay that is larger than this drift is then still detected.
             let drift = wrapping_ms((age - WINDOW) / DRIFT).cast_signed();
             let previous = baseline.current.saturating_add(drift);
             *baseline = Baseline { since: arrived, current: difference, previous };

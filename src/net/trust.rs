@@ -189,7 +189,8 @@ impl Trust {
 
             let mut state = self.state.lock();
             if !Arc::ptr_eq(&state.policy, &policy) {
-                // The update that replaced the policy has not seen this chain.
+                // The policy was replaced during verification. That update could not check this chain, which is not
+                // registered yet, so verify the chain again under the new policy.
                 continue;
             }
             let id = state.next_id;
@@ -241,7 +242,7 @@ impl Trust {
         }
     }
 
-    /// Verifies the affected chains again, and calls back for those that fail.
+    /// Verifies the affected chains again, and calls `on_distrust` for each chain that fails.
     fn revalidate(&self, is_affected: impl Fn(&Monitored) -> bool) {
         let (policy, affected) = {
             let state = self.state.lock();
@@ -292,7 +293,7 @@ impl Trust {
 }
 
 impl Policy {
-    /// Verifies a chain, and returns the time at which its next certificate expires.
+    /// Verifies a chain, and returns the earliest future time at which one of its certificates expires.
     fn verify(&self, chain: &PeerChain, provider: &Arc<CryptoProvider>, now_ms: u64) -> Result<u64, Distrust> {
         if self.revoked_keys.contains(&chain.key) || self.material.crl_revokes(&chain.certificates, provider) {
             return Err(Distrust::Revoked);

@@ -1,5 +1,5 @@
-//! Admission control: decides whether a request runs now, waits in a queue or is rejected. An overloaded node then
-//! keeps completing as many requests as it can, instead of completing all of them too late.
+//! Admission control: decides whether a request runs now, waits in a queue or is rejected. By rejecting the excess, an
+//! overloaded node still completes as many requests in time as it can, instead of completing all of them too late.
 //!
 //! A client request is queued only while it can still finish before its deadline. Requests from other nodes were
 //! already admitted by their coordinator, so they have a separate limit and never queue behind clients. This module
@@ -105,8 +105,8 @@ impl Admission {
         })
     }
 
-    /// Admits a request if there is capacity now. Otherwise records nothing, and the caller falls back to
-    /// [`Admission::enter`].
+    /// Admits a request if there is capacity now. If there is none, returns `None` without counting a rejection, and
+    /// the caller falls back to [`Admission::enter`].
     pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
         let bytes_guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
         let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;

@@ -1,7 +1,8 @@
 //! The audit log: one line for each administrative action, with the identity that made it and the outcome.
 //!
-//! `serve` passes every request to [`Action::of`]. A request that only administrators may send is logged as a change
-//! unless it is listed here as a query, so a new request cannot be left out.
+//! `serve` passes every request to [`Action::of`]. By default, a request that only administrators may send is logged as
+//! a change; read-only requests have to be listed here explicitly. A newly added request type is therefore audited even
+//! if nobody updates this module.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Serves backup and restore requests, which are throttled like other background work.
 //!
-//! The first backup assigns the cluster a lineage ID, which the nodes store. It identifies a backup that is restored to
-//! the cluster that it came from, even if names, nodes and epochs have changed since.
+//! The first backup assigns the cluster a lineage ID, which the nodes store. A restore uses this ID to recognize that a
+//! backup came from the same cluster, even if names, nodes and epochs have changed since.
 
 use std::sync::Arc;
 

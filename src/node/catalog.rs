@@ -35,7 +35,7 @@ pub(super) async fn serve(
 /// Enforces the revocations of the current catalog and of every later one.
 pub(super) fn enforce_revocations(core: &Core) {
     let trust = core.peers.endpoint().trust().clone();
-    // Gossip owns the views, which own this listener.
+    // Use a weak reference to avoid a cycle: gossip owns the views, and the views own this callback.
     let gossip = Arc::downgrade(&core.gossip);
     core.views.on_catalog(move |catalog| {
         // A revoked node must be disconnected before this node can obtain the gossip key of the new epoch.

@@ -1,9 +1,9 @@
 //! Holds client requests while this node may have missed a change of the layout or the catalog: after startup, and
 //! after the process was paused.
 //!
-//! The gate opens once a majority of the voters has reported its state. It also opens after a timeout, because a node
-//! that is cut off cannot learn anything, and can still serve the requests that need few replicas. Requests from other
-//! nodes are not held, because nodes that start together would wait for each other.
+//! The gate opens once a majority of the voters has reported its state. It also opens after a timeout: a node that is
+//! cut off from the majority cannot catch up by waiting longer, but it can still serve requests that need few replicas.
+//! Requests from other nodes are never held, because nodes that start together would then wait for each other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -32,7 +32,8 @@ const ALWAYS_OPEN: u32 = u32::MAX - 1;
 #[derive(Debug)]
 pub(crate) struct ClientGate {
     pauses: Arc<PauseDetector>,
-    /// The pause count at the start of the last catch-up.
+    /// The number of process pauses that had been detected when the last completed catch-up started. The gate is open
+    /// as long as the current number of pauses equals this value.
     open_for: AtomicU32,
     /// Notified when a request finds the gate closed.
     found_closed: Notify,

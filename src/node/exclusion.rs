@@ -32,7 +32,8 @@ impl Exclusion {
     fn allows(self, kind: RequestKind) -> bool {
         use RequestKind::{Backup, Get, Log, Put, Scan, View, Watch};
         match self {
-            // The node is still in contact with the members, and administrators follow its cleanup.
+            // A removed node still talks to the members. It rejects data requests, but allows the rest so that
+            // administrators can monitor its cleanup.
             Self::Removed => !matches!(kind, Put | Get | Scan | Watch | Backup),
             // The node's knowledge of the cluster is stale, but its view still leads a new client to the other nodes.
             Self::Revoked => matches!(kind, View | Log),
@@ -43,7 +44,7 @@ impl Exclusion {
 /// The node's current exclusion, if any.
 #[derive(Debug, Default)]
 pub(crate) struct ExclusionState {
-    /// Whether `current` is set. A request to a member pays for only this one atomic load.
+    /// Whether `current` is set. While the node is not excluded, each request costs only this one atomic load.
     is_excluded: AtomicBool,
     current: Mutex<Option<Exclusion>>,
     changed: Notify,
@@ -79,8 +80,9 @@ impl ExclusionState {
     pub(crate) fn refresh(&self, rebalancer: &Rebalancer) {
         let mut current = self.current.lock();
         let peers = &rebalancer.peers;
-        // The members disconnect a revoked node before it can learn of the revocation, so it relies on their reports.
-        // One peer's report is not enough, because that peer may be the only one with a wrong CRL.
+        // The members disconnect a revoked node before it can receive the revocation, so the node can only tell from
+        // the reason that they give when they reject it. The node also requires that no peer accepts it, because a
+        // single rejecting peer may just have a wrong CRL.
         let is_rejected = peers.any_reports_revocation() && !peers.any_accepts();
         let exclusion = if is_rejected || is_own_certificate_revoked(peers.endpoint().trust()) {
             Some(Exclusion::Revoked)

@@ -1,7 +1,7 @@
 //! Estimates the number of live keys in a namespace from the record headers of this node's replica.
 //!
-//! Keys are spread evenly over the partitions, so any partitions are a fair sample. The count is exact if the node owns
-//! every partition and the namespace is smaller than the sample.
+//! Keys are spread evenly over the partitions, so any subset of the partitions is a fair sample. The count is exact if
+//! the node owns every partition and the namespace has fewer records than the sample size.
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;

@@ -120,9 +120,9 @@ impl Local {
         self.core().rate_limiter.is_enabled()
     }
 
-    /// Checks a command against the rate limits, and charges it one request for each item of `namespaces`. Its size is
-    /// charged to the first namespace. The requests of an admitted command are never rejected because of a rate limit,
-    /// so a rejection means that no part of the command was applied.
+    /// Checks a command against the rate limits, and charges one request for each item of `namespaces`. The command's
+    /// size, `bytes`, is charged to the first namespace. Once a command is admitted, the requests that it makes are not
+    /// checked again. A rate limit error therefore always means that no part of the command was applied.
     ///
     /// # Errors
     /// Fails if the client or one of the namespaces has exceeded its limit.
@@ -189,7 +189,7 @@ impl Local {
     /// Runs a job that compiles or evaluates scripts, outside the network threads. The job must have no side effects.
     ///
     /// # Errors
-    /// Fails if the node is at its limit of running scripts until the deadline.
+    /// Fails if the deadline passes while the node is still running its maximum number of scripts.
     pub async fn run_scripts<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -198,7 +198,7 @@ impl Local {
         self.core().coordinator.queues.run_scripts(deadline, job).await
     }
 
-    /// Runs a script that has no key on this node, and returns its reply.
+    /// Runs a script that does not access any key, and returns its reply. The script runs on this node.
     ///
     /// # Errors
     /// As [`Local::run_scripts`].
@@ -324,7 +324,8 @@ impl Local {
         }
     }
 
-    /// Reads a page of a namespace, and charges it to the rate limits: [`Local::admit`] cannot foresee the pages.
+    /// Reads one page of a namespace. The page is charged to the rate limits here, because [`Local::admit`] cannot know
+    /// in advance how many pages a command will read.
     ///
     /// # Errors
     /// As [`Local::get`].

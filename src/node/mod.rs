@@ -121,7 +121,8 @@ pub struct Parts {
     /// The maximum number of individual hints per node, at most [`limits::HINTS_PER_TARGET_MAX`]. Further hints
     /// collapse into one per bucket.
     pub hints_max: u64,
-    /// How far another node's stamp may be ahead of the local wall clock and still advance this node's clock.
+    /// The maximum amount by which another node's timestamp may be ahead of the local wall clock. A timestamp that is
+    /// further ahead does not advance this node's hybrid logical clock.
     pub clock_drift: Duration,
     /// The gossip settings.
     pub gossip: GossipParts,
@@ -364,7 +365,8 @@ impl Node {
         let untrusted = |error: rustls::Error| RenewError::Untrusted(error.to_string());
         material.verify_chain(material.chain(), provider, wall_ms).map_err(untrusted)?;
 
-        // A CRL that lists the certificate in use must still take effect.
+        // Reject a revoked certificate only if it is new. If a new CRL lists the certificate that is already in use,
+        // the reload must go ahead so that the CRL takes effect.
         if *material.certificate() != self.endpoint.certificate() && self.endpoint.trust().is_revoked(material) {
             return Err(RenewError::Revoked);
         }

@@ -65,8 +65,8 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
     }
 }
 
-/// Rejects a command from a Redis client that may not read the key. The interpreter checks the grants that depend on
-/// the command's effect, which is why QUIC clients cannot submit commands.
+/// Rejects a command from a Redis client that may not read the key. Any further permissions depend on what the command
+/// does, and the Redis interpreter checks them. QUIC clients would bypass that check, so they may not submit commands.
 pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<(), ServeError> {
     match from {
         Identity::Client { name, grants }

@@ -29,7 +29,7 @@ fn expired(uri: &str) -> IssuedCert {
     })
 }
 
-/// Issues a certificate that is not yet valid, as a host would whose clock is far ahead.
+/// Issues a certificate that is not yet valid, as if the issuing host's clock were far ahead.
 fn not_yet_valid(uri: &str) -> IssuedCert {
     authority().issue_with(&[uri], |params| {
         params.not_before = rcgen::date_time_ymd(2101, 1, 1);

@@ -1,4 +1,4 @@
-//! Open and new connections after a revocation, a CRL, the removal of a CA, and a renewal.
+//! Tests how revocations, CRLs, the removal of a CA and certificate renewals affect open and new connections.
 
 use rcgen::CertificateParams;
 

@@ -173,7 +173,7 @@ fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
         })
     };
 
-    // Only members of the layout are reported, because a node that owns no data is not missed.
+    // Only members of the layout are reported. Other nodes own no data, so their failure does not matter.
     view.others().filter_map(report_peer).collect()
 }
 

@@ -1,5 +1,5 @@
-//! Records the path of a request for `explain`: the peers that were queried, and when they responded. For all other
-//! requests the cost is one comparison.
+//! Records the path of a request for the `explain` command: the peers that were queried, and when they responded. For a
+//! request that is not being explained, this costs only one comparison.
 
 use tokio::time::Instant;
 

@@ -27,7 +27,8 @@ pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<E
         ExamineRequest::RedisAddress => Ok(ExamineReply::RedisAddress(core.redis_address.get().cloned())),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
-        // An administrator's request is unwrapped on arrival, so that it is admitted as the request that it wraps.
+        // An `Explain` request from an administrator never gets here. It is unwrapped on arrival, so that admission
+        // control sees the inner request.
         ExamineRequest::Explain(inner) => {
             let kind = Request::from(inner).label();
             Err(ServeError::Invalid(format!("a {kind} request cannot be explained here")))

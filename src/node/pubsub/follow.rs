@@ -25,8 +25,9 @@ use crate::wire::rpc::{Reply, Request, ServeError};
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failed poll.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The time for which a node keeps following after its last subscriber has left. Lock libraries subscribe briefly and
-/// often, and should not wait for all peers each time.
+/// The time for which a node keeps reading its peers' logs after its last subscriber has left. Clients of distributed
+/// lock libraries subscribe briefly and often. Without this delay, each subscription would have to wait for a first
+/// poll of every peer.
 const LINGER: Duration = Duration::from_secs(30);
 
 /// The subscribers that are connected to this node. No method may block.
@@ -67,14 +68,14 @@ enum SourceState {
     Current,
     /// The peer runs a release without pub/sub.
     Unsupported,
-    /// The peer is unreachable, and the subscribers of that time were disconnected.
+    /// The peer is unreachable. Any subscribers that existed when it became unreachable were disconnected.
     Lost,
 }
 
 #[derive(Debug, Default)]
 struct State {
     interests: usize,
-    /// The time at which the last interest ended.
+    /// The time at which the last `Interest` guard was dropped, or `None` while one exists.
     idle_since: Option<Instant>,
     /// Whether the task that follows the peers exists.
     is_running: bool,
@@ -169,7 +170,7 @@ impl Following {
         Interest(self.clone())
     }
 
-    /// Stops following for good, and waits until the peers know.
+    /// Permanently stops reading the peers' logs, and waits until the peers have been notified.
     pub(super) async fn close(&self) {
         self.env.shutdown(limits::PUBSUB_ACK_TIMEOUT).await;
     }
@@ -184,7 +185,8 @@ impl Following {
             }
             self.unfollow_all().await;
 
-            // A subscriber that arrived in the meantime had to wait, so that no `Unfollow` overtakes its first poll.
+            // Restart for a subscriber that arrived during the cleanup. Its first poll was delayed until now, so that
+            // the `Unfollow` requests above cannot arrive after that poll and cancel it.
             let mut state = self.state.lock();
             state.is_running = state.interests > 0;
             if !state.is_running {
@@ -196,8 +198,9 @@ impl Following {
     /// Follows every peer until the node has had no subscribers for a while.
     async fn follow_all(&self) {
         let mut followed = FuturesUnordered::new();
-        // A member that appears later has no earlier process whose messages could be missing, unless its start number
-        // says otherwise.
+        // The peers that are known at the beginning are followed from the current end of their logs. A member that
+        // appears later is assumed to be new, so it is followed from the beginning of its first run
+        // (`Cursor::Start(1)`). If it has in fact been started before, it reports a gap.
         let mut initial = (SourceState::Attaching, Cursor::Unknown);
         loop {
             let peers = self.base.peers.nodes();
@@ -305,7 +308,7 @@ impl Following {
         }
     }
 
-    /// Notifies the peers, whose publishers would otherwise wait for this node.
+    /// Tells the peers that this node no longer reads their logs, so that their publishers stop waiting for it.
     async fn unfollow_all(&self) {
         let peers = &self.base.peers;
         let options = CallOptions::internal(limits::PUBSUB_ACK_TIMEOUT);

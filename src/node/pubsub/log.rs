@@ -1,8 +1,8 @@
 //! The recent messages that were published through this process, and the progress of the nodes that read them.
 //!
-//! The log performs no I/O, and takes the time as an argument. Only a cursor decides whether a follower has missed a
-//! message. The table of followers merely decides how long a publisher waits, so a delayed or repeated request can
-//! make a receiver count inexact, but cannot hide a gap.
+//! The log performs no I/O, and takes the time as an argument. Whether a follower has missed a message is determined
+//! only from the cursor that the follower sends. The table of followers only determines how long a publisher waits. A
+//! delayed or repeated request can therefore make a receiver count inexact, but cannot hide a gap.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,7 +23,7 @@ struct Entry {
     published_at: Instant,
     /// The number of receivers that followers have reported.
     receivers: u64,
-    /// Takes `receivers` to the publisher.
+    /// The channel on which the final value of `receivers` is sent to the waiting publisher.
     publisher: Option<oneshot::Sender<u64>>,
 }
 
@@ -82,7 +82,8 @@ impl MessageLog {
         self.entries.get_mut(index)
     }
 
-    /// Appends a message. Returns its sequence number, and a channel for the number of receivers on the followers.
+    /// Appends a message. Returns its sequence number, and a channel that yields the number of subscribers that
+    /// received the message on other nodes.
     pub(super) fn append(
         &mut self,
         message: Message,
@@ -159,7 +160,8 @@ impl MessageLog {
         self.unanswered = self.unanswered.max(acknowledged);
     }
 
-    /// Rejects further messages, and refers followers that have read everything to the node's next process.
+    /// Rejects further messages. A follower that has read the whole log then gets a cursor that points to the beginning
+    /// of the log of this node's next run. `start` is the number of times that this node has started.
     pub(super) fn close(&mut self, start: u64) {
         self.successor = Some(Cursor::Start(start.saturating_add(1)));
     }
@@ -175,7 +177,8 @@ impl MessageLog {
         (self.first..=self.end()).contains(&sequence).then_some(sequence)
     }
 
-    /// Records a poll: the node has delivered all messages before `cursor`, the last ones to this many `receivers`.
+    /// Records a poll, which confirms that `node` has delivered all messages before `cursor`. `receivers` holds one
+    /// count for each of the last of those messages: the number of subscribers that received it.
     pub(super) fn acknowledge(&mut self, node: NodeId, cursor: Cursor, receivers: &[u64], start: u64, now: Instant) {
         if self.successor == Some(cursor) {
             return self.unfollow(node);
@@ -186,7 +189,8 @@ impl MessageLog {
         let counted = match self.followers.get(&node) {
             Some(follower) => follower.next,
             None => {
-                // A node that is far behind would stall the publishers again.
+                // Do not register a node as a follower while it is far behind, because publishers would have to wait
+                // for it.
                 let is_stale = |entry: &mut Entry| now > entry.published_at + limits::PUBSUB_ACK_TIMEOUT / 2;
                 if self.entry_mut(next).is_some_and(is_stale) {
                     return;

@@ -130,8 +130,8 @@ impl Relay {
         }
     }
 
-    /// Answers a query for the whole cluster, with the sum of the subscribers of each name. Nodes that do not respond in
-    /// time are left out.
+    /// Runs a query on all nodes, and returns the total number of subscribers of each channel or pattern. Nodes that do
+    /// not respond in time are left out.
     ///
     /// # Errors
     /// Fails if the query is too expensive for a node.

@@ -79,7 +79,8 @@ pub(super) struct Buckets {
 }
 
 impl Buckets {
-    /// Returns the bucket of `name` that stays empty longest, or `None` if both have tokens.
+    /// Checks the request bucket and the byte bucket of `name`. Returns `None` if both have tokens, or else the
+    /// exhausted bucket with the longer wait.
     pub(super) fn check(&mut self, name: &str, limit: RateLimit, now: Duration) -> Option<Exhausted> {
         if limit.is_unlimited() {
             return None;

@@ -73,7 +73,7 @@ impl LimiterState {
     }
 }
 
-/// The proof that a request was admitted, with which its response is charged.
+/// The proof that a request was admitted. It is used afterwards to charge the size of the response.
 #[derive(Debug)]
 pub struct Receipt {
     limiter: Arc<RateLimiter>,
@@ -194,7 +194,8 @@ impl RateLimiter {
     }
 }
 
-/// Returns the namespace if the client has a grant in it. Other clients must not be able to drain its buckets.
+/// Returns the namespace to charge, or `None` if the caller is a client without any grant in the namespace. Such a
+/// client must not be able to use up the namespace's rate limit.
 fn chargeable<'a>(identity: &Identity, namespace: &'a Namespace) -> Option<&'a Namespace> {
     let Identity::Client { grants, .. } = identity else { return Some(namespace) };
     grants.iter().any(|grant| grant.namespace.as_ref().is_none_or(|granted| granted == namespace)).then_some(namespace)
