@@ -127,7 +127,7 @@ impl Serve {
     pub(crate) async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
         let (decoded, is_explained) = examine::unwrap_explain(caller.identity, decoded);
-        // This comes first, so that the request is tracked under the layout that it will use.
+        // Catch up before tracking starts, so that the request is tracked under the layout that it will actually use.
         let caught_up = match &decoded {
             Ok(traced) if self.may_be_outdated(&caller, traced) => {
                 Box::pin(self.catch_up(&caller, traced.layout)).await
@@ -170,7 +170,8 @@ impl Serve {
             Identity::Node(_) => {
                 traced.request.namespace().is_some() && traced.layout.is_some_and(|sent| sent > core.view().version())
             }
-            // These two requests help to find out why a node cannot reach its peers.
+            // Status and member requests are not held back, because they help to diagnose why a node cannot reach its
+            // peers.
             Identity::Client { .. } | Identity::Admin(_) => {
                 !core.client_gate.is_open(caller.arrived)
                     && !matches!(traced.request, Request::Status | Request::Members)
@@ -182,7 +183,8 @@ impl Serve {
     fn check_sender_layout(&self, traced: &Traced) -> Result<(), ServeError> {
         self.0.rebalancer.ownership.check(traced.layout)?;
         let (Some(sent), Some(namespace)) = (traced.layout, traced.request.namespace()) else { return Ok(()) };
-        // A sender that predates the namespace means a dropped namespace of the same name.
+        // If the sender's layout is older than the namespace, the request refers to an earlier namespace of the same
+        // name, which has since been dropped.
         match self.0.view().keyspace(namespace).map(Keyspace::generation) {
             Some(generation) if generation > sent => Err(ServeError::OldLayout(generation)),
             _ => Ok(()),
@@ -209,7 +211,7 @@ impl Serve {
             }
         };
 
-        // A request above its rate must not take a place in the queue.
+        // Check the rate limits first, so that a request that exceeds them does not occupy the admission queue.
         let receipt = self.check_rate_limits(&caller, &request)?;
         let _admitted = match properties.cost {
             0 => None,
@@ -241,8 +243,9 @@ impl Serve {
         }
     }
 
-    /// Charges a QUIC client's request for keys to the rate limits. A request from a node was charged by the node that
-    /// forwarded it, and other listeners charge whole commands through [`Local::admit`](crate::node::Local::admit).
+    /// Checks a data request from a QUIC client against the rate limits, and charges it. Other callers are not charged
+    /// here. A request from a node was already charged by the node that forwarded it, and other listeners charge whole
+    /// commands through [`Local::admit`](crate::node::Local::admit).
     fn check_rate_limits(&self, caller: &Caller<'_>, request: &Request) -> Result<Option<Receipt>, ServeError> {
         let limiter = &self.0.rate_limiter;
         if !limiter.is_enabled() || caller.peer.is_none() || matches!(caller.identity, Identity::Node(_)) {
@@ -354,7 +357,8 @@ impl Serve {
         }
     }
 
-    // The coordinator futures are boxed, so that the many small requests from other nodes do not carry their state.
+    // The coordinator futures below are boxed. Unboxed, they would enlarge the future of every request, including the
+    // many small requests from other nodes.
 
     async fn put(&self, caller: Caller<'_>, write: ClientWrite, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let put = ClientPut {

@@ -102,7 +102,8 @@ impl ClusterView {
         mut info: ClusterInfo,
         catalog: Arc<Catalog>,
     ) -> Result<Self, ViewError> {
-        // A namespace that the previous catalog created must not pass for a configured one.
+        // Remove the namespaces that the previous catalog created, so that they are not mistaken for namespaces from a
+        // configuration file.
         info.namespaces.retain(|(name, _)| self.keyspace(name).is_none_or(Keyspace::is_configured));
         let reusable: Vec<&Ring> = self.rings.values().chain(self.other.values()).collect();
         Self::build(info, catalog, &reusable)
@@ -287,8 +288,8 @@ impl ClusterView {
         self.ring_in(&self.rings, copies, read_factor)
     }
 
-    /// During an ownership change, returns the second ring that receives writes: first that of the new owners, and
-    /// after reads have switched over, that of the old owners.
+    /// During an ownership change, returns the second ring that receives writes. This is the ring of the new owners
+    /// until reads switch over to them, and the ring of the old owners afterwards.
     pub fn other_ring(&self, copies: Copies) -> Option<&Ring> {
         self.ring_in(&self.other, copies, other_factor)
     }

@@ -166,8 +166,9 @@ impl Draft<'_> {
             return Err(CatalogError::NoChange(format!("namespace {namespace} already has these settings")));
         }
 
-        // A namespace that was configured after the cluster's creation takes its replication factor from the file,
-        // which no longer applies.
+        // If the namespace was added to the configuration files after the cluster was created, the layout does not list
+        // its replication factor. The files no longer apply once the namespace is in the catalog, so copy the factor
+        // into the layout.
         if let Some((_, configured)) = self.cluster.namespaces.iter().find(|(name, _)| name == namespace) {
             for placement in self.layout.placements_mut() {
                 placement.copies.entry(namespace.clone()).or_insert(configured.n);
@@ -196,8 +197,9 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Forgets the oldest dropped keyspace that was created at run time. A configured keyspace is never forgotten,
-    /// because a file that still lists it would bring it back.
+    /// Removes the oldest entry from the list of dropped keyspaces, considering only keyspaces that were created at run
+    /// time. A keyspace from a configuration file must stay listed as dropped, because the namespace would reappear if
+    /// a file still defines it.
     fn forget_oldest_drop(&mut self) -> Result<(), CatalogError> {
         let oldest = self.catalog.dropped_after(0).into_iter().find(|(_, keyspace)| !keyspace.is_configured());
         let oldest = oldest.map(|(_, keyspace)| keyspace.clone()).ok_or_else(|| {

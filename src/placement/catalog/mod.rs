@@ -78,8 +78,8 @@ impl Catalog {
         self.namespaces.iter().map(|(name, entry)| (name, entry.rate_limit)).filter(|(_, limit)| !limit.is_unlimited())
     }
 
-    /// Returns whether a replica may store records in a keyspace. It may not if the keyspace was dropped, or was
-    /// created by a catalog that this one predates.
+    /// Returns whether a replica may store records in a keyspace. Returns false if the keyspace was dropped, or if it
+    /// was created by a newer catalog than this one.
     pub fn accepts(&self, keyspace: &str) -> bool {
         let name = keyspace::namespace_name(keyspace);
         match self.namespaces.get(name) {
@@ -131,8 +131,9 @@ impl Catalog {
         later
     }
 
-    /// Returns this catalog with the unexpired revocations of `previous` that it lacks or shortens, or `None` if there
-    /// are none. If the result would be too large, the revocations of `previous` take precedence over new ones.
+    /// Returns a copy of this catalog that also keeps the unexpired revocations of `previous`. Returns `None` if this
+    /// catalog already has all of them, each with the same or a later expiry. If the result would be too large, the
+    /// revocations of `previous` take precedence over new ones.
     pub fn with_revocations_of(&self, previous: &Self, now_ms: u64) -> Option<Self> {
         let unexpired = || previous.revocations.keys.iter().filter(move |(_, known)| !known.has_expired(now_ms));
         let mut missing = unexpired()

@@ -133,7 +133,8 @@ impl RevocationChange {
         }
     }
 
-    /// Replaces the time and the author that a client claims with those that the node has observed.
+    /// Overwrites the time and the author that the client supplied with the node's own time and the authenticated name
+    /// of the caller.
     pub fn attribute(&mut self, author: &str, wall_ms: u64) {
         match self {
             Self::Revoke { revocation, .. } => {

@@ -12,11 +12,11 @@ use crate::placement::layout::{Layout, Next, Stage};
 pub struct Report {
     /// The version that the member uses.
     pub adopted: u64,
-    /// The version that all of the member's work uses. Operations started under earlier versions have finished, and the
-    /// member rejects requests from coordinators that use an earlier version.
+    /// The version that the member has confirmed. To confirm a version, the member finishes all operations that it
+    /// started under earlier versions, and from then on rejects requests from coordinators that use an earlier version.
     pub confirmed: u64,
-    /// The version for which the member holds all data that it will own, as verified by comparing hash trees with the
-    /// previous owners.
+    /// The version for which the member has finished copying. The member then holds all data that it will own, as
+    /// verified by comparing hash trees with the previous owners.
     pub copied: u64,
 }
 

@@ -133,7 +133,8 @@ impl ChangeError {
     }
 }
 
-/// Rejects a node name that another member uses as its seat.
+/// Rejects a node name that another member uses as its seat. A replacement node is placed in the ring under the name of
+/// the node that it replaced, and that name is its *seat*.
 fn check_seat(roles: &BTreeMap<NodeName, Role>, name: &NodeName) -> Result<(), ChangeError> {
     let holder = roles.iter().find(|(member, role)| role.seat == *name && *member != name);
     let taken = |(holder, _)| {
@@ -239,8 +240,9 @@ impl Change {
         Some(layout.followed_by(next)).filter(Layout::is_sound).ok_or_else(ChangeError::limit)
     }
 
-    /// Returns a layout that marks the member removed or replaced by this change as dead, while the previous change is
-    /// in its final stage. Otherwise the lost member could block that change forever.
+    /// Returns a layout in which the member that this change removes or replaces is marked as dead. This is used while
+    /// the previous ownership change is in its final stage, when no new change can be applied. Without it, the lost
+    /// member could block the previous change forever.
     ///
     /// # Errors
     /// Returns [`ChangeError::Nothing`] if the layout does not wait for the member, or is not in the `Reading` stage.

@@ -20,7 +20,8 @@
 //!
 //! The use of two quorums follows joint consensus (Raft, §6). The closest existing design is Garage's cluster layout.
 //!
-//! A change of the [catalog](crate::placement::catalog) also takes a version, and leaves the stage as it is.
+//! A change of the [catalog](crate::placement::catalog) also increments the layout version, but does not change the
+//! stage.
 //!
 //! This module is pure. Callers pass in everything that depends on rings or liveness.
 
@@ -41,8 +42,8 @@ pub use vote::{Ballot, Prepared, Vote, VoteRejection};
 use crate::common::limits;
 use crate::model::types::{Copies, Namespace, NodeId, NodeName, Partitions};
 
-/// The number of versions in an era. An imposed layout starts a new era ([`Layout::imposed_by`]), which is far longer
-/// than any sequence of versions that a cluster agrees on.
+/// The number of versions in an *era*. When a node imposes a layout without a majority, the version jumps to the next
+/// era ([`Layout::imposed_by`]). An era has far more versions than a cluster ever uses up by normal agreement.
 const ERA_VERSIONS: u64 = 1_000_000;
 /// The size of the version range that an imposing node gets within an era. Two partitioned nodes that impose layouts
 /// concurrently thus produce different versions, and all nodes eventually adopt the higher one.
@@ -178,7 +179,8 @@ impl Layout {
         Some(Self { version: self.version + 1, current: next.placement.clone(), next: None })
     }
 
-    /// Renumbers this layout as one that `node` decides alone, after a majority of the voters is permanently lost.
+    /// Gives this layout a new version so that `node` can impose it without a vote. This is for use after a majority of
+    /// the voters is permanently lost.
     ///
     /// The new version is in the next era, so it exceeds any version that the lost voters could agree on if they were
     /// merely partitioned away. They adopt this layout when they reconnect. The offset within the era is derived from

@@ -28,8 +28,8 @@ pub type Roles = BTreeMap<NodeName, Role>;
 pub struct Placement {
     /// The members and their roles.
     pub roles: Roles,
-    /// The replica count of each namespace. A namespace that was configured later is absent, and uses its configured
-    /// count.
+    /// The replica count of each namespace. A namespace that was added to the configuration files after the cluster was
+    /// created may be absent, and then uses the count from those files.
     pub copies: BTreeMap<Namespace, u8>,
     /// The number of partitions that are assigned owners independently.
     pub partitions: Partitions,

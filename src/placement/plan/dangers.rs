@@ -58,7 +58,8 @@ pub(super) fn assess(
     }
 }
 
-/// Checks that the kind of change fits the liveness of the nodes that it names.
+/// Checks that the nodes named by the change are in the expected state. For example, a joining node must be up, and a
+/// node that is being removed must be down.
 fn check_liveness(change: &Change, observations: &Observations) -> Vec<String> {
     let is_alive = |name: &NodeName| observations.alive.contains(name);
     let message = match change {

@@ -24,8 +24,9 @@
 //!   ([`Partitions::suits_nodes`]). With three replicas, 1024 partitions suffice for 40 nodes, 2048 for 64, 4096 for
 //!   101, 8192 for 161 and 16384 for 256. The factor rises to 1.4 if there are slightly more zones than replicas.
 //! - With fewer partitions, the tight capacities cause more movement. At Q = 1024, the factor is about 2 for 100 nodes
-//!   and 1.5 to 5 for 200 nodes, peaking when the ideal load crosses an integer. A function of the member set cannot
-//!   remember which nodes used their slack, so balance takes precedence over movement. More partitions give both.
+//!   and 1.5 to 5 for 200 nodes, peaking when the ideal load crosses an integer. The ring depends only on the current
+//!   members, so it cannot remember which nodes were above their ideal load before. It therefore favors even balance
+//!   over little movement. More partitions give both.
 //! - Each replica count has an independent ring. The list for three replicas need not be a prefix of the list for five,
 //!   because separate capacities for each list position would leave less slack.
 //!

@@ -88,7 +88,8 @@ pub(super) fn floor(x: f64) -> usize {
     whole
 }
 
-/// Returns the dithered capacities, but uses the limits in zones whose dithered capacity is below their ideal load.
+/// Returns each node's capacity, which is normally its dithered capacity. If the dithered capacities in a zone add up
+/// to less than the zone's ideal load, the nodes of that zone get their full `limit` instead.
 fn adjust_capacities(
     zone_of: &[usize],
     zones: usize,

@@ -3,11 +3,14 @@
 //! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by the
 //! first owner that stores it, or by another owner if that one goes down.
 //!
-//! The client keeps one watermark per coordinating node. A version is new to the client if it is later than the
-//! watermark of the node that coordinated it, regardless of when it arrived here. A version that arrives late (by a
-//! hint, anti-entropy or an ownership change) is therefore still reported. If the client's offset is no longer in the
-//! journal, the node scans its records instead, so a resume token never expires. A response carries the current state
-//! of a key rather than each write, so a slow client sees only the latest state.
+//! The client keeps one *watermark* per coordinating node: the timestamp up to which it has seen that node's writes. A
+//! version is new to the client if it is later than the watermark of the node that coordinated it, regardless of when
+//! it arrived here. A version that arrives late (by a hint, anti-entropy or an ownership change) is therefore still
+//! reported.
+//!
+//! A node normally finds changes in its *journal*, a list of the recently changed keys. If the client's offset is no
+//! longer in the journal, the node scans its records instead, so a resume token never expires. A response carries the
+//! current state of a key rather than each write, so a slow client sees only the latest state.
 //!
 //! A node that was down may report a value that another node has already reported as replaced. To correct that, every
 //! write that replaces a local record is reported, even if the client has already seen the write. The last report of a
@@ -42,7 +45,8 @@ use crate::wire::changes::{
 };
 use crate::wire::rpc::{KeyRead, ScanCursor, ServeError};
 
-/// The delay after a change, which lets further changes join the response and keeps responses few under load.
+/// The time to wait after a change before responding. Further changes can join the same response, which reduces the
+/// number of responses under load.
 const COALESCE_DELAY: Duration = Duration::from_millis(10);
 /// A scan repeats the changes that were made up to this many milliseconds before the node's last watermark.
 const REPLAY_MS: u64 = 60_000;

@@ -41,7 +41,7 @@ pub(crate) struct Key {
 /// An operation that has no result yet.
 pub(crate) struct Pending {
     pub(super) submission: Submission,
-    /// The time at which the request's age was `submission.age_ms`.
+    /// The time at which the request was sent to this node. `submission.age_ms` is its age at that time.
     pub(super) sent: Instant,
     pub(super) deadline: Instant,
     pub(super) trace: TraceId,
@@ -113,8 +113,8 @@ impl Queues {
         self.waiting.lock()
     }
 
-    /// Queues an operation behind a running proposer. If none runs, returns the operation, and the caller must start
-    /// one.
+    /// Queues an operation if a proposer is already running for the key. If none is running, hands the operation back,
+    /// and the caller must start a proposer for it.
     pub(super) fn push(&self, key: &Key, pending: Pending) -> Option<Pending> {
         match self.waiting().entry(key.location.storage_key.clone()) {
             Entry::Occupied(queue) => {
@@ -128,7 +128,7 @@ impl Queues {
         }
     }
 
-    /// Returns operations that did not fit into a round to the front of the queue.
+    /// Puts operations that did not fit into a round back at the front of the queue.
     pub(super) fn push_front(&self, key: &Key, operations: Vec<Pending>) {
         if !operations.is_empty()
             && let Some(queue) = self.waiting().get_mut(&key.location.storage_key)

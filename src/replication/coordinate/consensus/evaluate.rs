@@ -30,7 +30,7 @@ pub(super) enum History {
     Unknown,
 }
 
-/// The result of one operation, which holds once the evaluation is chosen.
+/// The result of one operation. It is valid only once consensus has chosen the proposal that contains the operation.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Outcome {
     /// Reads are ordered after all writes of their batch, so they return the chosen record.
@@ -81,9 +81,10 @@ pub(super) fn evaluate<'a>(
                 }
                 None => {
                     if follows_overwrite && write.condition.is_none() {
-                        // An overwrite that is itself overwritten before any read needs no request ID. Its value was
-                        // never visible, so applying a duplicate later is equivalent to applying the write once at that
-                        // time. This lets any number of overwrites share a round.
+                        // The previous overwrite is replaced before anything reads it, so its request ID need not be
+                        // recorded. Its value was never visible. If a duplicate of it is applied later, the effect is
+                        // the same as if the write had been applied only once, at that later time. Dropping the ID lets
+                        // any number of overwrites share a round.
                         evaluator.requests.pop();
                     } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
                         break;
@@ -167,8 +168,9 @@ impl Evaluator<'_> {
         }
 
         // A context with a ballot covers all lower ballots, but the reader may have seen a proposal that was not
-        // chosen. The current proposal must therefore be the very one that was read: it has the same ballot, or the
-        // same origin if it was proposed again since.
+        // chosen. Being covered is therefore not enough: the current proposal must be the one that was read. Either it
+        // has the same ballot, or it was proposed again under a higher ballot and its value comes from the same request
+        // (its origin).
         let ballot = Ballot::of(&read.context);
         let has_proposal = self.base.proposal().is_none_or(|proposal| {
             proposal.dot == ballot.dot()

@@ -23,7 +23,8 @@ pub(super) enum Forwarded {
 /// Tries the owners in order. The next owner is tried only if the operation has certainly had no effect so far.
 pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pending) -> Forwarded {
     let view = coordinator.view();
-    // The submission names only the namespace, so the next owner would apply it to the current incarnation.
+    // Fail if the namespace was dropped while the operation was waiting. The submission carries only the namespace's
+    // name, so another owner would apply it to a newly created namespace of the same name.
     if !view.catalog().dropped.is_empty() && coordinator.locator.tree_of(&view, &key.location.storage_key).is_none() {
         return Forwarded::Done(Err(recreated(&key.namespace)));
     }

@@ -4,7 +4,7 @@
 //!
 //! 1. [`submit`] puts it into the queue of its key, or [`forward`]s it to another owner.
 //! 2. One task per key, the [`proposer`], takes the waiting operations as a batch.
-//! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] gets the result chosen.
+//! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] asks a majority to accept the result.
 //! 4. The proposer calls each operation's responder.
 
 mod evaluate;

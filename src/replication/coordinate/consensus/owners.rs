@@ -18,8 +18,8 @@ pub(in crate::replication::coordinate) enum Availability {
     NoMajority,
 }
 
-/// Returns the size of a majority among the current owners and, during an ownership change, among the owners in the
-/// other layout.
+/// Returns two majority sizes. The first is for the owners that serve reads. The second applies during an ownership
+/// change, and is for the other set of owners, which also receives writes.
 pub(in crate::replication::coordinate) fn majority(
     view: &ClusterView,
     namespace: &Namespace,
@@ -62,7 +62,8 @@ pub(super) fn is_healthy(base: &Base, node: NodeId) -> bool {
     peer.can_vote() && peer.accepts_writes() && peer.is_responsive()
 }
 
-/// Checks whether another node is the first healthy owner, which proposes for a contended key.
+/// Checks whether the first healthy owner is a node other than this one. When a key is contended, operations are
+/// forwarded to that owner, so that only one node proposes.
 pub(super) fn prefers_another(base: &Base, owners: &[NodeId]) -> bool {
     owners.iter().find(|node| is_healthy(base, **node)).is_some_and(|first| *first != base.id)
 }

@@ -91,7 +91,7 @@ struct Decision {
     ballot: Ballot,
     /// The request that wrote the chosen value.
     origin: Option<RequestId>,
-    /// The proposal, unless the record was chosen already.
+    /// The proposal that was sent, or `None` if the record was already chosen and no proposal was needed.
     proposed: Option<Proposed>,
 }
 
@@ -105,7 +105,7 @@ impl Proposer {
             let next = coordinator.queues.take_batch(&self.key);
             self.has_queue = next.is_some();
 
-            // The owners outside the majority must not delay the next batch.
+            // Replicate to the remaining owners in the background, so that they do not delay the next batch.
             let replicate = unreplicated.map(|replicate| replicate.instrument(span));
             match (next, replicate) {
                 (Some(next), replicate) => {
@@ -118,7 +118,8 @@ impl Proposer {
         }
     }
 
-    /// Decides a batch and responds. Returns the work that remains for the owners outside the majority.
+    /// Decides a batch and responds. Returns a future that replicates the result to the owners that were not part of
+    /// the majority.
     async fn serve(&self, operations: Vec<Pending>) -> Option<BoxFuture<'static, ()>> {
         let mut batch =
             Batch { coordinator: &self.coordinator, key: &self.key, operations, undecided: Vec::new(), exposed: 0 };
@@ -183,11 +184,12 @@ struct Batch<'a> {
     coordinator: &'a Arc<Coordinator>,
     key: &'a Arc<Key>,
     operations: Vec<Pending>,
-    /// Earlier proposals for this batch that some owner may have stored. Any proposer may still get one of them chosen.
+    /// Earlier proposals for this batch that some owner may have stored. Any of them may still be chosen, because
+    /// another proposer can find it and propose it again.
     undecided: Vec<Attempt>,
-    /// The number of leading operations that were part of a proposal that some owner may have stored. These operations
-    /// may have had an effect even if the proposal was not chosen: a plain read may have returned it, or it may have
-    /// replaced the siblings of a `put`.
+    /// The number of operations, counted from the start of the batch, that some owner may have stored as part of a
+    /// proposal. These operations may have had an effect even if the proposal was not chosen: a read that bypasses
+    /// consensus may have returned the proposed value, or the proposal may have replaced the siblings of a `put`.
     exposed: usize,
 }
 
@@ -206,7 +208,8 @@ enum Progress {
     Busy,
     /// The batch needs phase 1.
     NeedsFullRound,
-    /// The round got the base value chosen, and the batch itself still has to be proposed.
+    /// The round only proposed the key's existing value again, and a majority accepted it. The batch itself still has
+    /// to be proposed.
     Repaired,
 }
 
@@ -382,7 +385,8 @@ impl Batch<'_> {
         operations: Vec<(Operation, History)>,
     ) -> Result<Evaluation, ServeError> {
         let (coordinator, policy, deadline) = (self.coordinator.clone(), round.policy.clone(), round.deadline());
-        // Operations that were proposed before must stay in this batch, which alone knows of those proposals.
+        // Operations that were part of an earlier proposal must be evaluated even after the time slice ends. They
+        // cannot move to a later batch, because only this batch tracks the earlier proposals.
         let required = self.exposed.max(1);
         let job = move || {
             let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
@@ -490,8 +494,8 @@ impl Batch<'_> {
         }
     }
 
-    /// Returns the outcomes of an earlier attempt if that attempt is part of the base. Otherwise evaluates the batch
-    /// again.
+    /// If the promises show that an earlier proposal for this batch was applied, returns the outcomes of that proposal.
+    /// If not, evaluates the batch again on the record that phase 1 returned.
     async fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
         if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
             return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });
@@ -512,8 +516,8 @@ impl Batch<'_> {
         self.evaluate(round, &promises.base, history).await
     }
 
-    /// Lets an overwrite replace a corrupt record that has no other copy to be repaired from. Otherwise returns
-    /// `error`.
+    /// Handles a failed prepare for a key whose only replica is corrupt. Such a record cannot be repaired, so an
+    /// overwrite is allowed to replace it. In every other case, returns `error`.
     async fn overwrite_sole_copy(
         &mut self,
         round: &Round,
@@ -537,8 +541,8 @@ impl Batch<'_> {
         Err(error.into())
     }
 
-    /// Picks a ballot and ensures that this node's persisted ballot ceiling covers it, so that it is not reused after a
-    /// restart.
+    /// Picks a ballot, and makes sure that the upper bound on ballots that this node has persisted (its ceiling) is at
+    /// least as high. This keeps the node from reusing the ballot after a restart.
     async fn next_ballot(&self, round: &Round, above: Ballot, steps: u64) -> Result<Ballot, ServeError> {
         let replica = &self.coordinator.replica;
         let ballot = replica.acceptor().next_ballot(above, steps);

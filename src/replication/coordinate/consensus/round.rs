@@ -52,7 +52,8 @@ pub(super) struct Round {
     view: Arc<ClusterView>,
     tree: TreeId,
     pub(super) policy: NamespacePolicy,
-    /// The size of a majority among the current owners and among the owners in the other layout.
+    /// The size of a majority among the owners that serve reads, and among the other set of owners during an ownership
+    /// change.
     majority: [u8; 2],
     /// The number of replicas that must hold the result, at least a majority.
     needed: [u8; 2],
@@ -139,7 +140,8 @@ impl Round {
         self.scope.borrow().call_options(Instant::now() + self.coordinator.timeouts.replica)
     }
 
-    /// Checks whether this node and any one other owner are a majority.
+    /// Checks whether phase 1 may be skipped. That requires that this node and any one other owner form a majority, and
+    /// that the key's owners are not changing.
     pub(super) fn can_skip_prepare(&self) -> bool {
         self.majority[0] <= 2 && self.owners().other.is_empty()
     }
@@ -186,7 +188,8 @@ impl Round {
         (voters, failures)
     }
 
-    /// Returns the deadline for the remaining owners once one owner has responded and the phase is still undecided.
+    /// Returns a shorter deadline for the owners that have not responded yet. It is used once some responses have
+    /// arrived, so that one slow owner cannot hold up the phase until the round's deadline.
     fn grace_deadline(&self) -> Instant {
         let rtts = self.owners().read.iter().filter_map(|node| self.coordinator.peer(*node).rtt());
         self.deadline().min(Instant::now() + self.coordinator.read_hedge.max_delay(rtts.max().unwrap_or_default()))
@@ -202,7 +205,8 @@ impl Round {
         Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], responded, &failures, false))
     }
 
-    /// Checks that enough owners hold and confirm this node's record, which makes it chosen. Nothing is written.
+    /// Checks that this node's record is the chosen value, by asking whether enough owners hold the same record and
+    /// confirm it. Nothing is written.
     pub(super) async fn confirm(&self, local: &LocalRecord) -> Result<(), Failure> {
         let coordinator = &self.coordinator;
         let owners = self.owners();
@@ -363,8 +367,9 @@ impl Round {
         }
     }
 
-    /// Waits for the remaining votes on a chosen proposal, and replicates it to the owners that have not stored it like
-    /// any other write. Returns the number of replicas that hold it, or an error if they are fewer than needed.
+    /// Waits for the remaining votes on a chosen proposal. Owners that still have not stored the proposal then receive
+    /// it through ordinary write replication. Returns the number of replicas that hold the proposal, or an error if
+    /// there are too few.
     pub(super) async fn replicate(self, mut proposed: Proposed) -> Result<u8, ServeError> {
         let (coordinator, owners) = (&self.coordinator, self.owners());
         let Proposed { ballot, record, tally, .. } = &mut proposed;
@@ -379,7 +384,7 @@ impl Round {
             return Ok(u8::try_from(holders.len()).unwrap_or(u8::MAX));
         }
         if !holders.contains(&coordinator.id) {
-            // Hints refer to the local record.
+            // Store the proposal locally first, because a hint holds no data and only points to the local record.
             let storage_key = self.storage_key().clone();
             let apply = Apply { storage_key, record: record.clone(), hints: Vec::new(), unsynced: false };
             match coordinator.replica.apply(apply).await {
@@ -467,7 +472,8 @@ impl Promises {
         self.base.applies(request) || self.promises.iter().any(|(.., promise)| promise.applied.contains(&request))
     }
 
-    /// Checks whether [`Self::is_applied`] would know of any request that was applied up to `age` ago.
+    /// Checks whether the owners' request history reaches back at least `age`. If so, [`Self::is_applied`] detects
+    /// every request that was applied within that time.
     pub(super) fn history_covers(&self, round: &Round, age: Duration) -> bool {
         self.base.lists_all_requests() || self.majority_has(round, |_, promise| promise.history_ms >= millis(age))
     }
