@@ -75,7 +75,8 @@ impl Coordinator {
         })
     }
 
-    /// Returns the outbox for digest requests. One message holds requests of one kind.
+    /// Returns the outbox for digest requests. Requests that need confirmation have a separate outbox, because they
+    /// cannot share a message with plain digest requests.
     pub(super) fn digests(&self, confirmed: bool) -> &Arc<Outbox<DigestRequest>> {
         if confirmed { &self.confirmations } else { &self.digest_requests }
     }

@@ -1,5 +1,5 @@
-//! Propagates deduplication. A replica that removed a duplicate from an incoming record sends its result to the other
-//! owners, because at least one of them has stored that duplicate.
+//! Propagates the result of deduplication. When a replica removes a duplicate write from an incoming record, it sends
+//! the resulting record to the other owners, because at least one of them has stored the duplicate.
 
 use std::sync::Arc;
 

@@ -29,8 +29,8 @@ use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
-/// A peer's response to a record. It lists the peer's earlier versions that the record does not supersede, if the peer
-/// reports them.
+/// A peer's response to a replicated record. If the peer reports missed versions, the context covers the earlier
+/// versions that the peer holds and that the record does not supersede.
 type ReplicaResult = Result<Option<Context>, PeerError>;
 
 /// The state shared by all replications that this node coordinates.
@@ -106,7 +106,7 @@ pub(super) struct ReplicationState {
     missed: Context,
     /// The waker of the request, while it waits.
     waker: Option<Waker>,
-    /// The background permit, once the request has detached.
+    /// The permit for background work. It is set once the request stops waiting for the remaining replicas.
     background_permit: Option<OwnedSemaphorePermit>,
 }
 

@@ -98,8 +98,8 @@ pub(crate) async fn get(
         if client_kind == ClientKind::Native {
             return Ok(to_get_result(policy.conflict, &location, &state, wall_ms));
         }
-        // The newest version decides even if it has expired. Otherwise a value that it replaced would become visible
-        // again.
+        // Return only the newest version, or nothing if that version has expired. Falling back to an older sibling
+        // would make a replaced value visible again.
         coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
         Ok(to_get_result(ConflictPolicy::LastWriteWins, &location, &state, wall_ms))
     };

@@ -12,7 +12,8 @@ use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 const PERCENTILE: f64 = 0.90;
 /// The minimum delay is the configured maximum divided by this.
 const MIN_DELAY_DIVISOR: u32 = 5;
-/// The round-trip time is divided by this number to get the margin by which a response may be late.
+/// A response may take longer than the round-trip time by a margin, which is the round-trip time divided by this
+/// number.
 const RTT_MARGIN_DIVISOR: u32 = 4;
 /// One hedge per ten reads, with a burst of 50.
 const HEDGE_BUDGET: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };

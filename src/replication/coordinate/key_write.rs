@@ -170,8 +170,9 @@ impl KeyWrite {
         replaces_all(self.request.mode, item) && overwrite::has_old_owner(&self.request.coordinator, self.owners().read)
     }
 
-    /// Checks whether this node must read from its peers before writing. They may hold an earlier attempt of this write
-    /// or, if the local clock is behind, a version with a later stamp that an overwrite has to replace.
+    /// Checks whether this node must read from its peers before writing. For a retry, the peers may hold an earlier
+    /// attempt of the write. For an overwrite while the local clock is behind, they may hold a version that has a later
+    /// stamp and must still be replaced.
     fn must_read_peers(&self) -> bool {
         self.request.header.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
     }
@@ -335,7 +336,7 @@ impl KeyWrite {
         item.context.is_empty()
     }
 
-    /// Reads from the other owners first, if this write needs that.
+    /// Builds the operation that assigns the dot, after reading from the other owners if the write requires it.
     async fn prepare(&mut self, item: PutItem) -> Result<Mint, ServeError> {
         let has_read_peers = self.must_read_peers();
         let was_replaced = has_read_peers && self.read_peers(item.request).await?;

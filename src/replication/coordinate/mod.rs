@@ -143,8 +143,8 @@ fn joint_quorums(needed: [u8; 2], owners: Owners<'_>) -> [u8; 2] {
     if owners.other.is_empty() { [needed[0].max(needed[1]); 2] } else { needed }
 }
 
-/// Checks whether both owner sets have their quorum of nodes for which `counts` is true. A quorum is capped at the size
-/// of its set.
+/// Checks whether the current owners and the owners in the other layout each have a quorum. Only owners for which
+/// `counts` returns true are counted. Each quorum is capped at the size of its owner set.
 fn has_quorums(owners: Owners<'_>, needed: [u8; 2], counts: impl Fn(&NodeId) -> bool) -> bool {
     let has_enough = |(side, needed): (&[NodeId], u8)| {
         side.iter().filter(|owner| counts(owner)).count() >= usize::from(needed).min(side.len())

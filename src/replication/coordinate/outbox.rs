@@ -104,8 +104,9 @@ impl<P: OutboxItem> Drop for Delivery<P> {
     }
 }
 
-/// Yields once to the runnable tasks. Tokio's `yield_now` would wait until no task is runnable. The lane writers wait
-/// that long too, so the message would be too late for the packet that carries the responses to the same peer.
+/// Yields once, so that the tasks that are already runnable go first. Tokio's `yield_now` would instead wait until no
+/// task is runnable, which is also when the lane writers send their data. The message would then miss the packet that
+/// carries this node's responses to the same peer.
 async fn yield_once() {
     let mut has_waited = false;
     poll_fn(|context| {

@@ -6,17 +6,19 @@
 //! the same as a put. Otherwise the coordinator adds them to the record's context and writes it again. It does so only
 //! once, because any version that appears later is concurrent and stays as a sibling.
 //!
-//! Of two concurrent overwrites, only the one with the later stamp replaces the other. If both did, the key would be
-//! left without a value. A write must therefore never have an earlier stamp than a version that it replaces, so a
-//! coordinator whose clock or data may be behind first reads from the other owners. If it has not heard from the member
-//! whose clock is ahead, both values stay.
+//! Of two concurrent overwrites, only the one with the later stamp replaces the other. If each replaced the other, the
+//! key would be left without a value. A write must therefore never have an earlier stamp than a version that it
+//! replaces, so a coordinator whose clock or data may be behind first reads from the other owners. If the coordinator
+//! has not heard from the member whose clock is ahead, both values remain as siblings.
 //!
-//! A delayed duplicate must not replace versions that were written after its request completed elsewhere. Requests
-//! carry their send time, and a late one replaces only the versions that existed then (see `OverwriteCutoff`).
+//! A delayed duplicate of a request must not replace versions that were written after the request completed on another
+//! node. Requests therefore carry their send time, and a request that arrives late replaces only the versions that
+//! existed when it was sent (see `OverwriteCutoff`).
 //!
-//! Minting the write again with a later stamp would not work. With the same request ID, two such writes could each mark
-//! the other as replaced, leaving no value. With a new ID, a delayed duplicate could do the same, and deduplication
-//! would not recognize it.
+//! The second write keeps the dot and stamp of the first, because minting a new version with a later stamp would not
+//! work. If the new version kept the request ID, two such writes could each mark the other as replaced, leaving no
+//! value. If it had a new request ID, a delayed duplicate could have the same effect, and deduplication would not
+//! recognize the duplicate.
 
 use std::sync::Arc;
 

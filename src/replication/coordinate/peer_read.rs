@@ -20,7 +20,7 @@ use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
 use crate::wire::rpc::{Fetched, Reply, Request};
 
-/// The read may use the remaining time divided by this.
+/// The time until the request's deadline is divided by this number to limit the duration of the read.
 const TIME_DIVISOR: u32 = 3;
 /// After a quorum has responded, stragglers get this multiple of the time that the quorum took.
 const STRAGGLER_FACTOR: u32 = 3;
@@ -88,7 +88,8 @@ pub(super) async fn read_peers(
     is_replaced
 }
 
-/// Asks an owner whether a request was replaced. An owner on protocol version 1 keeps no such record.
+/// Asks an owner whether the write with this request ID has been replaced. Returns `None` if the query fails. An owner
+/// on protocol version 1 does not track replaced writes, so it is not asked and the result is `false`.
 async fn was_replaced(
     peers: &Peers,
     node: NodeId,

@@ -65,8 +65,8 @@ impl PutSettings {
         super::check_not_recreated(coordinator, &view, &request.namespace, scope)?;
         let mut quorums = write_quorums(&view, &request.namespace, &policy, request.w)?;
         if request.w.is_none() && request.items.iter().any(|item| replaces_all(put.mode, item)) {
-            // An overwrite must reach at least R replicas, or it could miss an acknowledged write that none of them has
-            // seen.
+            // An overwrite must reach at least R replicas. With fewer, it could miss an acknowledged write that is
+            // stored only on the remaining replicas.
             let read = quorum_size(&view, &policy, Verb::Read, None)?;
             quorums = quorums.map(|needed| needed.max(read));
         }
@@ -121,8 +121,8 @@ fn overwrite_cutoff(env: &Env, scope: RequestScope<'_>, max_delay: Duration) -> 
 }
 
 /// Returns how long an overwrite may be delayed and still replace all versions. A client retries after 15 to 60 ms, or
-/// after a second for a large request. The delay is too short for a client to complete that retry on another node and
-/// then overwrite the key again.
+/// after a second for a large request. The returned delay is short enough that a client cannot, within that time,
+/// complete a retry on another node and then overwrite the key again.
 fn max_overwrite_delay(items: usize, bytes: usize) -> Duration {
     let base = if bytes > limits::LANE_FRAME_MAX { Duration::from_secs(1) } else { Duration::from_millis(100) };
     let scaled = |count: usize, each: Duration| each * u32::try_from(count).unwrap_or(u32::MAX);
@@ -220,8 +220,8 @@ impl PutContext {
     }
 
     /// Returns the expiry time of an item. The TTL counts from when the client sent the request, so transit time does
-    /// not extend it. If the apparent transit time exceeds the request's timeout and this process was not paused, the
-    /// sender was paused, and its send time is ignored.
+    /// not extend it. If the transit time appears to exceed the request's timeout although this process was not paused,
+    /// the sender must have been paused. The TTL then counts from now.
     pub(super) fn expires_at(&self, item: &PutItem) -> Option<u64> {
         self.mode.until.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.settings.policy.ttl)?;

@@ -152,8 +152,8 @@ async fn send(
     }
 }
 
-/// Removes the versions that this cluster has deleted and collected since the backup. One owner's report is sufficient
-/// proof.
+/// Removes the versions that this cluster has deleted and garbage collected since the backup. A version is removed if
+/// at least one owner reports it as collected.
 async fn without_collected(
     base: &Base,
     records: Vec<RestoredRecord>,

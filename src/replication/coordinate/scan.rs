@@ -1,8 +1,8 @@
 //! Coordinates a scan. Buckets are read in order, each from R replicas of its partitions, and the pages are merged.
 //!
-//! A replica omits its dead records, so that they cost neither network traffic nor a merge. An omitted tombstone may
-//! supersede a value that another replica has returned, so the coordinator fetches the keys on which the pages differ.
-//! A page ends early after a fixed number of dead records, which bounds its cost.
+//! A replica omits its dead (deleted or expired) records, so that they cost neither network traffic nor a merge. An
+//! omitted tombstone may supersede a value that another replica has returned, so the coordinator fetches the keys on
+//! which the pages differ. A page ends early after a fixed number of dead records, which bounds its cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -70,8 +70,8 @@ pub(crate) async fn scan(
     Ok(ScanReply { items, next })
 }
 
-/// Returns the number of buckets to read next, estimated from the `found` records in the `buckets_read` buckets so far.
-/// Reading more would waste work on every replica.
+/// Returns the number of buckets that are likely to contain `wanted` more records, given that the `buckets_read`
+/// buckets so far contained `found` records. Reading more buckets would waste work on every replica.
 fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
     let buckets_read = usize::try_from(buckets_read).unwrap_or(usize::MAX);
     wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
@@ -228,7 +228,8 @@ impl Scan<'_> {
         Ok(pages.into_iter().map(|(_, page)| page).collect())
     }
 
-    /// Adds to each page the records that its replica may have omitted and that another replica has returned.
+    /// Completes the pages of replicas that omitted dead records. If such a page lacks a key that another replica
+    /// returned, the record for that key is fetched from the page's replica and added to the page.
     async fn fetch_omitted(&self, bucket: Bucket, pages: &mut [(NodeId, Page)]) -> Result<(), ReplicaFailure> {
         if pages.len() < 2 || pages.iter().all(|(_, page)| page.skipped == 0) {
             return Ok(());
@@ -363,7 +364,7 @@ pub(crate) async fn live_page(
     let mut after = range.after.clone();
     let mut bytes = 0;
     loop {
-        // Once dead records appear, read more at a time than the page still needs.
+        // Read at least as many records as were skipped so far, so that a long run of dead records takes few reads.
         let wanted = (limit - live.items.len()).max(live.skipped as usize).min(limits::SCAN_PAGE_MAX);
         let size = (wanted, limits::SCAN_PAGE_BYTES);
         let read = base.replica.scan_live_values(

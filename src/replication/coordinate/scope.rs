@@ -93,7 +93,8 @@ impl OwnedScope {
     }
 }
 
-/// The duration of each stage of one request. For a request with several keys, the longest duration.
+/// The duration of each stage of one request. If the request has several keys, each stage holds the duration of its
+/// slowest key.
 #[derive(Debug, Default)]
 pub(crate) struct StageTimings([AtomicU32; Stage::ALL.len()]);
 

@@ -45,8 +45,8 @@ pub(crate) struct Rescan {
     /// The last key that the new trees cover.
     pub(super) covered: Option<Bytes>,
     pub(super) trees: PartitionTrees,
-    /// While a page is being read, the state of each key after `covered` that a concurrent write touches. It overrides
-    /// the contents of the page.
+    /// The replica count and digest of each key after `covered` that was written while the current page was being read.
+    /// These entries override the contents of the page. `None` while no page is being read.
     pub(super) written: Option<BTreeMap<Bytes, (Copies, Option<u64>)>>,
 }
 

@@ -77,7 +77,7 @@ fn all_upgraded(repairer: &Repairer, upgraded: &mut BTreeSet<NodeId>) -> bool {
     upgraded.len() == view.others().count()
 }
 
-/// The earliest of the wall clocks of some other members.
+/// The earliest wall clock time that the queried members reported, and when it was received.
 #[derive(Clone, Copy)]
 struct ClockReading {
     wall_ms: u64,

@@ -160,7 +160,8 @@ impl Member<'_> {
     /// other owners, and unowned trees in which it has no record.
     async fn sync(&self, trees: Vec<TreeId>) -> Result<Vec<TreeId>, ServeError> {
         self.check_trees(&trees, limits::SYNC_ROOTS_MAX)?;
-        // A batch that was announced before the window opened is missing from the window, so the sync must include it.
+        // The window, which tracks this node's writes during the round, misses batches that were announced before it
+        // opened. Wait until those batches are stored, so that the sync includes them.
         self.repairer.replica.barrier().await?;
 
         let (mut synced, unowned): (Vec<TreeId>, Vec<TreeId>) =
@@ -251,9 +252,9 @@ impl Member<'_> {
         replica.flush().await.map_err(|error| storage_error(&error))?;
         let checkpoint = recovery::write_checkpoint(self.repairer).await.map_err(|error| storage_error(&error))?;
 
-        // The second limit keeps the watermark earlier than the sync step, even if the round has stalled. That is
-        // required because the purge records a frontier, which asserts that the owners had exchanged all versions up to
-        // it.
+        // Besides the minimum tombstone age, limit the watermark to a time before this round began, so that it precedes
+        // the sync step even if the round has stalled. The purge records a frontier, which asserts that the owners have
+        // exchanged all versions up to that point. That is true only for versions older than the sync step.
         let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
         let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
         let watermarks = trees.iter().map(|tree| self.watermark(*tree).min(by_clock)).collect();

@@ -42,7 +42,8 @@ pub(super) struct GcState {
     rounds: u64,
     /// The error that ended the latest round, if this node coordinated it.
     last_error: Option<String>,
-    /// The time since which every survey has found tombstones that a round should have removed.
+    /// The time at which the surveys began to find overdue tombstones, which a round should already have removed.
+    /// `None` if the latest survey found none.
     overdue_since: Option<Instant>,
 }
 

@@ -29,7 +29,8 @@ use crate::model::types::NodeId;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::sync::TreeId;
 
-/// The number of members per concurrently purged tree, chosen so that a member rarely purges two trees at once.
+/// The member count is divided by this number to get the number of trees that are purged concurrently. The value is
+/// chosen so that a member rarely purges two trees at once.
 const MEMBERS_PER_PURGE: usize = 3;
 
 /// The members of a cluster.

@@ -53,7 +53,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Surveys one tree, unless its tally is valid until the next pass. `worked` is the time worked since the last sleep.
+/// Surveys one tree, unless its existing tombstone counts stay valid until the next pass. `worked` is the time spent
+/// working since the last sleep.
 async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Result<(), StoreError> {
     let trees = repairer.replica.trees();
     let now_ms = repairer.env.wall_ms();

@@ -60,7 +60,7 @@ enum Event {
 /// The scenario of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scenario {
-    /// Random events on a single record, for which the round alone is sufficient.
+    /// Random events on a single record. The steps of a round must keep it correct without relying on clocks.
     Random,
     /// The fallback node still holds the deleted value for an owner that has already received the delete.
     StaleFallback,
@@ -380,8 +380,8 @@ impl World {
         self.messages.retain(|message| message.from != node_index && (message.to != node_index || !message.sent));
     }
 
-    /// Simulates an owner catching up after a rollback. It forgets each version that another owner has not seen
-    /// although the version is no later than that owner's frontier, because such a version must have been dropped.
+    /// Simulates an owner catching up after a rollback. The owner forgets a version if another owner lacks it and its
+    /// stamp is at or before that other owner's frontier, because garbage collection must have removed such a version.
     fn catch_up(&mut self, node_index: usize) {
         self.restart(node_index);
         let first_key = storage_key();

@@ -1,4 +1,5 @@
-//! Delivers a bucket hint, which means that the target may lack any record that this node holds in the bucket.
+//! Delivers bucket hints. A bucket hint records that its target may lack any of the records that this node holds in
+//! that bucket.
 //!
 //! Trees that both nodes own are compared, and only the missing records are sent. Records held as a fallback node are
 //! delivered as if each had its own hint. The bucket hint is removed last, and only if it was not renewed meanwhile, so

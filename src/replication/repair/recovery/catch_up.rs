@@ -136,7 +136,8 @@ async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id:
     }
 }
 
-/// Checks a tree against these owners. Returns the owners that are done, and whether any must be asked again.
+/// Discards the versions of a tree that the given owners have removed. Returns the tree, the owners that need no
+/// further query, and whether any owner must be asked again.
 async fn check_tree(
     repairer: &Arc<Repairer>,
     tree: TreeId,
@@ -199,7 +200,8 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         filled.extend(equal_pairs(repairer, &pending).await);
         pending.retain(|pair| !filled.contains(pair));
         if std::mem::take(&mut is_first) {
-            // Use one owner per tree at first. Most trees then equal those of their other owners too.
+            // In the first pass, synchronize each tree with only one owner. Most trees then match on the remaining
+            // owners too, and need no further exchange.
             let mut trees = BTreeSet::new();
             pending.retain(|(tree, _)| trees.insert(*tree));
         }

@@ -40,8 +40,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 const ROLLED_BACK: &str = "the store was rolled back to an older copy";
 /// The reason for catching up after the storage engine has detected missing records.
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
-/// The checkpoint sequence stored for a node that was not a member during a purge. Any store with which that node
-/// returns counts as rolled back.
+/// The checkpoint sequence that is stored for a former member that missed a purge of tombstones. If that node rejoins,
+/// its store counts as rolled back, whatever it contains.
 const MISSED_PURGE: u64 = u64::MAX;
 
 /// Runs the startup query, and then the loop that writes and sends checkpoints and detects lost writes.
@@ -77,7 +77,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Sends `checkpoint` to a member, and returns what that member had seen of this store before.
+/// Sends `checkpoint` to a member, and returns the checkpoint and writes that the member last saw in this node's store.
 async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Checkpoint>) -> Option<LastSeen> {
     match peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await {
         Ok(Reply::Checkpoint(seen)) => Some(seen),
@@ -275,9 +275,9 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
     Ok(true)
 }
 
-/// Sends the current checkpoint to the members that lack it, and checks the checkpoints that they had before. Sends
-/// nothing until gossip has confirmed that no other process uses this node's name, because the members' checkpoints
-/// could otherwise describe the other process's store.
+/// Sends the current checkpoint to the members that lack it. Each member responds with the checkpoint that it had for
+/// this node, which is checked for evidence of a rollback. Nothing is sent until gossip has confirmed that no other
+/// process uses this node's name, because the members' checkpoints could otherwise describe the other process's store.
 async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkpoint>) {
     if !repairer.gossip.owns_name() {
         return;
@@ -312,8 +312,8 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
     }
 }
 
-/// Advances this node's checkpoint beyond a checkpoint that a member received from another process with the same name.
-/// In that case the member's newer checkpoint is no evidence that this store has lost data.
+/// Advances this node's checkpoint beyond `known`, which a member received from another process with the same node
+/// name. Such a checkpoint is no evidence that this store has lost data, even though it is newer.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let GateSnapshot { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();

@@ -1,5 +1,5 @@
-//! Detects a rolled-back store by the last writes that other members saw in it. This covers a copy that was made after
-//! the last checkpoint.
+//! Detects a rolled-back store by checking that it contains the last writes that other members saw in it. This detects
+//! a rollback to a copy that was made after the last checkpoint, which checkpoints alone would miss.
 //!
 //! Each node remembers two writes per peer, in memory only. Losing them in a restart is acceptable, because checkpoints
 //! cover everything older.
