@@ -43,7 +43,7 @@ struct State {
     promises: BTreeMap<StorageKey, Ballot>,
     /// The proposals in the batch that is being written.
     storing: BTreeMap<StorageKey, Ballot>,
-    /// Keys whose corrupt record was overwritten, so that an accepted proposal may be missing.
+    /// The keys whose corrupt record was overwritten. An accepted proposal may have been lost with that record.
     corrupt: BTreeSet<StorageKey>,
     /// Counts the proposals that were stored, by the hash of their key.
     changes: Vec<u32>,
@@ -145,7 +145,8 @@ impl Acceptor {
         Ticket { index, changes: self.state().changes[index] }
     }
 
-    /// Confirms the record with ballot `accepted`, which was read after the ticket was taken.
+    /// Confirms a record, which means checking that it has not changed and that no higher ballot has been promised.
+    /// `accepted` is the record's ballot, and the record must have been read after the ticket was taken.
     pub(crate) fn confirm(&self, key: &StorageKey, ticket: Ticket, accepted: Ballot) -> Result<(), Unconfirmed> {
         let state = self.state();
         if accepted == Ballot::NONE && !state.corrupt.contains(key) {
@@ -156,8 +157,9 @@ impl Acceptor {
         state.check_no_promise_above(key, accepted)
     }
 
-    /// Promises `ballot` to this node's own proposer, if it can confirm `base`, the ballot of the record that was read
-    /// after the ticket was taken. The ceiling must cover the ballot.
+    /// Promises `ballot` to this node's own proposer, provided that the record it builds on can be confirmed. `base` is
+    /// that record's ballot, and the record must have been read after the ticket was taken. The persisted ceiling must
+    /// already be at least `ballot`.
     pub(crate) fn promise_locally(
         &self,
         key: &StorageKey,
@@ -184,8 +186,8 @@ impl Acceptor {
         }
     }
 
-    /// Votes on a prepare. On success, returns whether the stored record, whose ballot is `accepted`, could be
-    /// confirmed before this promise was made. On rejection, returns the ballot that a retry must exceed.
+    /// Votes on a prepare. `accepted` is the ballot of the stored record. On success, returns whether that record could
+    /// be confirmed just before this promise was made. On rejection, returns the ballot that a retry must exceed.
     pub(super) fn prepare(&self, key: &StorageKey, accepted: Ballot, ballot: Ballot) -> Result<bool, Ballot> {
         let mut state = self.state();
         state.highest = state.highest.max(ballot);
@@ -267,8 +269,8 @@ impl Acceptor {
         let mut state = self.state();
         if state.corrupt.len() < limits::PROMISES_MAX {
             state.corrupt.insert(key.detached());
-            // Promise a new ballot, so that a delayed proposal that is older than the lost one cannot be accepted and
-            // clear the mark.
+            // Promise a new ballot. Otherwise a delayed proposal that is older than the lost proposal could be
+            // accepted, which would remove the key from `corrupt`.
             let ballot = state.highest.plus(1);
             state.promise(key, ballot);
         }
@@ -291,7 +293,7 @@ impl Acceptor {
         self.state().forget_up_to(ballot);
     }
 
-    /// Returns the open promises, unless some were forgotten or they are too many for one message.
+    /// Returns the open promises, or `None` if some may have been forgotten or there are too many for one message.
     pub(crate) fn open_promises(&self) -> Option<Vec<(StorageKey, Ballot)>> {
         let state = self.state();
         let is_known = state.forgotten == Ballot::NONE && state.promises.len() <= limits::BATCH_KEYS_MAX;

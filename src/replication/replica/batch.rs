@@ -122,8 +122,8 @@ pub(crate) struct BatchPlan {
 }
 
 impl BatchPlan {
-    /// Returns the keys that the batch writes, excluding deleted keys. The flag is set if the record replaces another
-    /// record or is a new proposal, in which case watchers must always be notified.
+    /// Returns the keys that the batch writes, excluding deleted keys. Each key comes with a flag that is set if its
+    /// record replaces another record or is a new proposal. Watchers must always be notified of flagged keys.
     pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
         let written = self.entries.iter().filter(|(_, entry)| entry.dirty && !entry.drop && !entry.is_only_stripped());
         written.map(|(storage_key, entry)| (storage_key, entry.before != PreviousRecord::Absent || entry.is_accepted))
@@ -326,7 +326,7 @@ struct Planner<'a, 'b> {
     writes_floor: bool,
     /// The requests whose versions the batch replaces.
     replaced: Vec<Fingerprint>,
-    /// The retried requests that their records no longer list.
+    /// The fingerprints to persist for retried requests whose IDs the batch evicts from their records.
     retried: Vec<Fingerprint>,
     /// The last key with many siblings.
     many_siblings: Option<(StorageKey, usize)>,
@@ -413,7 +413,8 @@ impl Planner<'_, '_> {
             });
         }
 
-        // If other nodes' clocks are ahead, so are the stamps that the cutoff is compared with. Shift it accordingly.
+        // The stamps of the versions come from the hybrid clock, which runs ahead of the local wall clock if another
+        // node's clock does. Move the cutoff forward by the same amount, so that the two remain comparable.
         let ahead_ms = stamp.wall_ms().saturating_sub(self.context.wall_ms);
         let until = Stamp::at(mint.cutoff.until_ms.saturating_add(ahead_ms));
         let is_late = mint.replaces_all && stamp > until;
@@ -464,7 +465,8 @@ impl Planner<'_, '_> {
         }
 
         let may_replace = !is_late && !was_replaced && state.last().is_some_and(|last| last.request == request);
-        // For a duplicate, the first coordinator may have crashed before it replaced the versions that it had missed.
+        // A duplicate overwrite can still change the record, because the coordinator of the first attempt may have
+        // crashed before it replaced the versions that it had missed.
         let is_changed = is_new || mint.replaces_all && may_replace && state.forget_before(request);
         if is_changed {
             check_limits(&state)?;
@@ -510,7 +512,8 @@ impl Planner<'_, '_> {
         Actor { node: self.context.node, epoch: self.context.epoch }
     }
 
-    /// Records that a deleted record held this node's dots up to `count`, so that those dots are never assigned again.
+    /// Raises the counter floor to `count`, the highest counter that this node assigned in a record that is being
+    /// deleted, so that the record's dots are never assigned again.
     fn raise_floor(&mut self, count: u64) {
         self.context.floor.raise(count);
         self.writes_floor = true;
@@ -660,7 +663,8 @@ impl Planner<'_, '_> {
 
         // If the merge changed nothing, the received bytes can be stored without encoding them again.
         let is_as_sent = sent.as_ref().map_or(!deduplicated, |sent| state == *sent);
-        // Encoding an unchanged record again would give a stripped one a digest that the other replicas do not have.
+        // If the merge left the local record unchanged, keep its bytes. Encoding a stripped record again would give it
+        // a digest that the other replicas do not have.
         let unchanged = || entry.record.clone().filter(|_| entry.state.as_ref() == Some(&state));
         let record = if is_as_sent { Some(apply.record.clone()) } else { unchanged() };
         let unseen = sent.filter(|_| !is_as_sent).and_then(|sent| state.unseen_by(&sent));

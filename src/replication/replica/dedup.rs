@@ -24,8 +24,8 @@
 //!
 //! # Why no write is lost
 //!
-//! An ID is in the table only if the version that replaced its write was stored here in the current epoch. That version
-//! supersedes the write on every replica that it reaches, with or without the duplicate.
+//! A write's ID is in the table only if the version that replaced the write was stored here in the current epoch. That
+//! version supersedes the write on every replica that it reaches, whether or not the replica has the duplicate.
 //!
 //! - If the store may have lost data, its epoch changes, and only the IDs that are still stored remain.
 //! - A corrupt record may have been the only copy of the replacing version, so the batch that overwrites it invalidates
@@ -64,7 +64,8 @@ impl SharedDedupTable {
     }
 }
 
-/// The number of in-memory sets. The oldest is dropped when the newest is full or old, which keeps rehashing cheap.
+/// The number of in-memory sets of fingerprints. When the newest set is full or too old, a new set is started and the
+/// oldest is dropped. Several small sets keep rehashing cheap.
 const GENERATIONS: u32 = 8;
 
 /// The requests that were replaced on this replica.
@@ -121,7 +122,8 @@ impl DedupTable {
             || self.persisted.contains(fingerprint)
     }
 
-    /// Checks whether this request was replaced here by a version that has not been lost since.
+    /// Checks whether the write with this request ID was replaced on this replica. Returns `false` if the key's record
+    /// was found corrupt, because the replacing version may have been lost.
     pub(crate) fn was_replaced(&self, hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> bool {
         self.contains(dedup_store::fingerprint(hash, storage_key, request))
             && !self.persisted.contains(dedup_store::corruption_marker(hash, storage_key))
@@ -132,7 +134,7 @@ impl DedupTable {
         epoch == self.epoch
     }
 
-    /// Returns the length of the period up to now for which the table is complete.
+    /// Returns how far back the table is complete, measured from now.
     pub(crate) fn dedup_window(&self) -> Duration {
         self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
     }
@@ -178,7 +180,8 @@ impl DedupTable {
         self.remember(stored.replaced);
     }
 
-    /// Returns [`DedupStore::needed_until`] with the epoch that the number belongs to.
+    /// Returns the exclusive bound on entry numbers from [`DedupStore::needed_until`], together with the current epoch.
+    /// Pass both to `release`.
     pub(crate) fn needed_until(&self) -> Option<(Epoch, u64)> {
         self.persisted.needed_until().map(|until| (self.epoch, until))
     }

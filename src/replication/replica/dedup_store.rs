@@ -32,8 +32,8 @@ pub(crate) fn fingerprint(hash: &ClusterHash, storage_key: &StorageKey, request:
     hash.request_fingerprint(&storage_key.key, client, sequence)
 }
 
-/// Returns the marker for a retried request that has not been replaced yet. Fingerprints are hashes, so the complement
-/// does not collide with another one.
+/// Returns the marker for a retried request that has not been replaced yet. The marker is the bitwise complement of the
+/// request's fingerprint. Fingerprints are hashes, so the marker does not collide with another fingerprint.
 pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
     !fingerprint
 }

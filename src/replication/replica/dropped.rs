@@ -1,9 +1,9 @@
 //! Tells an owner whose store was rolled back which of its versions have been garbage-collected.
 //!
 //! The *frontier* of a namespace in a partition is the latest stamp of any record that this node has collected there. A
-//! record is collected only after all owners have synchronized their trees, so at that point this node had every
-//! version up to the frontier that any owner had. If such a version is now neither stored here nor covered by a stored
-//! context, all owners have collected it.
+//! record is collected only after all owners have synchronized their trees. At the time of the collection, this node
+//! therefore had every version that any owner had with a stamp up to the frontier. If such a version is now neither
+//! stored here nor covered by a stored context, all owners have collected it.
 //!
 //! Versions after the frontier are never reported, because they may be acknowledged writes that other owners have lost.
 //! The frontier is kept in the store that it describes, so a rolled-back or wiped store reports fewer versions, but
@@ -93,8 +93,8 @@ impl Replica {
     }
 }
 
-/// Returns the partition and all partitions that it was split from. A frontier also applies to the parts of a
-/// partition.
+/// Returns the partition and all partitions that it was split from. The frontier of a partition that was split still
+/// applies to the resulting partitions.
 fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = PartitionId> {
     let split_from =
         move |partition: &PartitionId| Some(partition.parent()).filter(|parent| initial.containing(*parent).is_some());

@@ -33,8 +33,8 @@ pub(crate) fn stopped_midway() -> ServeError {
     ServeError::Uncertain("the node stopped while the write was in progress".to_owned())
 }
 
-/// Rejects a key whose keyspace was dropped or is not known yet. A coordinator that has missed a drop therefore cannot
-/// get a quorum from replicas that have not.
+/// Rejects a key whose keyspace was dropped or is not known yet. A coordinator that is unaware of a drop therefore
+/// cannot get a quorum from replicas that know about it.
 pub(crate) fn check_keyspace(catalog: &Catalog, key: &[u8]) -> Result<(), ServeError> {
     if record::keyspace_of(key).is_none_or(|keyspace| catalog.accepts(keyspace)) {
         return Ok(());

@@ -31,7 +31,8 @@ impl DotFloor {
 
     /// Records that a dot with this counter was assigned.
     pub(crate) fn record_assigned(&mut self, counter: u64) {
-        // A client can put any count into a context, and the floor of all keys must not follow an absurd one.
+        // A client can put any counter into a context. An implausibly high counter must not raise the floor, which all
+        // keys share.
         if counter <= limits::REAP_COUNT_MAX {
             self.assigned = self.assigned.max(counter);
         }

@@ -70,7 +70,8 @@ struct Summary {
     tally: Option<Tally>,
     /// The earliest time of death among the records written since the latest survey began.
     written: u64,
-    /// The earliest time of death among the records written before a survey that has not finished.
+    /// The earliest time of death among the records written before the current survey began. It is kept until that
+    /// survey finishes.
     surveying: u64,
 }
 
@@ -127,7 +128,8 @@ impl Garbage {
         }
     }
 
-    /// Records a write once it can be read from the store, so that a survey that has missed the record is repeated.
+    /// Records that a write is now readable from the store. A survey in progress may have missed the record, so this
+    /// causes the tree to be surveyed again in time.
     pub(crate) fn stored(&mut self, tree: TreeId, dead_at: u64) {
         if dead_at != NEVER {
             let summary = self.summary(tree);

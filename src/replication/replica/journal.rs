@@ -131,8 +131,8 @@ impl Journal {
         (state.next, state.issue_watermark(watermark_before(epoch, floor, wall_ms())))
     }
 
-    /// Returns the changes from `offset` on whose namespaced keys start with `prefix`, or `None` if the journal does
-    /// not cover that offset.
+    /// Returns the changes to namespaced keys that start with `prefix`, beginning at `offset`. Returns `None` if the
+    /// journal does not cover that offset.
     pub(crate) fn since(
         &self,
         offset: JournalOffset,

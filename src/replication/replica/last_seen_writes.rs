@@ -51,7 +51,8 @@ impl LastSeenWrites {
         self.update(node, |writes| writes.coordinated = Some(storage_key.detached()));
     }
 
-    /// Forgets all writes. Called before tombstones are collected, when checkpoints take over their role.
+    /// Forgets all writes. This is called before tombstones are collected, because a purge may legitimately remove
+    /// these writes from a peer. Only the checkpoints can then reveal the loss of earlier writes.
     pub(crate) fn clear(&self) {
         self.lock().clear();
     }

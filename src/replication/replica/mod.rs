@@ -303,8 +303,8 @@ impl Replica {
         self.submit(|reply| Op::Purge(Purge { frontier, records }, reply)).await
     }
 
-    /// Strips the values from those of up to [`STRIPPED_KEYS_MAX`] records that have expired by `now_ms`. Returns the
-    /// number stripped.
+    /// Strips the values from each of the given records that has expired by `now_ms`. Accepts up to
+    /// [`STRIPPED_KEYS_MAX`] keys, and returns the number of records stripped.
     pub(crate) async fn strip(&self, keys: Vec<StorageKey>, now_ms: u64) -> Result<usize, ServeError> {
         self.submit(|reply| Op::Strip(keys, now_ms, reply)).await
     }

@@ -147,9 +147,9 @@ impl Pace {
         }
     }
 
-    /// Runs a step on behalf of a remote caller, once the sleeps for earlier steps have ended. The sleep for this step
-    /// delays the next step instead of the response, so a caller that rotates between nodes can use the share of each
-    /// node.
+    /// Runs a step on behalf of a remote caller, after waiting for the sleeps that earlier steps incurred. The result
+    /// is returned at once, and the sleep for this step delays the next step instead. A caller that rotates between
+    /// nodes can therefore work with one node while the others sleep.
     pub(crate) async fn run_throttled<T>(&self, meters: &Meters, work: impl Future<Output = T>) -> T {
         let sleep_ends = self.state().sleep_ends[0];
         if let Some(sleep_ends) = sleep_ends {

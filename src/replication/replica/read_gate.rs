@@ -25,12 +25,12 @@ use crate::wire::sync::TreeId;
 pub(crate) enum RecoveryPhase {
     /// The node is asking its peers for the last state that they saw of its store.
     Checking,
-    /// Reads only. The store is up to date, but the disk is too full to record this start, so dots assigned now could
-    /// be assigned again after a restart.
+    /// The node serves only reads. The store is up to date, but the disk is too full to record this process start, so
+    /// dots assigned now could be assigned again after a restart.
     StartNotRecorded,
-    /// All requests.
+    /// The node serves all requests.
     Serving,
-    /// No reads, for the given reason.
+    /// The node accepts writes but serves no reads, for the given reason.
     CatchingUp(&'static str),
 }
 

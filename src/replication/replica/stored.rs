@@ -31,8 +31,8 @@ pub(crate) struct StoredRecord {
     pub(crate) is_header: bool,
 }
 
-/// The records of which a batch has read only the header, with their dots. Most batches replace all of those versions
-/// and never need the values.
+/// The records for which a batch has read only the header, each with the dots of its versions. Most batches replace all
+/// of those versions and never need the values.
 pub(crate) struct HeaderOnlyRecords(Vec<(StorageKey, Vec<Dot>)>);
 
 impl HeaderOnlyRecords {
@@ -50,8 +50,9 @@ impl HeaderOnlyRecords {
         Self(headers.map(|(storage_key, stored)| (storage_key.clone(), dots(stored))).collect())
     }
 
-    /// Returns the keys whose values are needed after all. `versions` returns the versions that the batch stores for a
-    /// key, or `None` if the batch uses the record as it is.
+    /// Returns the keys whose full records must be read, because the batch keeps or uses one of their values.
+    /// `versions` returns the versions that the batch stores for a key, or `None` if the batch uses the record as it
+    /// is.
     pub(crate) fn needed<'a>(self, versions: impl Fn(&StorageKey) -> Option<&'a [Version]>) -> Vec<StorageKey> {
         let survives = |(storage_key, dots): &(StorageKey, Vec<Dot>)| {
             let keeps_value = |version: &Version| version.value.is_some() && dots.contains(&version.dot);

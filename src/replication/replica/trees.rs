@@ -100,7 +100,8 @@ impl Trees {
         record::position(&self.hash, key).map_or(PartitionId::NONE, |position| partitions.of(position))
     }
 
-    /// Returns the catalog that decides which keyspaces accept writes. The trees cover all of those that exist.
+    /// Returns the catalog that decides which keyspaces accept writes. The trees cover every existing keyspace that
+    /// this catalog accepts.
     pub(crate) fn catalog(&self) -> Arc<Catalog> {
         self.lock().catalog.clone()
     }
@@ -151,7 +152,7 @@ impl Trees {
         can_open
     }
 
-    /// Queues those of the records for stripping whose values are large and expire soon.
+    /// Queues each of these records for stripping if its values are large and expire soon.
     pub(crate) fn queue_expiries<'a>(&self, records: impl Iterator<Item = (&'a StorageKey, Lifetime)>, now_ms: u64) {
         let mut state = self.state.lock();
         for (key, lifetime) in records {

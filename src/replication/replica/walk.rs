@@ -58,7 +58,8 @@ impl<'a> Walk<'a> {
         self
     }
 
-    /// Sleeps for the previous page and returns the next one, or `None` at the end.
+    /// Returns the next page, or `None` at the end. A paced walk first sleeps in proportion to the time spent on the
+    /// previous page.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, StoreError> {
         self.throttle().await;
         if self.has_ended {
@@ -83,7 +84,8 @@ impl<'a> Walk<'a> {
         Ok(Some(page.items))
     }
 
-    /// Sleeps for the last page. Only needed by callers that stop before the end.
+    /// Sleeps in proportion to the time spent on the most recent page, if the walk is paced. `next` does this itself,
+    /// so only callers that stop before the end need to call it.
     pub(crate) async fn throttle(&mut self) {
         if let (Some((pace, meters)), Some(began)) = (self.pace, self.began.take()) {
             pace.throttle(meters, began.elapsed()).await;

@@ -93,7 +93,8 @@ impl Writer {
             let ops: Vec<Op> = gathered.into_iter().map(|write| write.op).collect();
             let span = tracing::debug_span!("write_batch", operations = ops.len());
             if matches!(self.engine.health(), Health::ReadOnly { .. }) {
-                // A full store accepts a batch only if it just deletes, so other writes must not share that batch.
+                // A full store accepts only batches that consist of deletes. Write each operation separately, so that
+                // the deletes do not fail together with other writes.
                 for op in ops {
                     self.write(vec![op]).instrument(span.clone()).await;
                 }
@@ -210,8 +211,9 @@ impl Writer {
         }
     }
 
-    /// Makes one attempt that reads the records in `full_records` completely and may read only the header of the
-    /// others. A plan that needs more values is returned without being stored.
+    /// Makes one attempt to plan and store a batch. The records in `full_records` are read completely; for all other
+    /// records, only the header may be read. If the plan turns out to need more values, it is returned without being
+    /// stored.
     async fn try_write(&mut self, ops: &[Op], full_records: &[StorageKey]) -> Result<Option<BatchPlan>, ServeError> {
         if !self.floor_known && !self.load_floor_and_ceiling().await? {
             return Ok(None);

@@ -17,7 +17,8 @@ use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, p
 use crate::replication::repair::sync::{JITTER, SyncState};
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
-/// The delay between a peer connecting and the first comparison. Hints deliver most missed writes more cheaply.
+/// The delay between a peer connecting and the first comparison. It lets hinted handoff go first, which delivers most
+/// missed writes more cheaply.
 const CONNECT_DELAY: Duration = Duration::from_secs(2);
 /// The pause after a round without differences, as a multiple of its duration.
 const PAUSE_EQUAL: u32 = 9;

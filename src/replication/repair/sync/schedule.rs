@@ -26,8 +26,8 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 #[derive(Debug, Clone, Copy)]
 struct Comparison {
     verified: Option<Instant>,
-    /// This node has received everything that the peer held at this time. It is tracked separately from `verified`,
-    /// because a tree with a constantly written key may never be found equal.
+    /// The latest time for which this node has received every record that the peer held then. It is tracked separately
+    /// from `verified`, because a tree with a constantly written key may never be found equal.
     received_at: Option<Instant>,
     /// The root when the trees were last equal. `None` forces a comparison even if the local tree is unchanged.
     root: Option<u128>,
@@ -41,7 +41,8 @@ struct Comparison {
 #[derive(Debug, Default)]
 struct PeerSchedule {
     comparisons: BTreeMap<TreeId, Comparison>,
-    /// The comparisons ordered by due time. Queue 0 must wait until it is due, and queue 1 may run early.
+    /// The comparisons ordered by due time. Those in queue 0 must wait until they are due, and those in queue 1 may run
+    /// early.
     queues: [BTreeSet<(Instant, TreeId)>; 2],
 }
 
@@ -58,7 +59,7 @@ impl PeerSchedule {
         self.queues.iter().filter_map(|queue| Some(queue.first()?.0)).min()
     }
 
-    /// Returns up to one message of trees that are due or nearly due, most overdue first.
+    /// Returns the trees that are due or nearly due, most overdue first, and at most as many as fit into one message.
     fn due_trees(&self, now: Instant) -> Vec<TreeId> {
         let mut trees = Vec::new();
         for (queue, until) in self.queues.iter().zip([now, now + EARLY]) {
@@ -184,8 +185,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the usable peer with the most overdue comparison, and one message of its trees that are due or nearly
-    /// due, most overdue first.
+    /// Returns the usable peer with the most overdue comparison, and the trees to compare with it. Those are the trees
+    /// that are due or nearly due, most overdue first, and at most as many as fit into one message.
     pub(crate) fn next(&self, now: Instant, usable: impl Fn(NodeId) -> bool) -> Option<(NodeId, Vec<TreeId>)> {
         let firsts = self.peers.iter().filter_map(|(peer, peer_schedule)| Some((peer_schedule.first_due()?, *peer)));
         let (_, peer) = firsts.filter(|(due, peer)| *due <= now && usable(*peer)).min()?;

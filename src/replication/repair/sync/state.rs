@@ -106,8 +106,8 @@ impl SyncState {
         self.schedule().has_received_all_since(since)
     }
 
-    /// Records whether an exchange had rejected records. Returns `true` only for a new rejection, so that one that
-    /// recurs on every retry produces a single warning.
+    /// Records whether any records were rejected in an exchange. Returns `true` only if they were and no rejection was
+    /// already recorded for this peer and tree, so that the caller warns once instead of on every retry.
     pub(super) fn record_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
         let mut pairs = self.rejected.lock();
         if rejected {

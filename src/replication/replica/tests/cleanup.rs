@@ -81,7 +81,8 @@ fn write_in_the_same_batch_survives_cleanup() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// No dot is reused when a key is alternately owned and cleaned up, across restarts and whatever peers send back.
+    /// No dot is reused when a key is repeatedly written and cleaned up, even if the node restarts or peers send old
+    /// records back.
     #[test]
     fn repeated_cleanup_reuses_no_dot(steps in prop::collection::vec(0_u8..5, 1..30)) {
         let mut replica = TestReplica::new(1);

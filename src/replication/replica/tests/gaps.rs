@@ -6,8 +6,8 @@ use crate::common::env::Env;
 use crate::replication::replica::Replica;
 use crate::storage::Disk;
 
-/// Checks whether a replica still reports a write as replaced after a crash in which `corrupt` hits the replacing
-/// record.
+/// Checks whether a replica still reports a write as replaced after a crash. Before the restart, `corrupt` may corrupt
+/// the stored record that replaced the write.
 async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool {
     let disk = Disk::new([1; 32]);
     let storage_key = key("a");

@@ -189,7 +189,8 @@ fn dots_are_not_reused_after_a_purge_and_a_restart() {
     assert!(dots[4..].iter().all(|dot| dot.counter > 5), "{dots:?}");
 }
 
-/// A client may put any counter into a context, and the floor of all keys must not follow it.
+/// A client may put any counter into a context. An implausibly high counter must not raise the floor, which all keys
+/// share.
 #[test]
 fn record_with_an_absurd_count_is_kept() {
     let mut replica = TestReplica::new(1);
