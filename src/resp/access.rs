@@ -1,5 +1,5 @@
-//! Decides who the client of a connection is, and decides again whenever one of the inputs changes: the trust in the
-//! client's certificate, the users file, or the node's membership in the cluster.
+//! Determines the identity of each connection's client. The identity is checked again whenever one of its inputs
+//! changes: the trust in the client's certificate, the users file, or the node's membership in the cluster.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -55,7 +55,8 @@ impl AccessControl {
         Arc::new(Self { local, users, connections: Mutex::default() })
     }
 
-    /// Runs the loop that signals all connections when the users or the node's exclusion change.
+    /// Runs the loop that signals all connections when the users change, or when this node is excluded from the cluster
+    /// or readmitted.
     pub(super) async fn run(self: Arc<Self>) {
         let users = self.users.clone().unwrap_or_default();
         loop {

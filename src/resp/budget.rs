@@ -1,8 +1,8 @@
 //! Memory accounting for one connection: unparsed input, in-flight commands, and unsent replies.
 //!
 //! A client may request many large values without reading any replies. A value that does not fit the budget is
-//! therefore dropped, and read again after all earlier commands are answered and the output has free space. At that
-//! point, the connection's limit is waived.
+//! therefore dropped, and read again once all earlier commands have been answered and the output has free space. The
+//! second read is subject only to the server's limit, not to the connection's.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,7 +22,8 @@ pub(super) struct MemoryBudget {
     server: Arc<Server>,
     /// The size of the in-flight commands and of the replies.
     buffered_bytes: AtomicUsize,
-    /// The size of the input. It counts only towards the server's total, because running commands is what frees it.
+    /// The size of the input. It counts only towards the server's total. Input is freed by running its commands, so it
+    /// must not use up the connection's budget and keep them from starting.
     input_bytes: AtomicUsize,
     /// The size of the output, which is part of `buffered_bytes`.
     output_bytes: AtomicUsize,

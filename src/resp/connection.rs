@@ -1,8 +1,8 @@
 //! One client connection. Commands start as they arrive, and their replies are sent in the same order.
 //!
-//! Commands run concurrently within this one task, as far as [`Claim`] allows. The task never waits for the socket
-//! alone: many clients send a whole pipeline before they read a reply, so a node that only wrote would deadlock with
-//! them. If the client does not read, the connection buffers replies, then buffers unparsed input, and finally closes.
+//! Commands run concurrently within this one task, as far as [`Claim`] allows. The task keeps reading while it waits to
+//! write, because many clients send a whole pipeline before they read a reply, and both sides would otherwise deadlock.
+//! If the client does not read, the connection buffers replies, then buffers unparsed input, and finally closes.
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
@@ -38,7 +38,7 @@ use crate::resp::{dispatch, pubsub, rate_limit, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
-/// The size of the unsent replies at which a client that is not authenticated must read before it sends more.
+/// The size of the unsent replies at which an unauthenticated client's commands are paused until it reads replies.
 const UNAUTHENTICATED_OUTPUT_MAX: usize = 1024;
 /// The time for which a closed connection still accepts input.
 const LINGER: Duration = Duration::from_secs(2);
@@ -60,13 +60,13 @@ enum Stall {
     Busy,
     /// The client must read replies first.
     OutputFull,
-    /// The node must receive the messages of the other nodes before it confirms a subscription.
+    /// A subscription cannot be confirmed until this node receives the messages that are published on the other nodes.
     NeedsCoverage,
     /// Other tasks must get a turn first.
     TurnUsedUp,
 }
 
-/// A condition that must end in time.
+/// A connection state that may last only for a limited time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Timeout {
     /// The client is not authenticated.
@@ -270,7 +270,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    /// Follows up on a command that may have changed the subscriptions or the principal of a subscriber.
+    /// Flushes pending messages after a command that may have changed a subscriber's subscriptions or principal. Drops
+    /// the subscriber if it has no subscriptions left, and checks its grants again after a login.
     fn update_subscriber(&mut self, command: &Command) {
         self.queue_messages(usize::MAX);
         self.session
@@ -297,8 +298,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             && (unsent >= limits::REDIS_CONNECTION_BYTES || !self.budget.fits(limits::REDIS_FLUSH_BYTES))
     }
 
-    /// Decides how to read from the socket, and starts the timeout of a client that must act for the connection to make
-    /// progress.
+    /// Decides how to read from the socket. Also starts a timeout if the connection cannot make progress until
+    /// something happens, such as the client authenticating or reading its replies.
     fn apply_backpressure(&mut self, stall: Stall) -> ReadMode {
         let is_output_full = stall == Stall::OutputFull || self.is_output_full();
         if !is_output_full {
@@ -409,7 +410,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             Action::Submit(task, receipt) => return self.submit(claim, receipt, call, task),
         };
-        // Only a lone read is redirected, because the client's retry could overtake the rest of a pipeline.
+        // Redirect a read only if it is not part of a pipeline, because the client's retry on another node could
+        // overtake the rest of the pipeline.
         if matches!(command.run, Run::Read(_))
             && self.pipeline_len == 1
             && !self.session.state.is_watching
@@ -554,7 +556,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    /// Returns whether the command that just completed is the only one that the client has sent and not had answered.
+    /// Returns whether the command that just completed is the client's only unanswered command.
     async fn is_only_command(&mut self) -> io::Result<bool> {
         if self.pipeline_len != 1 {
             return Ok(false);

@@ -8,7 +8,7 @@ use crate::model::types::Namespace;
 use crate::resp::args::integer;
 use crate::resp::reply::CommandError;
 
-/// Extends the configured databases to the number that Redis has.
+/// Adds a namespace for each unconfigured database number, up to Redis's default number of databases.
 pub(super) fn complete(mut databases: Vec<Namespace>) -> Vec<Namespace> {
     let unlisted = databases.len()..limits::REDIS_DATABASES;
     databases.extend(unlisted.map(|number| Namespace::of_redis_database(number as u64)));

@@ -19,7 +19,7 @@ use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
 use crate::wire::script::{ScriptId, ScriptRequest};
 
-/// The number of times that a script is started again because the first key that it uses is not the expected one. More
+/// The maximum number of times that a script is restarted because it first accesses a different key than expected. More
 /// than one restart is needed only if the name of the key depends on the time.
 const RESTARTS_MAX: usize = 2;
 
@@ -90,7 +90,7 @@ pub(super) async fn transact(
 ) -> Result<Option<Vec<Reply>>, CommandError> {
     let mut commands = commands.to_vec();
     for args in &mut commands {
-        // An unknown script stays in the transaction, and fails in its turn.
+        // A script that is not found stays in the transaction, and fails when the transaction reaches it.
         resolve(scope, args).await;
     }
     match submit(scope, Some(key), &commands, watch).await? {

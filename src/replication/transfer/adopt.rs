@@ -11,7 +11,8 @@ use crate::replication::transfer::{ABSTAIN_PERIOD, Rebalancer, check_soundness, 
 use crate::wire::rpc::ServeError;
 
 impl Rebalancer {
-    /// Persists a layout and a catalog and starts using them, each unless the current one is at least as new.
+    /// Persists a layout and a catalog, and starts using them. Each of the two is ignored unless it is newer than the
+    /// current one.
     pub(super) async fn adopt(&self, layout: Option<Layout>, catalog: Option<Arc<Catalog>>) -> Result<(), ServeError> {
         if layout.is_none() && catalog.is_none() {
             return Ok(());
@@ -37,8 +38,9 @@ impl Rebalancer {
                 if let Some(suppressed) = self.ownership.save_failures.may_log() {
                     tracing::warn!(version = layout.version, %error, suppressed, "failed to save the layout; will retry");
                 }
-                // A full disk must not keep a revoked certificate or a dropped namespace in use. The layout stays
-                // behind, so the peers send it again, and the catalog is saved with it.
+                // A full disk must not keep a revoked certificate or a dropped namespace in use, so adopt the catalog
+                // in memory anyway. This node keeps its old layout, so the peers will send the new layout again, and
+                // the catalog is then saved with it.
                 self.views.adopt(None, catalog).map_err(|error| ServeError::Invalid(error.to_string()))?;
                 return Err(error);
             }
@@ -77,8 +79,9 @@ impl Rebalancer {
         Ok(())
     }
 
-    /// Adds the unexpired revocations that a newer catalog omits. Rejecting that catalog instead would leave this node
-    /// behind after a prune by a node whose clock is ahead, or after a removal without a majority.
+    /// Returns the received catalog, extended with any unexpired revocations of `previous` that it omits. A catalog can
+    /// omit them if they were pruned by a node whose clock is ahead, or if a member was removed without a majority.
+    /// Rejecting the catalog instead would leave this node out of date in those cases.
     fn keep_revocations(&self, previous: &Catalog, received: Arc<Catalog>) -> Result<Arc<Catalog>, ServeError> {
         let Some(merged) = received.with_revocations_of(previous, self.env.wall_ms()) else { return Ok(received) };
         check_soundness(None, Some(&merged))?;
@@ -103,7 +106,8 @@ impl Rebalancer {
             state.was_member |=
                 layout.members().contains_key(&own_name) || previous_view.layout().members().contains_key(&own_name);
             // This node may have lost its disk, and with it a vote on the next version, so it must abstain for a while.
-            // That cannot apply if it was already running when version 1 arrived, or if it is only now joining.
+            // It cannot have lost a vote if it had been running for some time when version 1 arrived, or if it is only
+            // now joining.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
             let may_have_voted = layout.current.has(&own_name);
             if previous_view.version() == 0 && state.vote == SavedVote::default() && is_late && may_have_voted {

@@ -97,7 +97,7 @@ impl Rebalancer {
         if old.is_empty() { Ok(()) } else { Err(ServeError::Unavailable(catalog::upgrade_incomplete(&old))) }
     }
 
-    /// Returns the reason to reject a change that adds a node which would not enforce the catalog.
+    /// Returns an error to reject the change with if it adds a node whose release would not enforce the catalog.
     pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
         let (Change::Join { name, .. } | Change::Replace { new: name, .. }) = change else { return Ok(None) };
         if self.views.catalog().version == 0 {
@@ -122,8 +122,8 @@ impl Rebalancer {
 
     /// Sends the catalog to the connected members, and returns the members that have not adopted it.
     ///
-    /// Fails unless a majority of the voters has adopted it, because only then is a node that catches up certain to
-    /// learn it.
+    /// Fails unless a majority of the voters has adopted the catalog. A node catches up by asking a majority, so only
+    /// then is it certain to learn the catalog.
     async fn send_to_members(&self, deadline: Instant) -> Result<Vec<NodeName>, ServeError> {
         let view = self.view();
         let layout = view.layout();

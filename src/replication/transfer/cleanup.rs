@@ -23,8 +23,8 @@ use crate::replication::replica::locator::Owners;
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, tasks, wait_for_change};
 use crate::wire::sync::TreeId;
 
-/// The delay after a round that made progress. The remaining trees were usually blocked only briefly, by another
-/// exchange. The delay doubles up to the idle interval.
+/// The delay after a round that made progress. It is short because the remaining trees were usually blocked only
+/// briefly, by another exchange. Without further progress, the delay doubles up to the polling interval.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The grace period between the end of an ownership change and the first deletion. Coordinators that learn of the
 /// layout late still find the data on the previous owners.
@@ -73,7 +73,8 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let version = view.version();
     let trees = not_owned(rebalancer, view);
     let cleanup = &rebalancer.ownership.cleanup;
-    // A change of the catalog moves no data. Any trees that remain are held for other nodes, and are not a task.
+    // A catalog change moves no data. Any remaining trees hold records that this node keeps for other nodes, so they
+    // are not reported as a cleanup task.
     let is_catalog_change = view.catalog().version == version && rebalancer.ownership.state().cleaned_up == version;
     if !trees.is_empty() && !is_catalog_change {
         cleanup.begin(version, (version, rebalancer.replica.epoch()), rebalancer.env.wall_ms());

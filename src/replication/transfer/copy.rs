@@ -144,8 +144,9 @@ pub(super) fn gained_count(base: &Base) -> usize {
 
 /// Returns the trees that `node_id` will own and may be missing data for.
 ///
-/// A write may be missing on up to N - W current owners. If N is unchanged, the quorums of the next layout tolerate
-/// that too. A node that already owns a partition therefore fetches it only if the replica count changes.
+/// A write may be missing on up to N - W current owners. If N is unchanged, the quorums of the next layout tolerate the
+/// same number of missing copies. A node that already owns a partition therefore fetches it only if the replica count
+/// changes.
 pub(super) fn gained(node_id: NodeId, view: &ClusterView) -> Vec<GainedTree> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
@@ -202,8 +203,9 @@ async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
     ready
 }
 
-/// Returns the open consensus promises of the owners, and removes from `owners` those that do not report them. Every
-/// later round includes the next owners, so the next owners can have missed only these promises.
+/// Returns the open consensus promises of the current owners, and removes from `owners` any owner that fails to report
+/// its promises. Every later consensus round includes the next owners, so these are the only promises that the next
+/// owners can have missed.
 async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {

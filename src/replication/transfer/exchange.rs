@@ -110,7 +110,8 @@ impl Rebalancer {
         Ok(Versions { layout: version, catalog: 0 })
     }
 
-    /// Learns every change that a majority of the voters has adopted. Returns whether a majority responded in time.
+    /// Fetches the latest layout and catalog from a majority of the voters, so that this node has every change that a
+    /// majority has adopted. Returns whether a majority responded in time.
     pub(crate) async fn catch_up(&self, deadline: Instant) -> bool {
         let voters = || self.view().layout().voters().map(ClusterHash::node_id).collect::<BTreeSet<NodeId>>();
         let pull_until_done = async |node: NodeId| {
@@ -125,7 +126,8 @@ impl Rebalancer {
                 let mut pulls: FuturesUnordered<_> =
                     asked.iter().map(|node| Box::pin(pull_until_done(*node))).collect();
                 let mut responded = 0;
-                // A response may reveal that other members vote by now. Only their majority counts.
+                // A response may bring a newer layout with different voters. In that case, start over and ask a
+                // majority of the new voters.
                 while responded <= asked.len() / 2 && voters() == asked && pulls.next().await.is_some() {
                     responded += 1;
                 }
@@ -137,7 +139,8 @@ impl Rebalancer {
         timeout_at(deadline, rounds).await.is_ok()
     }
 
-    /// Learns the layout version that a peer's request is based on, and with it that peer's catalog.
+    /// Fetches the layout and catalog from a peer whose request uses layout `version`, unless this node already has
+    /// that version.
     pub(crate) async fn learn_from(&self, node: NodeId, version: u64, deadline: Instant) -> Result<(), ServeError> {
         let learned = timeout_at(deadline, async {
             // Many requests notice a new version at once, and one exchange is enough for all of them.
@@ -155,8 +158,8 @@ impl Rebalancer {
 
 /// Runs the loop that offers the catalog to every connected peer until that peer has it.
 ///
-/// The proposer of a change sends it to the members that it can reach. This loop covers the others, such as those on
-/// the far side of a network partition that has healed, and the case that the proposer crashes.
+/// The proposer of a change sends the catalog to the members that it can reach. This loop reaches the remaining
+/// members, such as those that were cut off by a network partition. It also takes over if the proposer crashes.
 pub(super) async fn spread(rebalancer: Arc<Rebalancer>) {
     let rebalancer = &rebalancer;
     // The catalog version that each peer is known to have.

@@ -56,7 +56,7 @@ pub(super) async fn impose(
     Ok(imposed)
 }
 
-/// Learns what the other members know, and returns those that respond, including this node.
+/// Fetches any newer layout and catalog from the other members. Returns the members that respond, including this node.
 async fn responding(rebalancer: &Rebalancer, current: &Layout) -> BTreeSet<NodeName> {
     let own_name = rebalancer.own_name();
     let probes = current.members().into_keys().map(async |name| {

@@ -4,7 +4,7 @@
 //! A change takes this path:
 //!
 //! 1. `serve` receives the request, or `join` creates one for this node.
-//! 2. `propose` gets the new layout agreed, and each node switches to it in `adopt`.
+//! 2. `propose` has the voters agree on the new layout, and each node switches to it in `adopt`.
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners.
 //! 4. `cleanup` deletes the data from the previous owners.
 //!

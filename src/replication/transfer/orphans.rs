@@ -1,7 +1,7 @@
 //! Redirects the hints for removed members to the current owners.
 //!
-//! A hint for a remaining member is delivered even if that member no longer owns the record, because its cleanup hands
-//! the record over to the owners.
+//! Hints for nodes that are still members need no redirection. Such a hint is delivered even if its target no longer
+//! owns the record, because the target's cleanup then hands the record over to the owners.
 
 use crate::common::limits;
 use crate::model::types::NodeId;
@@ -59,8 +59,9 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
             // Owners that a later change adds will copy the record from these owners.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
-            // If this node is an owner, anti-entropy replicates the record. Records that a bucket hint covers and this
-            // node does not own are safe too, because cleanup synchronizes them with their owners before deletion.
+            // If this node is an owner, it needs no new hints, because anti-entropy replicates the record. A bucket
+            // hint needs no replacement either: cleanup synchronizes any records that this node does not own with their
+            // owners before it deletes them.
             if !owners.contains(&base.id) && !owners.is_empty() {
                 base.replica.store_hints(storage_key.clone(), owners).await?;
             }

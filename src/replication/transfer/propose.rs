@@ -49,7 +49,7 @@ pub(crate) enum ProposeError<E = ChangeError> {
 
 /// The reason why a change cannot be applied to the latest state.
 pub(super) trait Rejection: std::error::Error + 'static {
-    /// Returns whether the same change, applied earlier, could be the cause.
+    /// Returns whether this rejection could mean that the same change has already been applied.
     fn may_mean_already_applied(&self) -> bool;
 }
 
@@ -150,7 +150,8 @@ pub(super) async fn agree<E: Rejection>(
         let mut attempt = Attempt { rebalancer, view: &view, highest, missing: BTreeSet::new(), has_proposed: false };
         let outcome = timeout_at(deadline, attempt.run(desired.clone())).await;
         highest = attempt.highest;
-        // A layout change counts even if it was not sent, because a concurrent request for it has the same effect.
+        // A layout change counts as proposed even if this attempt never sent it, because a concurrent request for the
+        // same change has the same effect.
         proposed |= attempt.has_proposed || desired.catalog.is_none();
 
         match outcome {
@@ -207,7 +208,8 @@ impl Attempt<'_> {
         for (name, reply) in self.request_all(&LayoutRequest::Prepare { version, ballot }, is_promise).await {
             let (prepared, catalog) = match reply {
                 LayoutReply::Prepared(prepared) => (prepared, None),
-                // This node got its layout without the catalog, from a seed. Its proposal would undo earlier changes.
+                // The voter has a newer catalog, which happens if this node got its layout from a seed without the
+                // catalog. This node's proposal would undo earlier catalog changes, so fetch the catalog first.
                 LayoutReply::PreparedWithCatalog { adopted, .. } if adopted > self.view.catalog().version => {
                     self.pull(&name).await;
                     return None;
@@ -285,7 +287,7 @@ impl Attempt<'_> {
     async fn on_rejection(&mut self, name: &NodeName, rejection: VoteRejection) {
         match rejection {
             VoteRejection::Promised(ballot) => self.highest = self.highest.max(ballot),
-            // The rejection lacks the catalog that belongs to its layout.
+            // The rejection contains the newer layout but not its catalog, so fetch both from the voter.
             VoteRejection::Decided(layout) if layout.version > self.rebalancer.view().version() => {
                 self.pull(name).await
             }

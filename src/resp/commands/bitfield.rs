@@ -88,7 +88,8 @@ impl Field {
         Some(stored)
     }
 
-    /// Applies an operation, and returns the old value for `SET` and otherwise the new one.
+    /// Applies an operation. Returns the field's old value for `SET`, and its resulting value for `GET` and `INCRBY`.
+    /// Returns `None` if the write overflows in `FAIL` mode.
     fn apply(self, operation: Operation, bytes: &mut [u8]) -> Option<i128> {
         let old = self.read(bytes);
         match operation {

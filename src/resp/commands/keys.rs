@@ -118,8 +118,8 @@ pub(in crate::resp) async fn copy(scope: CommandScope, args: Args) -> CommandRes
     }
 }
 
-/// Returns the test for the keys that this node lists and counts. In cluster mode a client combines the replies of all
-/// nodes, so each node covers only its own slots.
+/// Returns a predicate that selects the keys that this node lists and counts. In cluster mode a client combines the
+/// replies of all nodes, so each node covers only its own slots.
 async fn key_filter(scope: &CommandScope) -> impl Fn(&Bytes) -> bool + use<> {
     let slots = scope.server.scanned_slots().await;
     move |key| slots.as_ref().is_none_or(|slots| slots.contains(&topology::slot(key)))

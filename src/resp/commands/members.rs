@@ -22,7 +22,8 @@ pub(super) fn remove(kind: ValueKind, names: &[Bytes]) -> Parsed<'_> {
     })
 }
 
-/// Returns a reply for each name: `present` of the member with that name, or else `absent`.
+/// Returns an array with one reply per name: the result of calling `present` on the member with that name, or `absent`
+/// if there is no such member.
 pub(super) fn look_up(
     collection: &EncodedValue,
     names: &[Bytes],

@@ -11,7 +11,7 @@ use crate::resp::scope::CommandScope;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ScanCursor, ScanRequest};
 
-/// The minimum page size. A smaller page costs just as much.
+/// The minimum page size. Requesting a smaller page would not be any cheaper.
 const PAGE_MIN: usize = 100;
 
 /// A scan over the keys with a prefix.
@@ -84,7 +84,7 @@ impl<'a> Pages<'a> {
         // The bucket at whose end to stop, once there are enough keys or time is running out.
         let mut stop_bucket = None;
 
-        // The last bucket from which keys were taken, or else the first that is read.
+        // The bucket of the last key collected, or the starting bucket while no key has been collected.
         let mut current = self.next.as_ref().map_or(Bucket(0), |cursor| cursor.bucket);
 
         // A large bucket is read in growing pages.
@@ -104,7 +104,8 @@ impl<'a> Pages<'a> {
                 }
             }
 
-            // No key of a later bucket has been taken, so the next call can start that bucket from its beginning.
+            // If the cursor has moved to a later bucket, no key of that bucket has been collected yet. It is safe to
+            // stop here, because the next call starts that bucket from its beginning.
             if let Some(ScanCursor { bucket, .. }) = &self.next
                 && *bucket > current
                 && (stop_bucket.is_some() || (self.is_single_step && is_short) || self.started.elapsed() > timeout / 2)

@@ -73,7 +73,8 @@ impl Bounds {
     }
 }
 
-/// Skips the members below a range, and returns the indices of the following members that do not exceed it.
+/// Returns the indices of the members between a lower and an upper bound. It skips members while `is_below_min` holds,
+/// and then counts members while `is_within_max` holds.
 fn scan(
     sorted: &EncodedValue,
     is_below_min: impl Fn(&Member<'_>) -> bool,
