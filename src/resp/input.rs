@@ -79,7 +79,7 @@ impl Input {
         self.backlog.len() * BACKLOG_BLOCK
     }
 
-    /// Returns the memory in use, or 0 if it is no more than every connection may have.
+    /// Returns the memory in use. Returns 0 while it is within the small allowance that every connection gets for free.
     pub(super) fn chargeable_bytes(&self) -> usize {
         let bytes = self.buffer.capacity() + self.parser.buffered_bytes() + self.backlog_bytes();
         if bytes > 2 * READ_CHUNK { bytes } else { 0 }

@@ -16,7 +16,8 @@ use crate::node::{KeyCount, Local, Resources};
 const REUSE_MIN: Duration = Duration::from_secs(1);
 /// Key counts are reused for this multiple of the time that counting took, which bounds the cost of polling.
 const REUSE_FACTOR: u32 = 20;
-/// The age up to which earlier counts are good enough if new ones take longer than [`SHORT_WAIT`].
+/// If the cached counts have been stale for less than this time, a caller waits only [`SHORT_WAIT`] for new counts
+/// before it falls back to the cached ones.
 const RECENT: Duration = Duration::from_secs(60);
 const SHORT_WAIT: Duration = Duration::from_millis(100);
 /// The time for which a caller waits for new counts if there are no recent ones.

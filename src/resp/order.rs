@@ -15,8 +15,8 @@ enum Footprint {
     Key(Bytes),
     /// Several keys, or a whole namespace.
     ManyKeys,
-    /// A barrier that may overlap with others of its kind, because a message takes its position in the order of
-    /// delivery when its command starts.
+    /// A `PUBLISH` or `SPUBLISH`. It acts as a barrier, except that several publishes may run concurrently. That is
+    /// safe because a message's position in the delivery order is fixed as soon as its command starts.
     Publish,
     Barrier,
 }

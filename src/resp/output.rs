@@ -11,7 +11,7 @@ use tokio::io::AsyncWrite;
 use crate::common::limits;
 use crate::resp::reply::{Reply, write_header};
 
-/// The size from which a string in a message is sent from its shared buffer instead of being copied.
+/// The minimum size at which a string in a pub/sub message is sent from its shared buffer instead of being copied.
 const SHARED_MIN: usize = 16 * 1024;
 
 #[derive(Debug)]

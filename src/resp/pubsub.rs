@@ -22,7 +22,7 @@ use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
 use crate::wire::rpc::check_value;
 
-/// The reply of a command whose confirmations are in the mailbox.
+/// An empty reply, for commands that respond by queueing confirmations in the subscriber's mailbox.
 const NO_REPLY: Reply = Reply::Encoded(Bytes::new());
 /// The commands whose name in an error includes the subcommand.
 const COMMANDS_WITH_SUBCOMMANDS: [&str; 10] =
@@ -45,7 +45,8 @@ fn authorize(
 
     let is_pattern = permission == Permission::Scan;
     let prefix = if is_pattern { literal_prefix(name) } else { name };
-    // A pattern also reaches into the namespaces to which longer prefixes are routed.
+    // A pattern can also match channels under a longer prefix that is routed to another namespace. The client needs a
+    // grant in each of those namespaces too.
     let routed = server.settings.prefixes.iter().map(|(routed, _)| routed.as_bytes());
     let routed = routed.filter(|routed| is_pattern && routed.starts_with(prefix));
     for prefix in std::iter::once(prefix).chain(routed) {
@@ -97,8 +98,9 @@ pub(super) fn intercept(session: &Session, name: &str, args: &Args) -> Option<Re
     }
 }
 
-/// Prepares the connection for a subscription, and returns whether the subscription may be confirmed now. Otherwise,
-/// the command must wait for [`Subscriber::changed`].
+/// Prepares the connection for a subscription, and returns whether the subscription may be confirmed now. If it returns
+/// false, the node does not receive the messages of other nodes yet, and the command must wait for
+/// [`Subscriber::changed`].
 pub(super) fn prepare_subscription(session: &mut Session) -> bool {
     let Session { server, state, subscriber, .. } = session;
     subscriber
@@ -159,7 +161,8 @@ pub(super) fn publish(
     let local = &scope.server.local;
     let published = check_publish(scope, channel).and_then(|()| {
         check_value(payload.len()).map_err(CommandError::err)?;
-        // The log outlives the connection's input buffer, of which the arguments are slices.
+        // Copy the arguments: they are slices of the connection's input buffer, which the relay's message log would
+        // otherwise keep alive.
         let message = Message { kind, channel: Blob::copy(channel), payload: Blob::copy(payload) };
         let receivers = local.pubsub().publish(message).map_err(|error| CommandError::from_read(&error))?;
         local.redis_meters().messages_published.increment();

@@ -121,7 +121,8 @@ impl CommandScope {
 
     /// Creates the namespace of a database on its first use. After an error, no key has been changed.
     ///
-    /// A read creates the namespace too: only a majority can tell that no other node has created and written to it.
+    /// A read creates the namespace too. Another node may already have created it and written to it, and this node can
+    /// find that out only by contacting a majority.
     async fn open(&self, principal: &Principal, namespace: &Namespace, needed: Permission) -> Result<(), ServeError> {
         if !self.server.is_unused(namespace) {
             return Ok(());
@@ -344,8 +345,9 @@ impl CommandScope {
         }
     }
 
-    /// Writes items, and retries those that fail until the deadline. An item keeps its request ID in every attempt, so
-    /// that replicas can recognize a duplicate. [`may_have_applied`] holds for the error unless no item was written.
+    /// Writes items, and retries the failed ones until the deadline. An item keeps its request ID in every attempt, so
+    /// that replicas can recognize a duplicate. If any item was or may have been written, [`may_have_applied`] is true
+    /// for the returned error.
     async fn put(
         &self,
         principal: &Principal,
@@ -393,7 +395,8 @@ impl CommandScope {
             // A permanent error takes precedence, because it makes further attempts pointless.
             let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
             if !self.wait_to_retry(&error, &mut backoff, deadline).await {
-                // This includes a failed condition, which an earlier attempt of the same write may have caused.
+                // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a
+                // failed condition, because the earlier attempt may itself have made the condition fail.
                 let is_misleading = (any_written || retry) && !may_have_applied(&error);
                 return Err(if is_misleading { ServeError::Uncertain(error.to_string()) } else { error });
             }

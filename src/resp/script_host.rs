@@ -96,7 +96,7 @@ struct Parsed<'a> {
 
 fn parse(kind: EvalKind, args: &[Bytes]) -> Result<Parsed<'_>, CommandError> {
     let (keys, argv) = script::keys_and_args(args)?;
-    // The listener has replaced the ID of every script that it knows.
+    // The listener replaces the ID of every known script with its source code, so a remaining ID is unknown.
     if kind.is_by_id {
         return Err(script::NO_SCRIPT);
     }

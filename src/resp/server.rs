@@ -47,9 +47,10 @@ pub struct Settings {
     pub address: Option<String>,
     /// The kind of Redis server that the listener presents.
     pub mode: Mode,
-    /// The duration from which a command enters the `SLOWLOG`. `None` disables it.
+    /// The minimum duration of a command that is recorded in the `SLOWLOG`. `None` disables the log.
     pub slowlog_threshold: Option<Duration>,
-    /// The namespaces that `SELECT 0`, `SELECT 1` and so on choose. The listener adds the missing ones of the first 16.
+    /// The namespaces that `SELECT 0`, `SELECT 1` and so on choose. If fewer than 16 are listed, the listener adds
+    /// namespaces for the remaining database numbers.
     pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database. The first match wins.
     pub prefixes: Vec<(String, Namespace)>,
@@ -181,7 +182,7 @@ impl Server {
         }
     }
 
-    /// Returns the namespace of a key: that of its prefix if one matches, and otherwise that of the selected database.
+    /// Returns the namespace of a key. A matching prefix route takes precedence over the selected database.
     pub(super) fn namespace(&self, database: usize, key: &[u8]) -> &Namespace {
         let by_prefix = self.settings.prefixes.iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes()));
         by_prefix.map_or_else(|| self.database(database), |(_, namespace)| namespace)
@@ -206,7 +207,7 @@ impl Server {
         };
         let outcome = timeout_at(deadline, create).await;
 
-        // The command has not run, so no error may suggest that it could have.
+        // The client's command has not run yet, so return only errors that guarantee that nothing was written.
         let explain = |cause: &str| format!("failed to create namespace {namespace} for this database: {cause}");
         match outcome {
             // This attempt or that of another node may have succeeded despite an error.

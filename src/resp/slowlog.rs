@@ -142,8 +142,8 @@ impl Slowlog {
 }
 
 impl Entry {
-    /// Returns the entry as `reader` may see it. The arguments hold keys and values, so of another user's command a
-    /// reader without full access sees only the name.
+    /// Returns the entry as `reader` may see it. Arguments contain keys and values, so a reader without full access
+    /// sees only the command name in the entries of other users.
     fn describe(&self, reader: &ConnectionState) -> Reply {
         let (args, address, client_name) = if reader.user() == self.user || reader.has_full_access() {
             (self.args.clone(), self.address.to_string(), self.client_name.clone())

@@ -1,8 +1,9 @@
 //! The slot map that Redis Cluster clients see: the slots are divided evenly among the listeners that are up.
 //!
-//! Slots only spread the load and divide the work of a scan. Every node serves every key, so a client with an outdated
-//! map would never notice, and its scans would miss the slots of a node that has come back. In cluster mode a
-//! connection that has outlived a map therefore gets one redirection, which makes the client fetch the new map.
+//! Slots only spread the load and divide the work of a scan. Every node serves every key, so a client would never
+//! notice that its map is outdated, and its scans would miss the slots of a node that has come back. In cluster mode,
+//! each open connection therefore gets one `MOVED` redirection after the map changes, which makes the client fetch the
+//! new map.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -36,7 +37,7 @@ pub enum Mode {
     Mixed,
     /// The listener has no cluster support.
     Standalone,
-    /// The listener announces slots, and scans only the keys of its own.
+    /// The listener announces slots, and scans only the keys in its own slots.
     Cluster,
 }
 
@@ -74,8 +75,8 @@ struct Listener {
 }
 
 impl Listener {
-    /// Checks whether the clients of this listener can reach the other one, and the reverse. The relation is an
-    /// equivalence, so all listeners in a slot map compute that same map.
+    /// Checks whether the two listeners are reachable by the same clients. This is an equivalence relation, so every
+    /// listener that appears in a slot map computes the same map.
     fn shares_clients_with(&self, other: &Self) -> bool {
         match (self.redis.is_loopback(), other.redis.is_loopback()) {
             (false, false) => true,
@@ -206,7 +207,8 @@ fn own_quic(view: &ClusterView) -> Option<Address> {
 /// Divides the slots among `own` and the listeners that its clients can reach, in the order of their names.
 fn divide_slots(own: &Listener, is_member: bool, others: impl Iterator<Item = Listener>) -> Vec<Shard> {
     let mut listeners: Vec<Listener> = others.filter(|other| own.shares_clients_with(other)).collect();
-    // The members do not announce a node that has yet to join, and the maps of all nodes should agree.
+    // Until this node has joined, the members leave it out of their maps. It leaves itself out too, so that all maps
+    // agree, unless its map would then be empty.
     if is_member || listeners.is_empty() {
         listeners.push(own.clone());
     }

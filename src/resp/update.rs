@@ -1,5 +1,5 @@
-//! The forms in which commands are written as pure functions, so that each runs both against the store (`dispatch`) and
-//! against a key in memory (`workspace`).
+//! The function signatures that commands implement. Commands are pure functions, so the same code runs both against the
+//! store (`dispatch`) and against a key in memory (`workspace`).
 //!
 //! A read-modify-write command has two phases. Its [`ParseUpdate`] function validates the arguments, and the [`Update`]
 //! that it returns computes the write and the reply from the state of the key. The listener runs only the first phase,

@@ -46,7 +46,8 @@ pub(super) struct Budget {
     unchecked_steps: Cell<usize>,
     /// The memory that is left for buffers outside the Lua heap.
     buffer_bytes_left: Cell<usize>,
-    /// A weak reference, because a script counts as running while its flag exists.
+    /// The script's kill flag. The reference is weak because `SCRIPT KILL` treats a script as running for as long as
+    /// its flag exists, and the budget outlives the script.
     is_killed: RefCell<Weak<AtomicBool>>,
     abort: Cell<Option<Abort>>,
 }

@@ -22,7 +22,8 @@ pub(super) struct Options {
     keeps_buffer: bool,
     /// Whether an excessively sparse array is encoded as an object. Otherwise it is an error.
     converts_sparse: bool,
-    /// An array is excessively sparse if its length exceeds both `sparse_safe` and this multiple of its entries.
+    /// An array is excessively sparse if its highest index exceeds both `sparse_safe` and `sparse_ratio` times its
+    /// number of entries.
     sparse_ratio: usize,
     sparse_safe: usize,
 }
@@ -137,7 +138,7 @@ impl Encoder<'_> {
         }
     }
 
-    /// Appends a number. `problem` describes a value of any other type.
+    /// Appends a number. If the value is not a number, fails with `problem` as the reason in the error message.
     fn number(&mut self, value: &Value, problem: &str) -> mlua::Result<()> {
         let number = as_number(value).ok_or_else(|| cannot_serialize(value, problem))?;
         if !number.is_finite() && !self.options.encodes_invalid_numbers {

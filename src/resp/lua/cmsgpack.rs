@@ -6,7 +6,7 @@ use crate::common::limits;
 use crate::resp::lua::budget::{Budget, Buffer};
 use crate::resp::lua::library::{Call, Library, array_extent, to_single};
 
-/// The depth at which a table is packed as nil, as in Redis. This is what ends a cycle.
+/// The nesting depth at which a table is packed as nil, as in Redis. This stops the recursion in a cyclic table.
 const PACK_DEPTH_MAX: usize = 16;
 
 pub(super) fn define(library: &Library<'_>) -> mlua::Result<()> {
@@ -74,7 +74,7 @@ impl Packer<'_> {
         self.tagged(tag, &bytes[8 - size..])
     }
 
-    /// Appends a length of 16 bits under `tag`, or of 32 bits under the next tag.
+    /// Appends `tag` and a 16-bit length or, if the length needs more bits, `tag + 1` and a 32-bit length.
     fn long_length(&mut self, tag: u8, length: usize) -> mlua::Result<()> {
         match u16::try_from(length) {
             Ok(length) => self.tagged(tag, &length.to_be_bytes()),

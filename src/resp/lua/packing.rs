@@ -24,7 +24,8 @@ enum Kind {
     Unsigned,
     Float,
     Padding,
-    /// A string of a fixed size. With size 0, the size is that of the argument, or the value that was read before.
+    /// A string of a fixed size. Size 0 is special: `pack` then writes the whole argument, and `unpack` takes the size
+    /// from the previously unpacked value.
     Chars,
     /// A string that ends with a zero byte.
     Terminated,

@@ -171,7 +171,8 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Matches the set after `%f`, and returns the rest of the pattern. The text counts as enclosed in zero bytes.
+    /// Matches the set after `%f`, and also returns the rest of the pattern. The positions before the start and after
+    /// the end of the text are treated as zero bytes.
     fn frontier<'p>(&self, offset: usize, pattern: &'p [u8]) -> mlua::Result<(Option<usize>, &'p [u8])> {
         if pattern.first() != Some(&b'[') {
             return Err(Error::runtime("missing '[' after '%f' in pattern"));

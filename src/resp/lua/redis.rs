@@ -102,7 +102,8 @@ fn reply_table(call: &Call<'_>, field: &str, format: fn(&str) -> String) -> mlua
     }
 }
 
-/// Adds the code `ERR` to a message of one word. In a longer message, the first word is the code.
+/// Ensures that an error message starts with an error code. A one-word message gets the prefix `ERR`. The first word of
+/// a longer message is taken to be its code.
 fn with_error_code(text: &str) -> String {
     let text = text.strip_prefix('-').unwrap_or(text).trim_end_matches(['\r', '\n']);
     if text.contains(' ') { text.to_owned() } else { format!("ERR {text}") }

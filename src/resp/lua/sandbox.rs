@@ -206,7 +206,8 @@ impl Sandbox {
     /// Collects garbage if the state is large. Returns whether the state is small enough to be kept.
     fn shrink(&self) -> bool {
         let size = || self.lua.used_memory() + self.source_bytes;
-        // The lower bound after a collection keeps the next script from causing another one.
+        // After a collection, the state must fit in half the limit. Without this margin, the next script could trigger
+        // another collection right away.
         size() <= limits::SCRIPT_IDLE_STATE_MAX
             || self.lua.gc_collect().is_ok() && size() <= limits::SCRIPT_IDLE_STATE_MAX / 2
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The running time from which a script can be killed. This spares the short scripts of other clients.
+/// The minimum time that a script must have run before it can be killed. This protects other clients' short scripts.
 const KILLABLE_AFTER: Duration = Duration::from_millis(100);
 
 /// The start time and the kill flag of each running script.

@@ -112,7 +112,8 @@ impl Mailbox {
         queue.bytes += frame.size;
         queue.frames.push_back(frame.clone());
         self.total.0.fetch_add(ENTRY_SIZE, Ordering::Relaxed);
-        // A connection that has left frames in the queue is waiting for its socket, not for another frame.
+        // Wake the connection only if the queue was empty. If earlier frames are still queued, the connection is
+        // waiting for its socket to become writable, and will come back for them.
         if queue.frames.len() == 1 {
             self.changed.notify_one();
         }

@@ -60,7 +60,7 @@ struct Member {
 }
 
 impl Member {
-    /// Returns the count in a confirmation. As in Redis, shard channels are counted separately.
+    /// Returns the subscription count that a confirmation reports. As in Redis, shard channels are counted separately.
     fn count(&self, topic: Topic) -> usize {
         let [channels, patterns, shard_channels] = self.names.each_ref().map(BTreeSet::len);
         if topic == Topic::ShardChannel { shard_channels } else { channels + patterns }
@@ -204,7 +204,7 @@ impl Registry {
         let mut tables = self.tables.lock();
         tables.check_limits(id, topic, names)?;
         for name in names {
-            // An argument is a slice of the connection's input buffer.
+            // Copy the name, because a slice would keep the connection's whole input buffer alive.
             let name = Bytes::copy_from_slice(name);
             let count = tables.add(id, mailbox, topic, &name);
             self.confirm(mailbox, topic.confirmations().0, Some(name), count);

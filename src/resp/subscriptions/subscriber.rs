@@ -16,7 +16,8 @@ pub(in crate::resp) struct Subscriber {
     /// The connection ID.
     id: u64,
     pub(in crate::resp) mailbox: Arc<Mailbox>,
-    /// Keeps the messages of other nodes coming, from the first attempt to subscribe.
+    /// While this handle exists, the node receives the messages published on other nodes. It is created on the first
+    /// attempt to subscribe.
     interest: Option<Interest>,
 }
 
@@ -30,7 +31,8 @@ impl Subscriber {
         self.registry.contains(self.id)
     }
 
-    /// Makes the node receive the messages of other nodes, and returns whether it already does.
+    /// Registers interest in the messages published on other nodes. Returns whether this node is already receiving
+    /// them.
     pub(in crate::resp) fn ensure_coverage(&mut self, relay: &Relay) -> bool {
         let interest = self.interest.get_or_insert_with(|| relay.register_interest());
         interest.coverage() == Coverage::Sufficient

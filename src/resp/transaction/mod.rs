@@ -54,7 +54,8 @@ pub(super) struct Transaction {
     undo: Option<Undo>,
 }
 
-/// The state of the connection before an `EXEC` whose commands, such as `SELECT`, have changed it.
+/// The connection state from before an `EXEC` whose commands (such as `SELECT`) changed that state. It is restored if
+/// the transaction does not commit.
 #[derive(Debug)]
 struct Undo {
     state: Arc<ConnectionState>,
@@ -132,7 +133,8 @@ impl Transaction {
                 queue.fail(PREVIOUS_ERRORS);
                 return plan::NOT_ALLOWED;
             }
-            // Some client libraries show only the error of `EXEC`, so it repeats the errors that Redis does not have.
+            // Some client libraries show only the error of `EXEC`. For a command that Redis supports but this server
+            // does not, `EXEC` therefore repeats the reason.
             Some(queue) if unsupported::reason_for(name).is_some() => queue.fail(aborted(&error)),
             Some(queue) => queue.fail(PREVIOUS_ERRORS),
             None => {}

@@ -49,7 +49,7 @@ pub(super) enum Step {
     Done(Reply),
     /// The command uses no key, and runs after the commit.
     Deferred(&'static Command, Args, Arc<ConnectionState>),
-    /// The command is the next one of the unit with this index.
+    /// The reply is the next unused reply of the unit with this index.
     Unit(usize),
     /// The command was split into one command for each of these units.
     Split(Combine, Vec<usize>),

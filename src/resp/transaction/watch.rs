@@ -68,8 +68,9 @@ impl WatchState {
             Box::pin(async move {
                 let started = Instant::now();
                 let watch = scope.watch(&key).await?;
-                // A key without a record looks unchanged if it is created and deleted, and its tombstone is then
-                // removed. That takes at least the grace period of garbage collection.
+                // If the key has no record, the condition cannot detect that the key was created and deleted once the
+                // tombstone has been removed. That takes at least the garbage collection grace period, so the watch is
+                // valid only for a limited time.
                 let valid_until =
                     watch.context.request_ids.is_empty().then(|| started + limits::REDIS_WATCH_ABSENT_MAX);
                 cell.get_or_init(|| Watched { state: scope.state, key, watch, valid_until });
