@@ -20,8 +20,8 @@ const CRITICAL_PERCENT: u64 = 90;
 const RECOVERY_PERCENT: u64 = 95;
 /// Usage must fall this far below a threshold before the pressure drops, so that it does not flap.
 const HYSTERESIS_PERCENT: u64 = 2;
-/// The maximum percentage of the limit that is treated as available because the index has freed it. The allocator may
-/// keep freed memory resident for reuse, in which case deleting keys does not lower the measured usage.
+/// Memory that the index has freed counts as available, up to this percentage of the limit. This is needed because the
+/// allocator may keep freed memory resident for reuse, in which case deleting keys does not lower the measured usage.
 const REUSABLE_PERCENT: u64 = 5;
 /// The index may grow by the limit divided by this number between two measurements.
 const SAMPLES_PER_LIMIT: u64 = 200;
@@ -147,7 +147,8 @@ fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<u64> {
             }
             _ => return None,
         };
-        // A container may have its own cgroup mounted as the root, so missing directories are skipped. So is "max".
+        // Skip missing directories, because a container may have its own cgroup mounted as the root. The value "max"
+        // (no limit) is skipped too, because it does not parse as a number.
         let groups = Path::new(path.trim_start_matches('/')).ancestors();
         let paths = groups.flat_map(|group| files.iter().map(move |file| Path::new(mount).join(group).join(file)));
         paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok()).min()

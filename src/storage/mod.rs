@@ -281,7 +281,7 @@ impl Engine {
     }
 
     /// Returns whether the caller should reject new keys, because the index is close to the memory limit. The engine
-    /// does not reject them itself, so that they do not fail the overwrites and deletes in the same batch.
+    /// does not reject them itself, because that would also fail the overwrites and deletes in the same batch.
     pub(crate) fn is_out_of_memory(&self) -> bool {
         matches!(self, Self::Embedded(engine) if engine.memory_pressure() == MemoryPressure::Critical)
     }
@@ -291,8 +291,8 @@ impl Engine {
         if let Self::Embedded(engine) = self { Some(engine.memory_report()) } else { None }
     }
 
-    /// Returns whether corruption has destroyed records with unknown keys, so that any value may be stale. This stays
-    /// true across restarts, until [`Engine::mark_repaired`] or [`accept_loss`].
+    /// Returns whether corruption has destroyed records whose keys are unknown. In that case any value may be stale.
+    /// This stays true across restarts, until [`Engine::mark_repaired`] or [`accept_loss`].
     pub(crate) fn has_lost_records(&self) -> bool {
         matches!(self, Self::Embedded(engine) if engine.has_lost_records())
     }
@@ -353,8 +353,8 @@ impl Engine {
         self.read(storage_keys).await
     }
 
-    /// Reads records for a read-modify-write. If a record would have to be read from disk and `is_header_enough` allows
-    /// it, only its header may be returned.
+    /// Reads records for a read-modify-write. To save a disk read, the engine may return just the header of a record
+    /// for which `is_header_enough` returns true.
     ///
     /// The flag is true if the records came from the Redis engine's cache. The caller must then follow up with
     /// [`Engine::write`] or [`Engine::confirm`], which verify that the server still has them.
@@ -445,8 +445,8 @@ impl Engine {
     }
 
     /// Reads the records of a bucket that start with `prefix` and sort after the key `after`, in key order. The page
-    /// ends after `limit` records, or with the record that brings keys and values to `bytes`. Corruption does not fail
-    /// the scan; see [`ScanPage::has_corruption`].
+    /// ends after `limit` records, or as soon as the total size of its keys and values reaches `bytes`. Corruption does
+    /// not fail the scan; see [`ScanPage::has_corruption`].
     ///
     /// # Errors
     /// See [`Engine::get_many`].

@@ -106,7 +106,7 @@ pub(super) struct RecoveryBudget {
     overflow: Option<Overflow>,
 }
 
-/// An index that did not fit in memory.
+/// The measurements from a recovery in which the index did not fit in memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Overflow {
     /// The measurement that exceeded the limit.
@@ -141,7 +141,8 @@ impl RecoveryBudget {
 
         if let Some(overflow) = &mut self.overflow {
             overflow.index_bytes = overflow.index_bytes.max(index.extrapolated_memory_bytes());
-            // Stay well below the size that fitted, because the allocator cannot reuse all freed memory.
+            // Stay well below the index size at which memory ran out, because the allocator cannot reuse all freed
+            // memory.
             if bytes > overflow.fitting_bytes / 4 * 3 {
                 index.halve_sample();
             }

@@ -1,7 +1,7 @@
 //! The log cleaner. It copies the live records of the oldest file to the newest, a few with each batch.
 //!
-//! The cleaner always works on the oldest file. It can therefore drop the deletion entries that it finds there: no
-//! older file remains whose records they would have to hide.
+//! A deletion entry exists only to hide older versions of its record. The cleaner always works on the oldest file, so
+//! no file with such versions remains, and it can drop the deletion entries that it finds.
 
 use std::io;
 
@@ -18,7 +18,7 @@ use crate::storage::embedded::table::Key;
 
 /// The size of the first read of a frame. It covers the head and usually all entries.
 const READ_AHEAD: u64 = 4096;
-/// The number of index rows that one step visits when searching for live records that the pass over the frames missed.
+/// The number of index rows that one step of `collect_remaining` visits while it searches for leftover live records.
 const SEARCH_ROWS: usize = 16_384;
 
 /// A live record to be copied forward. Its value is `None` if it is unreadable.
@@ -105,8 +105,8 @@ impl Log {
 }
 
 impl Cleaner {
-    /// Collects up to `bytes` of the live records that the pass over the frames missed, because a frame is corrupt or a
-    /// batch failed.
+    /// Searches the index for live records that are still in the oldest file, and collects up to `bytes` of them. The
+    /// scan of the file's frames leaves records behind if a frame is corrupt or if writing their copies failed.
     fn collect_remaining(&mut self, shared: &SharedIndex, bytes: u64, batch: &mut CleanBatch) {
         if self.missed.is_empty() {
             self.missed = shared.read().keys_in(self.file, &mut self.search, SEARCH_ROWS);

@@ -84,7 +84,8 @@ impl EngineCore {
         storage_keys.iter().map(|storage_key| in_memory(&index, storage_key).map(T::from)).collect()
     }
 
-    /// Returns each record from memory: its value if cached, or else its header if `is_enough` allows that.
+    /// Looks up each record in memory. Returns its value if that is cached, its header if `is_enough` accepts a header
+    /// for the key, and `None` if the record must be read from disk.
     pub(super) fn get_cached_or_header(
         &self,
         storage_keys: &[StorageKey],
@@ -162,8 +163,9 @@ impl EngineCore {
         }
     }
 
-    /// Removes the key file of a log file with a corrupt record, so that it is rebuilt. Otherwise the next start would
-    /// load the header of a record that the hash trees know to be unreadable.
+    /// Removes the key file of a log file that has a corrupt record, so that maintenance rebuilds the key file. The old
+    /// key file still has the record's header. The next start would load that header, although the hash trees already
+    /// count the record as unreadable.
     fn remove_key_file(&self, number: u32) {
         let mut index = self.shared.write();
         let Some(log_file) = index.files.get_mut(&number).filter(|log_file| log_file.has_key_file) else { return };
@@ -498,8 +500,8 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Classifies the batch. A client's delete arrives as a tombstone, which is a record that consists of its header
-    /// alone, and may come with bookkeeping in the system bucket.
+    /// Classifies the batch by its effect on live data. A client's delete reaches the engine as a put of a tombstone (a
+    /// record that consists only of a header), possibly together with bookkeeping records in the system bucket.
     fn effect(self, index: &Index) -> BatchEffect {
         let (mut added, mut removed, mut deletes) = (0, 0, false);
         for (position, mutation) in self.mutations.iter().enumerate() {

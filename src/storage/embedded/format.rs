@@ -8,9 +8,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::model::types::{Bucket, Epoch};
 use crate::storage::epoch::{BatchTrailer, StoragePosition};
 
-/// Offset of the first frame in a file of the current format.
-/// The two blocks before it each hold a copy of the file head.
-///
+/// The offset of the first frame in a file of the current format. The two blocks before it each hold a copy of the file
+/// head.
 pub(crate) const FIRST_FRAME_OFFSET: u64 = 2 * BLOCK as u64;
 /// The unit in which disks and the page cache fail.
 pub(crate) const BLOCK: usize = 4096;
@@ -32,7 +31,8 @@ const FILE_MAGIC: &[u8; 7] = b"DMSTORE";
 const UNSALTED_MARKER: [u8; 4] = *b"DMF2";
 /// Format 2 appends this text to the owner of a file.
 pub(crate) const UNSALTED_OWNER_SUFFIX: &str = ", storage format 2";
-/// Length of the fields that precede the salt, or in format 2 the owner.
+/// The length of the fixed fields at the start of a file head. The salt follows them in format 3, and the owner follows
+/// them in format 2.
 const FILE_HEAD_LEN: usize = 44;
 const SALT_LEN: usize = 16;
 /// With these limits a file head fits into one sector, which a disk writes atomically.

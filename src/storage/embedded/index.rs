@@ -337,7 +337,8 @@ impl Index {
         self.row(bucket, key).map(|row| Location::decode(row.location))
     }
 
-    /// Returns the keys of a page and whether more follow. A key comes with its header if that satisfies the scan.
+    /// Returns the keys of one scan page, and whether more keys follow. If the scan accepts a record's header in place
+    /// of its value, the header is returned with the key.
     pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool) {
         let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
         let lower = match &range.after {

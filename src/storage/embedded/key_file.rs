@@ -98,8 +98,8 @@ pub(super) fn read(
     Ok(true)
 }
 
-/// Verifies the key file's copy, at `position`, of the frame at `offset` in the log file. Returns the frame's head and
-/// the length of the copy.
+/// Verifies the copy of one frame in a key file. `position` is the offset of the copy in the key file, and `offset` is
+/// the offset of the frame in the log file. Returns the frame's head and the length of the copy.
 fn frame(
     reader: &mut Reader<'_>,
     position: u64,

@@ -94,7 +94,7 @@ pub(super) struct Cleaner {
     pub(super) entries: Option<EntryCursor>,
     /// The number of consecutive failed reads.
     pub(super) failures: u32,
-    /// Live records that the pass over the frames missed, and that have yet to be relocated.
+    /// Live records that the scan of the file's frames left behind, and that have yet to be relocated.
     pub(super) missed: Vec<(Bucket, Key)>,
     /// The position of the search through the index for such records.
     pub(super) search: IndexCursor,
@@ -218,7 +218,8 @@ impl Log {
 
     /// Starts a new file with a copy of the unsynced frames and space for another `bytes`.
     pub(super) fn start_file(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<()> {
-        // The new head records the gaps as known, so the next recovery would not report them again.
+        // Create the loss marker first. Once the new file head lists the gaps as known, recovery no longer reports them
+        // as a loss.
         if self.must_mark_loss {
             self.disk.create(loss::FILE_NAME)?;
             self.must_mark_loss = false;
@@ -302,7 +303,8 @@ impl Log {
         }
     }
 
-    /// Returns a file that failed to start to the spares, or removes it if it was not preallocated.
+    /// Handles a file that could not be initialized: puts it back among the spares, or removes it if it was not
+    /// preallocated.
     fn return_spare(&mut self, spare: SpareFile) {
         if spare.is_preallocated {
             self.spares.insert(0, spare);

@@ -3,9 +3,9 @@
 //! Nothing is written here. Frames that may not have been synced stay in memory, and the next file starts with a copy
 //! of them. An unreadable block (EIO) counts as corrupt bytes throughout.
 //!
-//! A file is *sealed* if a later file names its last frame. A frame is *known synced* if its file is sealed, if a later
-//! frame says so, or if it is at or below the [sync watermark](super::watermark). A *loss* renews the storage epoch
-//! and creates the [loss marker](super::loss).
+//! A file is *sealed* if the head of a later file records the number of its last frame. A frame is *known synced* if
+//! its file is sealed, if a later frame records that it was synced, or if its number is at or below the [sync
+//! watermark](super::watermark). A *loss* renews the storage epoch and creates the [loss marker](super::loss).
 //!
 //! | found | condition | decision |
 //! |---|---|---|
@@ -24,7 +24,8 @@
 //! | | known synced, format 2 | the same, but see below |
 //! | the end of the log | below the watermark | loss |
 //!
-//! In format 2 a value can pass as a frame, so a frame that was found by searching needs more evidence:
+//! In format 2, bytes inside a value can look like a valid frame. A frame that is found by searching past corrupt bytes
+//! therefore needs more evidence:
 //!
 //! | frame found in a format 2 file | decision |
 //! |---|---|
@@ -173,7 +174,7 @@ struct Inventory {
     name_counter: u32,
     /// The gaps caused by missing or unreadable files.
     gaps: Vec<Gap>,
-    /// File numbers after the newest known one that must not be used.
+    /// The count of file numbers to skip after the newest known file. See `SKIPPED_NUMBERS`.
     skipped: u32,
 }
 
@@ -211,8 +212,8 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
             FileStart::Unused => spares.push(SpareFile { name, file, capacity, is_preallocated: true }),
             FileStart::Corrupt => {
                 tracing::warn!(name, "the head of a log file is corrupt; skipping the file");
-                // The file may have been part of the log. Record a gap under its name, so that the next start does not
-                // report the loss again.
+                // The file may have been part of the log. Record a gap that is identified by the number in the file's
+                // name, so that the next start does not report the same loss again.
                 gaps.push((u64::from(number), u64::MAX));
             }
         }

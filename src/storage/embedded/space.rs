@@ -91,7 +91,8 @@ impl Log {
         self.reserve_for(index, current.min(self.file_length(index)))
     }
 
-    /// Returns the bytes of spare files to keep: the next file, and the reserve that goes with it.
+    /// Returns the target size of all spare files: one file to write next, plus the reserve that is needed once that
+    /// file has been filled.
     pub(super) fn spare_target(&self, index: &Index) -> u64 {
         let length = self.file_length(index);
         length + self.reserve_for(index, length)
@@ -102,8 +103,9 @@ impl Log {
         self.spare_bytes() - spare.capacity >= self.reserve_for(index, spare.capacity)
     }
 
-    /// Returns the length of a file that is created on demand for new records. The file is longer than the live data of
-    /// the fullest existing file only if the spare files are large enough to clean a file of that length.
+    /// Returns the length of a file that is created on demand for new records. Cleaning that file later takes spare
+    /// space, so the length is capped at what the spare files can cover. The cap is never below the live bytes of the
+    /// fullest existing file, which the cleaner must handle anyway.
     pub(super) fn covered_file_length(&self, index: &Index) -> u64 {
         let spare = self.spare_bytes();
         let covered = spare.saturating_sub(self.file_min.max(spare / 3));
@@ -145,8 +147,9 @@ impl Log {
         self.spares.extract_if(.., is_surplus).flat_map(file_names).collect()
     }
 
-    /// If no file has room for a frame of `bytes`, drops enough spare files for a longer file to take their place.
-    /// Returns the names of the files to remove.
+    /// Frees disk space for one long file by dropping several short spare files. Does nothing if the current file or a
+    /// spare file can hold a frame of `bytes`, or if all spare files together are too small. Returns the names of the
+    /// files to remove.
     pub(super) fn take_spares_to_merge(&mut self, bytes: u64) -> Vec<String> {
         let needed = FIRST_FRAME_OFFSET + bytes;
         let fits = self.current.as_ref().is_some_and(|current| current.remaining() >= bytes)

@@ -274,7 +274,8 @@ async fn corrupt_or_newer_store_is_rejected_with_remedy() {
     assert!(matches!(error, OpenError::File { .. }), "{error}");
 }
 
-/// Writes far more than stays live, in records of various sizes. One record is longer than a file.
+/// Overwrites records of various sizes many times, so that most of the log becomes garbage. One record is longer than a
+/// file.
 #[tokio::test]
 async fn reusing_files_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();

@@ -79,8 +79,9 @@ pub(super) fn walk(
         outcome.epoch = Some(head.trailer.position.epoch);
         offset += head.length();
 
-        // A frame that records a clean shutdown ends the log, unless it is the copy with which the next file starts. A
-        // copy is recognized because the sync that it reports is not later than the start of the file.
+        // A frame that records a clean shutdown ends the log. The exception is a copy of such a frame at the start of a
+        // new file, after which the log continues. A copy was first written before this file was started, so its
+        // `durable` number is at most `chain.follows`.
         if chain.last.is_none() && head.trailer.clean && head.durable > chain.follows {
             break;
         }
@@ -92,7 +93,7 @@ pub(super) fn walk(
     Ok(outcome)
 }
 
-/// Finds the first frame at or after `buffer_offset` with which the chain can resume.
+/// Finds the first frame at or after the offset `from` with which the chain can resume.
 fn search(
     reader: &mut Reader<'_>,
     from: u64,
@@ -160,7 +161,7 @@ impl<'a> Reader<'a> {
         Ok(Self { file, length: file.length()?, salvages: false, buffer_offset: 0, buffer: Vec::new() })
     }
 
-    /// Creates a reader for which unreadable blocks are corrupt bytes.
+    /// Creates a reader that returns zeros for unreadable blocks, so that they are handled like any other corruption.
     pub(super) fn salvaging(file: &'a dyn DiskFile) -> io::Result<Self> {
         Ok(Self { salvages: true, ..Self::strict(file)? })
     }

@@ -18,8 +18,9 @@ local meta = redis.call('HMGET', KEYS[1], 'id', 'seq')
 if meta[1] ~= ARGV[1] or tonumber(meta[2] or '0') < tonumber(ARGV[2]) then return {1} end
 ";
 
-/// Applies mutations, starting at `ARGV[3]`. A put is the index of its hash in `KEYS`, a field and a value. A delete is
-/// the negated index and a field. In `KEYS`, each hash is followed by its sorted set.
+/// Applies the mutations that start at `ARGV[3]`. A put takes three arguments: the index in `KEYS` of the bucket's
+/// hash, a field and a value. A delete takes two: the negated index and a field. In `KEYS`, each hash is followed by
+/// its sorted set.
 const WRITE: &str = r"
 local count, i = 0, 3
 while i <= #ARGV do
@@ -181,7 +182,8 @@ impl Scripts {
         cmd
     }
 
-    /// Reads the records and then the sentinel. A matching sentinel proves that it was valid during all the reads.
+    /// Reads the records and then the sentinel. If the sentinel still matches, the session was valid during all the
+    /// reads.
     pub(super) fn get_many<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>) -> Pipeline {
         let mut pipeline = redis::pipe();
         for storage_key in storage_keys {

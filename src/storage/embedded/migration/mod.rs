@@ -172,7 +172,7 @@ impl Migration<'_> {
         }
 
         if corrupt_regions > 0 || !old.intact {
-            // This no longer matches the position file, which forces a new epoch.
+            // Make the position differ from the position file, so that the store opens with a new epoch.
             last.position.opens += 1;
         }
         last.position.commits = last.position.commits.max(number + 1);
@@ -238,8 +238,7 @@ impl Migration<'_> {
     }
 
     /// Returns the guard's identity string, which the old release prints in its error. Existing stores are recognized
-    /// by
-    /// this text, so it must not change.
+    /// by this text, so it must not change.
     fn guard_owner(&self) -> String {
         format!("{}{UNSALTED_OWNER_SUFFIX}, which needs a later version of this program", self.identity)
     }
