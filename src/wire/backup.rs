@@ -1,5 +1,5 @@
-//! Backup and restore messages, which carry whole records as a quorum of their owners holds them. Only administrators
-//! may send them.
+//! Backup and restore messages. They carry whole records, merged from a quorum of each key's owners. Only
+//! administrators may send them.
 
 use serde::{Deserialize, Serialize};
 

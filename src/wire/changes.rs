@@ -1,8 +1,8 @@
 //! Watch messages. A client long-polls every node for changes, and includes its current position in each request.
 //!
-//! The position is a [`WatchPosition`]: for each node, a watermark up to which all writes coordinated by that node have been
-//! delivered. That is enough to decide whether any record is new to the client, regardless of which replica holds the
-//! record, when it arrived there, or how old the position is.
+//! The position is a [`WatchPosition`], which holds one watermark for each node. The client has received all writes
+//! that the node coordinated up to that watermark. That is enough to decide whether any record is new to the client,
+//! regardless of which replica holds the record, when it arrived there, or how old the position is.
 
 use serde::{Deserialize, Serialize};
 
@@ -44,8 +44,8 @@ pub struct JournalOffset {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCursor {
     pub node: NodeId,
-    /// All writes that the node coordinated up to this watermark, or their replacements, have been delivered. `None`
-    /// until the node has reported a watermark.
+    /// Every write that the node coordinated up to this watermark has been delivered, either itself or as a later write
+    /// that replaced it. `None` until the node has reported a watermark.
     #[serde(rename = "reach")]
     pub watermark: Option<Watermark>,
     /// The offset at which to continue, if the node's journal still contains it.

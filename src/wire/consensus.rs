@@ -19,7 +19,7 @@ pub struct Prepare {
     pub key: StorageKeyRef,
     /// The ballot to promise.
     pub ballot: Ballot,
-    /// Requests that may have been applied before.
+    /// The IDs of requests that an earlier attempt may have applied. The owner reports which of them it remembers.
     pub requests: Vec<RequestId>,
 }
 
@@ -37,11 +37,12 @@ pub enum Prepared {
 pub struct Promise {
     /// The encoded record, if the owner has one.
     pub record: Option<Blob>,
-    /// Whether the owner confirmed the record: it had promised no higher ballot than the record's.
+    /// Whether the owner confirms the record, which means that it had not promised any ballot above the record's ballot
+    /// before this request.
     pub confirmed: bool,
     /// The requests of the [`Prepare`] that the owner remembers as applied.
     pub applied: Vec<RequestId>,
-    /// How far back the owner's memory of applied requests goes.
+    /// The period, in milliseconds before now, that the owner's history of applied requests covers.
     pub history_ms: u64,
 }
 
@@ -63,8 +64,8 @@ pub struct Accept {
 pub struct Unprepared {
     /// The age of the proposal's oldest request.
     pub age_ms: u64,
-    /// The IDs of applied requests that the base record lists but that do not fit into the proposal. An owner that
-    /// accepts the proposal implicitly accepts the base, so it must add these IDs to its deduplication table.
+    /// The IDs of applied requests that the base record lists, but that the proposed record has no space for. Accepting
+    /// the proposal implicitly accepts the base record too, so the owner must add these IDs to its deduplication table.
     pub displaced: Vec<RequestId>,
 }
 
@@ -82,7 +83,8 @@ pub enum Vote {
 pub struct Fenced {
     /// A ballot at least as high as any that the owner has proposed or promised.
     pub highest: Ballot,
-    /// The promises that no stored proposal has fulfilled. `None` if the owner does not know all of them.
+    /// The open promises: the keys and ballots that the owner has promised without yet storing a proposal for them.
+    /// `None` if the owner does not know all of them.
     pub open: Option<Vec<(StorageKeyRef, Ballot)>>,
 }
 
@@ -130,8 +132,8 @@ pub struct Write {
     pub request: RequestId,
     /// Whether another copy of the request may exist.
     pub retry: bool,
-    /// Whether the client, once it has sent a retry, reports success only after a retry has succeeded. Clients of
-    /// protocol 1 report success as soon as any attempt succeeds.
+    /// Whether the client ignores a late success of its first attempt once it has sent a retry, and waits for a retry
+    /// to succeed instead. Clients of protocol 1 report success as soon as any attempt succeeds.
     pub resolves_duplicates: bool,
     /// The value; `None` deletes the key.
     pub value: Option<Blob>,
@@ -154,7 +156,7 @@ pub enum Applied {
     Written {
         /// The ballot of a chosen proposal that includes the write.
         ballot: Ballot,
-        /// Whether that proposal holds the written value. Otherwise a later write has replaced it.
+        /// Whether that proposal still holds the written value. It is false if a later write has replaced the value.
         is_current: bool,
         /// The number of replicas that had stored the proposal.
         acks: u8,

@@ -79,8 +79,8 @@ pub struct PutItem {
 /// The result of an acknowledged write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutAck {
-    /// The context after the write. A later write with this context replaces this write and the versions that it
-    /// covered.
+    /// The context after the write. A later write with this context replaces this write, and every version that this
+    /// write replaced.
     pub context: KeyContext,
     /// The dot that identifies the write.
     pub dot: Dot,

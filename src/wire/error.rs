@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::common::limits;
 use crate::model::types::{NodeName, TraceId};
 
-/// The start of the message of a [`ServeError::Overloaded`] that reports a rate limit. Released clients can neither
-/// decode nor compile against a new variant, so the message carries the distinction and the delay.
+/// The message prefix that marks a [`ServeError::Overloaded`] as a rate limit error. A separate variant would break
+/// released clients, both when decoding and when compiling, so the message text carries the cause and the retry delay.
 const RATE_LIMITED: &str = "rate limit exceeded: ";
 /// The text before the delay in such a message.
 const RETRY_AFTER: &str = "; retry after ";

@@ -146,8 +146,9 @@ pub struct StorageState {
     pub risks: Vec<(String, String)>,
 }
 
-/// A problem of the embedded engine. The encoding of [`StorageState`] is fixed, so an alert is sent as a prefix of a
-/// description in [`StorageState::risks`], which older releases display as text.
+/// A problem of the embedded engine. No field can be added to [`StorageState`], because its encoding is fixed. An alert
+/// is therefore sent as an entry of [`StorageState::risks`] whose description starts with a known prefix. Older
+/// releases simply display that entry as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StorageAlert {
     /// Memory usage is close to the limit.
@@ -362,7 +363,8 @@ pub struct PeerCall {
     /// The send time, in microseconds after the client's request arrived.
     #[serde(rename = "asked_us")]
     pub sent_us: u64,
-    /// The response time on the same scale, or `None` if the peer had not responded when the request finished.
+    /// The time of the response, in microseconds after the client's request arrived. `None` if the peer had not
+    /// responded when the request finished.
     #[serde(rename = "answered_us")]
     pub responded_us: Option<u64>,
     /// The error, if the request to the peer failed.

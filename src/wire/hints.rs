@@ -13,7 +13,7 @@ pub struct HintsFor {
     pub count: u64,
     /// The size of the hints in bytes, excluding the records, which are stored with the node's own data.
     pub bytes: u64,
-    /// The age of the oldest hint or mark, in milliseconds.
+    /// The age of the oldest hint, including bucket hints, in milliseconds.
     pub oldest_ms: u64,
     /// The number of bucket hints. A bucket is a partition at the cluster's initial partition count. Hints that exceed
     /// the budget are collapsed into a bucket hint, which covers all records that the node holds in the bucket.

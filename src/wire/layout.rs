@@ -29,7 +29,8 @@ pub enum LayoutRequest {
     },
     /// Administrators only: change the layout.
     Change(ChangeRequest),
-    /// Protocol 3, nodes only: adopt the newer parts of this update, and return the parts that its sender lacks.
+    /// Protocol 3, nodes only: adopt the layout and the catalog in this update if they are newer. The reply carries the
+    /// receiver's layout or catalog if the sender's is older.
     Sync(Update),
     /// Protocol 3, voters only: like [`LayoutRequest::Accept`], for a layout that comes with a new catalog.
     AcceptWithCatalog { ballot: Ballot, layout: Box<Layout>, catalog: Arc<Catalog> },
@@ -98,8 +99,9 @@ pub enum LayoutReply {
     Impossible(ChangeError),
     /// Protocol 3: the reply to [`LayoutRequest::Sync`].
     Synced { update: Update, report: Report },
-    /// Protocol 3: the Paxos promise of a voter that has a catalog or has accepted one. An older release cannot decode
-    /// it, and therefore cannot get a layout decided without the catalog that belongs to it.
+    /// Protocol 3: the Paxos promise of a voter that has adopted or accepted a catalog. An older release cannot decode
+    /// this variant. That is deliberate: as a proposer, it could otherwise commit a layout without the catalog that
+    /// belongs to it.
     PreparedWithCatalog {
         prepared: Prepared,
         /// The catalog that came with the accepted layout.

@@ -30,7 +30,7 @@ pub enum Normalized {
         keys: Vec<StorageKeyRef>,
         /// Whether to return digests instead of records.
         digest_only: bool,
-        /// Whether to withhold records that the replica does not confirm.
+        /// Whether to return `Fetched::Unconfirmed` instead of a record that the replica cannot confirm as current.
         confirmed: bool,
     },
     /// A request that has only one form.

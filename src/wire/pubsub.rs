@@ -29,8 +29,8 @@ pub struct Message {
 pub enum Cursor {
     /// The follower has no position yet.
     Unknown,
-    /// The beginning of the log of the process with this start number. The node's earlier processes have no unread
-    /// messages.
+    /// The beginning of the log that the node creates at its nth process start, where n is this number. No unread
+    /// messages remain from the node's earlier starts.
     Start(u64),
     /// A position in the log of one process.
     At {

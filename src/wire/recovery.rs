@@ -15,7 +15,8 @@ use crate::wire::replica::StorageKeyRef;
 pub struct Checkpoint {
     /// The number of times a node has started on this store.
     pub starts: u64,
-    /// A random ID chosen at the latest start. It distinguishes two starts from the same copy of a store.
+    /// A random ID chosen at the latest start. If a node is started twice from the same copy of a store, both starts
+    /// have the same `starts` count, and only this ID tells them apart.
     #[serde(rename = "life")]
     pub start_id: u64,
     /// A counter that is incremented periodically while the store is written to, and before any record is dropped.

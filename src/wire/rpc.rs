@@ -141,7 +141,8 @@ pub enum Request {
     Tasks(TasksRequest),
     /// Protocol 2: write keys of one namespace, overwriting all versions that a quorum of each key's owners holds.
     Set(PutRequest),
-    /// Protocol 2, peers only: merge records into this replica, and report the versions that they do not cover.
+    /// Protocol 2, peers only: merge records into this replica, and report the replica's existing versions that the new
+    /// records do not supersede.
     Replace(Vec<ReplicaWrite>),
     /// Protocol 2, peers only: report whether a write was recently replaced on this replica.
     WasReplaced {
@@ -170,8 +171,8 @@ pub enum Request {
     Prepare(Prepare),
     /// Protocol 3, peers only: phase 2, for several keys at once, each with the trace ID of its request.
     Accept(Vec<(TraceId, Accept)>),
-    /// Protocol 3, peers only: like [`Request::Fetch`], but a record that the replica does not confirm is reported as
-    /// [`Fetched::Unconfirmed`].
+    /// Protocol 3, peers only: like [`Request::Fetch`], but the replica returns [`Fetched::Unconfirmed`] if it cannot
+    /// confirm that its record is current, for example because it has promised a higher ballot.
     Confirm {
         /// The keys, each with the trace ID of its request.
         keys: Vec<(TraceId, StorageKeyRef)>,

@@ -105,7 +105,8 @@ async fn change_everything(cluster: &Cluster) {
     }
 }
 
-/// Sends requests to the returning node from the moment that it is launched, and checks its first responses.
+/// Restarts the node that was down, sends it requests right away, and checks that even its first responses reflect the
+/// catalog changes that it missed.
 async fn returning_node_enforces_everything(cluster: &mut Cluster) {
     cluster.launch(DOWN);
     let cluster = &*cluster;

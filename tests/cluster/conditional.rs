@@ -104,7 +104,8 @@ async fn conditional_write_needs_majority_of_owners() {
     let written = client.put("k", "first", PutOptions::if_absent()).await.unwrap();
     assert_eq!(written.acks, 2);
     cluster.stop(1).await;
-    // Otherwise the write would wait until the client's deadline, and its outcome would be unknown.
+    // Wait until n1 knows that both peers are down. If it did not, the next write would wait until the client's
+    // deadline, and its outcome would be unknown.
     wait_for_peers_up(&cluster, 0).await;
     let options = PutOptions { timeout: Some(std::time::Duration::from_secs(1)), ..PutOptions::if_absent() };
     let error = client.put("l", "first", options).await.unwrap_err();

@@ -36,7 +36,7 @@ async fn check_status_page(address: &str) {
     for header in ["content-security-policy: default-src 'none'", "x-content-type-options: nosniff", "text/html"] {
         assert!(head.to_lowercase().contains(header), "{header}: {head}");
     }
-    // The node polls its peers periodically, and may last have done so before they were up.
+    // The node polls its peers periodically, so its latest poll may date from before they were up.
     let mut page_data = Value::Null;
     eventually("the page shows all members", async || {
         page_data = serde_json::from_str(&get(address, "/cluster").await.1).unwrap();

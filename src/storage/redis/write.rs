@@ -1,8 +1,9 @@
-//! The write path. A batch normally runs as a script, but one that only overwrites cached records uses a transaction.
+//! The write path. A batch normally runs as a Lua script. A batch that only overwrites cached records runs as a `MULTI`
+//! transaction instead.
 //!
-//! Scripts are expensive for the server, because Lua hashes every byte of their arguments. Transactions protect the
-//! sentinel with `WATCH` instead: each transaction is followed by watching and reading the meta hash, and the next one
-//! runs only if the hash has not changed since.
+//! Scripts are expensive for the server, because Lua hashes every byte of their arguments. A transaction cannot check
+//! the sentinel as a script does, so it relies on `WATCH`. After each transaction the engine watches the meta hash and
+//! verifies its contents. The server then runs the next transaction only if that hash has not changed since.
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
@@ -101,7 +102,8 @@ impl Link {
             self.transact(&mut session, replacing).await.map_err(|failure| self.handle_failure(&session, failure))?;
         let Some(added) = added else { return Ok(false) };
 
-        // Another client has removed these records, and possibly their entries in the sorted set.
+        // If `HSET` added a new field, another Redis client had removed the record. Its entry in the sorted set may be
+        // gone too, so it must be reinserted.
         let missed: Vec<(&StorageKey, &Bytes)> =
             puts.zip(added).filter_map(|(put, is_new)| is_new.then_some(put)).collect();
         if !missed.is_empty() {

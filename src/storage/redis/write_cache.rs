@@ -1,7 +1,7 @@
 //! A cache of the values that a session has written. It saves the read before an overwrite.
 //!
-//! A value is cached from the server's acknowledgement until the next write of its key starts. A write that gets no
-//! response therefore leaves no stale entry.
+//! A value enters the cache when the server acknowledges its write, and leaves it when the next write of its key
+//! starts. A write that gets no response therefore leaves no stale entry.
 
 use crate::storage::cache::Cache;
 use crate::storage::{Mutation, StorageKey, StoredValue};

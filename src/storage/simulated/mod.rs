@@ -239,7 +239,8 @@ impl Disk {
         let state = &mut *self.lock();
 
         if located.length > 0 {
-            // Otherwise a power cut could revert the watermark, and the batch would pass as a torn write.
+            // Sync the watermark first. If a power cut reverted it, recovery would mistake the corrupt batch for a torn
+            // write.
             state.files.sync(watermark::FILE_NAME);
             let at = state.rng.random_range(0..located.length);
             let bit = 1 << state.rng.random_range(0..8);
@@ -292,7 +293,8 @@ impl Disk {
             storage_key: StorageKey { bucket, key },
             file: index.files.get(&location.file).map(|log_file| log_file.name.clone()).unwrap_or_default(),
             offset: u64::from(location.offset),
-            // A corrupt value in an unsynced frame would pass as a torn write.
+            // Length 0 keeps `corrupt` away from a value in an unsynced frame, where recovery would mistake the
+            // corruption for a torn write.
             length: if index.unsynced_value(&location).is_some() { 0 } else { location.bytes() },
         };
 

@@ -87,8 +87,9 @@ async fn genuine_keys(engine: &Engine) -> Vec<u8> {
     .collect()
 }
 
-// The value holds frames of all kinds that a user can build or copy, with the right epoch and numbers. Corruption of
-// the frame that holds the value then makes recovery search through it.
+// A stored value contains every kind of forged frame that a user could build or copy, each with the right epoch and
+// frame number. The real frame around that value is then corrupted, which makes recovery search through the value for
+// the next frame.
 #[tokio::test(start_paused = true)]
 async fn frames_inside_a_value_are_never_applied() {
     let disk = Disk::new([1; 32]);
@@ -98,7 +99,7 @@ async fn frames_inside_a_value_are_never_applied() {
     let next = disk.lock().files.bytes(watermark::FILE_NAME)[16..].try_into().map(u64::from_le_bytes).unwrap() + 1;
 
     let mut value = Vec::new();
-    // The last one has even the right salt, like a copy of the node's own file, but not the right offset.
+    // The last forged frame even has the right salt, as a copy of the node's own file would. Only its offset is wrong.
     for framing in [Framing::Unsalted, Framing::Salted([0; 16]), head.framing] {
         let mut forged = frame(trailer(engine.epoch(), next + 1, false), "balance", b"forged");
         framing.seal(&mut forged, format::FIRST_FRAME_OFFSET);
@@ -116,7 +117,8 @@ async fn frames_inside_a_value_are_never_applied() {
     assert_eq!(get(&engine, 1, "later").await.unwrap(), "kept");
 }
 
-// Files are reused many times, so their unused ends hold old copies of another node's log, at every alignment.
+// The test stores part of another node's log as a value, over and over, with varying padding. The unused ends of reused
+// files then hold stale copies of that log at every alignment.
 #[tokio::test(start_paused = true)]
 async fn another_nodes_log_in_a_reused_file_is_ignored() {
     let other = Disk::new([2; 32]);

@@ -56,7 +56,8 @@ async fn deletes_free_a_full_disk() {
             for keys in deleted.chunks(20) {
                 eventually(&case, async || write_tombstones(&engine, keys).await.is_ok()).await;
             }
-            // Tombstones are collected later, which is the only gain for the smallest values.
+            // Remove the tombstones, as garbage collection would. For the smallest values, only this step frees a
+            // useful amount of space.
             for keys in deleted.chunks(20) {
                 let batch: Vec<_> = keys.iter().map(|key| delete(1, key.to_be_bytes())).collect();
                 eventually(&case, async || engine.write(engine.epoch(), batch.clone()).await.is_ok()).await;
