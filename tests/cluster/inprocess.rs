@@ -93,14 +93,14 @@ struct Member {
     faults: Arc<SocketFaults>,
 }
 
-/// Fault switches for the socket of one incarnation of a node.
+/// Fault switches for a node's socket. Each start of the node gets a new set.
 #[derive(Debug, Default)]
 struct SocketFaults {
     /// Outgoing packets are dropped.
     mute: AtomicBool,
-    /// The incarnation has ended. Its endpoint outlives the node until the connections have drained, and the test keeps
-    /// the port open. Without this flag, the old endpoint would receive packets meant for the next incarnation and
-    /// reply with resets.
+    /// The node has stopped, so the socket neither sends nor receives. The node's endpoint lives on until its
+    /// connections have drained, and the test keeps the port open. Without this flag, the old endpoint would receive
+    /// packets meant for the restarted node and reply with resets.
     closed: AtomicBool,
 }
 

@@ -1,5 +1,5 @@
-//! The linearizability checker on real processes that are paused, killed and partitioned, and on a real Redis server,
-//! which validates the model.
+//! Runs the linearizability checker against real processes that are paused, killed and partitioned. The checker also
+//! runs against a real Redis server, to validate its model of the commands.
 
 use std::cell::Cell;
 use std::io::{self, Write};
@@ -66,7 +66,8 @@ impl Servers for RedisSocket {
     }
 }
 
-/// With one client, every reply must be exactly the model's. With several, the checker must also find the order.
+/// With one client, every reply must be exactly the reply that the model predicts. With several clients, the checker
+/// must also find a valid order for their concurrent commands.
 #[tokio::test]
 async fn model_matches_real_redis() {
     if !has_redis() {
@@ -222,7 +223,8 @@ fn rerun_in_namespace(test: &str) -> bool {
     true
 }
 
-/// Runs the workload under faults for `LINEARIZABLE_SECONDS`. Without a network namespace there are no partitions.
+/// Runs the workload under faults for `LINEARIZABLE_SECONDS`. Network faults are injected only if the test can run in
+/// its own network namespace.
 async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) {
     let on_redis = storage == "redis";
     if (on_redis && !has_redis()) || (!has_own_network() && rerun_in_namespace(test)) {

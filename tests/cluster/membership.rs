@@ -73,7 +73,7 @@ async fn killed_node_is_detected_and_rejoins_with_empty_disk() {
     cluster.launch(1);
     wait_until_all_alive(&cluster).await;
     eventually("both starts are logged", async || log(&cluster, 0).matches("member n2 alive\n").count() >= 2).await;
-    // The node has lost its data, and reports that until it has caught up.
+    // The node has lost its data, so it does not report itself as healthy until it has caught up.
     eventually("all members are healthy", async || {
         let report = try_cli(&cluster, &["members"]).await.unwrap();
         let members = report["members"].as_array().unwrap();

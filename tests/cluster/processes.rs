@@ -82,8 +82,9 @@ pub(crate) fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Builds a command that runs `setup && script` in a new namespace; `kind` is the `unshare` flag for its type. `$0` is
-/// `dir`, and the caller may append arguments. Reports the test as skipped and returns `None` if that is not allowed.
+/// Builds a command that runs `setup && script` in a new Linux namespace, whose type is the `unshare` flag `kind`. The
+/// script sees `dir` as `$0`, and the caller may append arguments. If creating the namespace or running `setup` fails,
+/// reports the test as skipped and returns `None`.
 pub(crate) fn unshared(kind: char, setup: &str, script: &str, dir: &Path) -> Option<Command> {
     let inside = |flags: &str, script: &str| {
         let mut inside = command("unshare", &[flags, "sh", "-c", &format!("{setup} && {script}")]);

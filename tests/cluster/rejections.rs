@@ -170,7 +170,8 @@ async fn foreign_ca_is_rejected() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let other = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let foreign = other.builder().node(cluster.field(0, "quic"));
-    // The foreign client connects through its own cluster's seed, so the rejection needs a client with only our node.
+    // This client also has a seed in its own cluster, so it connects. To see the rejection, the next client is given
+    // only the address of our node.
     foreign.connect().await.unwrap().close().await;
     let files = other.admin_tls_files();
     let material = dynamomini::net::TlsMaterial::load(&files).unwrap();

@@ -197,7 +197,7 @@ async fn replies_match_redis_except_documented_differences() {
             comparison.mismatches.push(format!("{line}: the replies are now {replies:?}"));
         }
     }
-    // These commands describe the node or the connection, so they cannot be compared.
+    // The replies to these commands describe the node or the connection, so they cannot be compared with Redis's.
     let mut covered = BTreeSet::from(["asking", "consistency", "info", "readonly", "readwrite"]);
     let compared = lines(SAME).chain(lines(DIFFERENT).map(|line| row(line)[1]));
     covered.extend(compared.filter_map(|line| line.split(' ').next()));

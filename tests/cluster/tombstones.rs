@@ -133,8 +133,8 @@ async fn tombstones_are_kept_until_down_node_returns() {
     assert_no_resurrection(&cluster, &client).await;
 }
 
-/// Restores a Redis dump from before the deletes were collected. The node is either running, or stopped and has its own
-/// files rolled back too.
+/// Rolls a node's Redis back to a dump that was taken before the keys were deleted and their tombstones collected. If
+/// `running` is set, the node keeps running. If not, it is stopped first and its `memo` file is rolled back too.
 async fn rollback_scenario(running: bool) {
     if !has_redis() {
         return;
@@ -220,7 +220,8 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     delete(&client).await;
     wait_until_collected(&cluster, &client).await;
 
-    // Running nodes remember recently replaced writes, which they would not do for lost keys.
+    // A running node remembers which writes were recently replaced. Restart the nodes to clear that memory, so that the
+    // deleted keys look like lost keys.
     for index in 0..3 {
         cluster.stop(index).await;
         cluster.start_node(index).await;
@@ -232,6 +233,7 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     assert_eq!(backup(&["restore"]).await["left_out"], deleted());
     assert_eq!(count_restored(&client).await, 0);
     assert_eq!(backup(&["restore", "--include-deleted"]).await["left_out"], 0);
-    // A write that was retried is remembered as replaced even across restarts, so its key may stay deleted.
+    // If the original put was retried, the nodes remember even after a restart that it was replaced. Its key may then
+    // stay deleted, so not every key has to come back.
     assert!(count_restored(&client).await > 0);
 }

@@ -27,7 +27,7 @@ const KEYS: usize = 400;
 const LOAD: Load = Load { requests: usize::MAX, per_second: 40, keys: 40 };
 /// The index of the joining node.
 const TARGET: usize = 3;
-/// The index of a node that it copies from.
+/// The index of a node that the joining node copies data from.
 const SOURCE: usize = 1;
 const PARTITIONS: u32 = 32;
 /// The latency target is unattainable, so the transfer runs at its minimum rate and can be interrupted midway.

@@ -31,7 +31,8 @@ async fn write(client: &Client, written: &mut ValuesByKey, key: usize, value: Op
 
 /// Consumes changes until the watch has reported the current value of every key. Returns the resume token.
 async fn catch_up(client: &Client, watch: &mut Watch, reported: &mut ValuesByKey, written: &ValuesByKey) -> Resume {
-    // A watch can only report what the cluster holds. Other tests check that it holds what was written.
+    // A watch can only report what the cluster holds, so skip keys whose stored value differs from the written one.
+    // Other tests check that writes are not lost.
     let mut expected = ValuesByKey::new();
     for (key, value) in written {
         let found = client.get(key.clone()).await.unwrap().value().unwrap();
@@ -88,7 +89,8 @@ async fn watch_through_restarts(mut cluster: Cluster) {
         }
         catch_up(&client, &mut watch, &mut reported, &expected).await;
 
-        // Restart the watch too. It must report the unprocessed changes again, and those that it missed.
+        // Restart the watch too, from an older resume token. It must repeat the changes since that token, and report
+        // the changes made while it was stopped.
         drop(watch);
         for key in 50..70 {
             write(&client, &mut expected, key, (key % 2 > 0).then_some(3_000 * (node + 1) + key)).await;

@@ -118,8 +118,8 @@ fn item(line: &str) -> &str {
     path.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').next().unwrap_or_default()
 }
 
-/// Removes the module paths from a line, except from the item that the line declares. A type may move as long as its
-/// old path still works.
+/// Removes the module prefixes from all paths in a line, except the path of the item that the line declares. This lets
+/// a type move to another module, as long as its old path still works.
 fn without_modules(line: &str) -> String {
     const DECLARES: [&str; 6] = ["pub struct ", "pub enum ", "pub trait ", "pub mod ", "pub type ", "pub use "];
     let declared = if DECLARES.iter().any(|word| line.contains(word)) {

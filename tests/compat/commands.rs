@@ -74,7 +74,7 @@ fn is_still_accepted(missing: &str) -> bool {
     let mut arguments: Vec<&str> = missing.split(' ').skip(1).map(|word| word.trim_end_matches('=')).collect();
     arguments.push("--help");
     let output = run(&arguments);
-    // A known flag either lets the help be printed or complains about its missing value.
+    // If the flag is known, the program either prints the help or complains that the flag's value is missing.
     output.status.success() || !(stderr(&output).contains("unexpected") || stderr(&output).contains("unrecognized"))
 }
 

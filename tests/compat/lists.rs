@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::released::RELEASES;
 
-/// Returns whether the tests record the lists of the newest release from the current code.
+/// Returns whether the tests should rewrite the newest release's lists from the current code, instead of checking them.
 pub(crate) fn recording() -> bool {
     std::env::var_os("DYNAMOMINI_RECORD").is_some()
 }
@@ -15,7 +15,7 @@ pub(crate) fn record(name: &str, lines: impl IntoIterator<Item = impl AsRef<str>
     std::fs::write(RELEASES.last().unwrap().file(name), text).unwrap();
 }
 
-/// Returns the lines that a list has in any release.
+/// Returns the union of the lines of the list `name` over all releases.
 pub(crate) fn read(name: &str) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for release in RELEASES {
@@ -27,7 +27,8 @@ pub(crate) fn read(name: &str) -> BTreeSet<String> {
     lines
 }
 
-/// Asserts that the current code offers every line that a list has in any release, or records the list.
+/// Asserts that `offered` contains every line of the list `name` of every release. When recording, writes `offered` as
+/// the newest release's list instead.
 pub(crate) fn assert_compatible(name: &str, offered: &BTreeSet<String>) {
     if recording() {
         return record(name, offered);

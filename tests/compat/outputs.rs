@@ -212,7 +212,8 @@ async fn released_outputs_are_still_produced() {
         record_command(&cluster, entry, &mut found);
     }
     watch(&cluster, &mut found).await;
-    // A node lists only the request kinds that it has served, and some may have gone only to n3.
+    // A node lists only the request kinds that it has served, and some kinds may have been sent only to n3. Record the
+    // outputs of all nodes before n3 is killed.
     record_command(&cluster, "status --json", &mut found);
     (0..cluster.size()).for_each(|node| record_routes(cluster.field(node, "admin"), &mut found));
     cluster.kill(2).await;
@@ -236,7 +237,8 @@ async fn released_outputs_are_still_produced() {
     for event in cluster.events() {
         collect_keys(&event, &format!("dev --json: {}", event["event"].as_str().unwrap()), &mut found);
     }
-    // A node reports only the request kinds that it has served, and timers decide when it serves these.
+    // A node reports only the request kinds that it has served. These two kinds are triggered by timers and may not
+    // have occurred yet, so ignore them.
     found.retain(|line| !["requests.dropped", "requests.upkeep"].iter().any(|kind| line.contains(kind)));
     lists::assert_compatible("outputs.txt", &found);
 }

@@ -29,7 +29,8 @@ pub(crate) fn samples<T: for<'de> Deserialize<'de>>() -> Vec<T> {
     let (mut samples, mut misses) = (Vec::new(), 0);
     while misses < MISSES_MAX {
         source.current.clear();
-        // Some types reject certain numbers or strings, in which case the next attempt differs.
+        // Some types reject certain numbers or strings. Such a failure counts as a miss, and the next attempt uses
+        // other random values.
         let result = T::deserialize(&mut source);
         let new = !source.current.is_subset(&source.covered);
         match result {

@@ -45,7 +45,7 @@ async fn released_clients(release: &Release, config: &str, workload: &Workload) 
     count
 }
 
-/// Starts a stopped node from a program, and waits until all nodes see each other.
+/// Starts a stopped node with the binary `program`, and waits until all nodes see each other.
 async fn launch(cluster: &mut Cluster, node: usize, program: &str) {
     program.clone_into(&mut cluster.program);
     cluster.launch(node);
@@ -153,14 +153,14 @@ async fn nodes_report_their_protocols(release: &Release) {
         client.close().await;
     }
 
-    // Nodes without pub/sub do not count as unreachable, although they are the majority.
+    // Most nodes still run the release, which has no pub/sub. The upgraded node must not count them as unreachable.
     if release.serves_redis {
         let address = cluster.field(0, "redis");
         assert_eq!(resp::call(address, "SUBSCRIBE news").await.unwrap(), "subscribe news 1");
         assert_eq!(resp::call(address, "PUBLISH other hello").await.unwrap(), "0");
         assert_eq!(resp::call(address, "PUBSUB NUMSUB other").await.unwrap(), "other 0");
 
-        // Older nodes do not report their Redis addresses, but are still announced.
+        // Older nodes do not report their Redis addresses, but `CLUSTER SLOTS` must still list them.
         let port = cluster.field(2, "redis").rsplit(':').next().unwrap();
         let is_announced = |slots: String| slots.contains(&format!(" 16383 127.0.0.1 {port} "));
         eventually("n3 is announced", async || is_announced(resp::call(address, "CLUSTER SLOTS").await.unwrap())).await;
@@ -172,7 +172,7 @@ async fn nodes_report_their_protocols(release: &Release) {
 
     assert_catalog_is_rejected(&cluster, &[0, 1], 1).await;
 
-    // An older member blocks the catalog even while it is down.
+    // A member that runs an older release prevents catalog changes, even while that member is down.
     upgrade(&mut cluster, 1).await;
     cluster.stop(2).await;
     assert_catalog_is_rejected(&cluster, &[0, 1], 2).await;
@@ -192,8 +192,8 @@ async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usi
     }
 }
 
-/// While most owners are older, a transaction runs as a read and a conditional write. `WATCH` and scripts on a key are
-/// unavailable.
+/// While most owners run an older release, a transaction is executed as a read followed by a conditional write. `WATCH`
+/// and scripts that access a key are unavailable.
 #[tokio::test]
 async fn transactions_during_upgrade() {
     let mut cluster = Cluster::start_from(B06A88B.program(), &SETTINGS).await;

@@ -144,8 +144,8 @@ impl Workload {
         self.stopped.get()
     }
 
-    /// Sends no requests to a node while `restart` runs, like a load balancer, and then waits until plain Redis commands
-    /// have gone through every node.
+    /// Takes a node out of service while `restart` runs, as a load balancer would. Then waits until a plain `SET` has
+    /// succeeded through every node that has a Redis listener.
     pub(crate) async fn without(&self, node: usize, restart: impl Future<Output = ()>) {
         let generation = &self.nodes[node].generation;
         generation.set(generation.get() + 1);
@@ -233,8 +233,8 @@ impl Workload {
         }
     }
 
-    /// Sends a plain command and returns whether it succeeded. An error is a test failure unless the node left service
-    /// while the command was in flight. A wrong response always is.
+    /// Sends a plain command and returns whether it succeeded. A wrong response always fails the test. An error fails
+    /// it too, unless the node left service while the command was in flight.
     async fn expect_response(&self, node: usize, command: &str, expected: &str) -> bool {
         let Node { redis_address, generation, .. } = &self.nodes[node];
         let generation_before = generation.get();

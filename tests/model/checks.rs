@@ -61,13 +61,15 @@ fn retry() -> Scenario {
     Scenario::new(&[(Increment(1), A, Fast, 2), (Increment(2), B, Fast, 1)])
 }
 
-/// Two later writes push the ID of the first write out of the list, so that its retry depends on the owners' memory.
+/// Two later writes push the first write's ID out of the proposal's list of request IDs. A retry of the first write can
+/// then be detected only because the owners remember that ID.
 fn late_retry() -> Scenario {
     let clients = [(Increment(1), A, Fast, 2), (Increment(2), B, Fast, 1), (Increment(3), A, Fast, 1)];
     Scenario { start_in_order: true, readers: 0, ..Scenario::new(&clients) }
 }
 
-/// A write reaches a second proposer after two later writes, and an owner may have lost its memory in between.
+/// A duplicate of a write reaches a second proposer after two later writes. In between, an owner may restart and forget
+/// the request IDs that it has applied.
 fn late_duplicate() -> Scenario {
     let clients = [
         (BlindWrite(1), A, Fast, 1),
@@ -78,7 +80,7 @@ fn late_duplicate() -> Scenario {
     Scenario { start_in_order: true, readers: 0, restarts: 1, ..Scenario::new(&clients) }
 }
 
-/// A write builds on another one while a read may choose the empty value instead of both.
+/// One write builds on another write's proposal, while a concurrent read may get the empty value chosen instead.
 fn competing_read() -> Scenario {
     let clients = [(Increment(1), A, Fast, 2), (Increment(2), B, Full, 1), (NoOp, C, Full, 1)];
     Scenario { start_in_order: true, readers: 0, merges: false, ..Scenario::new(&clients) }

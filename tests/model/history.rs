@@ -1,9 +1,9 @@
 //! The register's value, and the linearizability check.
 //!
-//! The value is the log of all writes applied to it. The result of an increment or a read is a function of that log, so
-//! a history is linearizable if all logs that clients observe are prefixes of one log without duplicates, and no read
-//! observes less than an operation that completed before the read began. A write that never completes can enter the
-//! log at any later time, but only once.
+//! The value is the log of all writes applied to it. The result of an increment or a read is a function of that log. A
+//! history is therefore linearizable if two conditions hold. First, all logs that clients observe are prefixes of a
+//! single log that has no duplicates. Second, a read never observes a shorter log than an operation that completed
+//! before the read began. A write that never completes can enter the log at any later time, but only once.
 
 use std::fmt;
 

@@ -13,13 +13,15 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    /// Returns the proposal's list of request IDs, starting with its own. The protocol sees no more of the log.
+    /// Returns the request IDs that the proposal lists, newest first. The rest of the log exists only for the
+    /// linearizability check, and the protocol never reads it.
     pub(crate) fn ids(self, scenario: &Scenario) -> impl Iterator<Item = RequestId> {
         self.log.newest_first().take(scenario.listed_ids)
     }
 }
 
-/// The next kind of step in settling or in recovering from disk loss. Each step involves one other owner.
+/// A stage of an owner's recovery from a restart or from disk loss. Recovery from a restart is called settling. In each
+/// stage, the owner contacts the other owners one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Stage {
     ReadBallots,
@@ -37,18 +39,20 @@ pub(crate) struct Recovery {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Owner {
-    /// Durable.
+    /// The latest accepted proposal. It survives a restart.
     pub(crate) accepted: Proposal,
-    /// Durable. At least as high as every ballot that the owner has promised, proposed or fenced.
+    /// An upper bound on every ballot that the owner has promised, proposed or fenced. It survives a restart.
     pub(crate) ceiling: Ballot,
     pub(crate) promised: Ballot,
     /// The owner rejects all ballots up to this one.
     pub(crate) fence: Ballot,
-    /// The owner confirms no proposal up to this ballot.
+    /// The owner does not confirm proposals up to this ballot, because it may have forgotten a promise that supersedes
+    /// them.
     pub(crate) doubt: Ballot,
     /// The requests that the owner remembers as applied.
     pub(crate) applied: Set,
-    /// The requests that began before the owner last lost its memory.
+    /// The requests that began before the owner last restarted or lost its disk. It cannot tell whether they were
+    /// applied.
     pub(crate) forgotten: Set,
     pub(crate) recovery: Option<Recovery>,
 }
@@ -100,8 +104,9 @@ impl Owner {
 
     pub(crate) fn store_fast(&mut self, scenario: &Scenario, proposal: Proposal, base: Proposal) {
         self.store(scenario, proposal);
-        // This acceptance can be the second vote for a base that this owner never stored. Deduplication needs a
-        // majority to remember the IDs of every chosen proposal.
+        // Accepting this proposal can also act as the second vote for its base, although this owner never stored the
+        // base. Deduplication needs a majority to remember the IDs of every chosen proposal, so remember the base's IDs
+        // too.
         if !scenario.has(Bug::FastRoundOmitsBaseIds) {
             self.applied = self.applied.union(base.ids(scenario).collect());
         }

@@ -1,8 +1,8 @@
 //! The proposers, the readers, the network and the faults.
 //!
 //! A request can be delayed, reordered or never delivered, and takes effect at most once. A reply arrives in the same
-//! step as its request. That loses no behavior: a late reply only delays requests that can be delayed anyway, and a lost
-//! reply is a timeout followed by the delivery of the request.
+//! step as its request. This simplification hides no behavior. A late reply would only postpone the next requests,
+//! which the model can delay anyway. A lost reply is equivalent to a timeout followed by the delivery of the request.
 
 use std::hash::{Hash, Hasher};
 
@@ -78,7 +78,7 @@ struct Promises {
 enum Purpose {
     /// The proposal applies the client's operation.
     Apply,
-    /// The proposal repeats the base, which then answers a read or a duplicate.
+    /// The proposal repeats the base. Once it is chosen, it provides the result of a read or of a duplicate request.
     Answer,
     /// The proposal repeats the base so that the next round can build on it.
     Confirm,
@@ -115,7 +115,7 @@ struct Task {
     granted: Set,
     /// The result of the latest attempt that an owner may have accepted.
     attempt: Option<Log>,
-    /// The longest observed log when a no-op began.
+    /// For a no-op, the longest log that any operation had observed when the no-op began.
     floor: Log,
 }
 
@@ -182,7 +182,7 @@ impl State {
         owners.chain(requests.map(Request::ballot)).max().unwrap_or(0)
     }
 
-    /// Returns the IDs of the requests that have a task in a matching phase.
+    /// Returns the IDs of the requests whose task is in a phase that satisfies `matches`.
     fn requests(&self, scenario: &Scenario, matches: impl Fn(Phase) -> bool) -> Set {
         let clients = scenario.clients.iter().zip(&self.tasks);
         clients.filter(|(_, task)| matches(task.phase)).filter_map(|(client, _)| client.operation.id()).collect()
@@ -252,7 +252,8 @@ impl State {
         let before = self.owners[to];
         task.handled = task.handled.with(to);
         if !request.handle(scenario, &mut self.owners[to]) {
-            // A rejection has the same effect as a lost request, unless it helps the proposer to withdraw and retry.
+            // A rejection has the same effect as a lost request, so the step is not explored. The exception is a fast
+            // round that no owner has accepted, because rejections let its proposer withdraw and retry.
             return (matches!(request, Request::Fast { .. }) && task.granted.len() == 0).then_some(());
         }
         task.granted = task.granted.with(to);
@@ -388,7 +389,8 @@ impl State {
         self.disk_loss_left = false;
     }
 
-    /// Takes one step of settling or of recovering from disk loss. The level to fence is the owner's `doubt`.
+    /// Takes one step of an owner's recovery from a restart or from disk loss. The owner fences its peers up to the
+    /// ballot in its `doubt` field.
     fn recover(&mut self, scenario: &Scenario, index: usize, peer_index: usize) -> Option<()> {
         let [owner, peer] = self.owners.get_disjoint_mut([index, peer_index]).ok()?;
         let Recovery { stage, done, lost_disk } = owner.recovery?;

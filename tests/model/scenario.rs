@@ -8,7 +8,7 @@ pub(crate) enum Operation {
     Increment(RequestId),
     /// A write without a result. Two clients with the same ID stand for one request that is sent to two proposers.
     BlindWrite(RequestId),
-    /// A read that found no two matching owners and runs a full round.
+    /// A read that did not get matching replies from two owners, and therefore runs a full round.
     NoOp,
 }
 

@@ -33,7 +33,7 @@ PORTS = [int(port) for port in sys.argv[1:]]
 LOCK_SECONDS = 86_400
 LIMIT = limits.parse("10/day")
 STRATEGIES = {"fixed": limits.strategies.FixedWindowRateLimiter, "moving": limits.strategies.MovingWindowRateLimiter}
-# The progress that each line of input waits for: acquisitions of the lock, and exhausted windows.
+# After each line of input, the script waits for this many more lock acquisitions and exhausted rate limit windows.
 STEP = {"lock": 5, "fixed": 2, "moving": 2}
 
 stopped = threading.Event()
@@ -41,7 +41,7 @@ mutex = threading.Lock()
 progress = collections.Counter()
 # The number of hits by strategy, window and outcome.
 hits = collections.Counter()
-# This lock is held together with the lock under test, so acquiring it can only fail if that has two holders.
+# A worker takes this local lock while it holds the Redis lock. Failing to take it means the Redis lock has two holders.
 critical_section = threading.Lock()
 # The tokens whose acquisition or release failed. The command may still take effect, so any worker may release them.
 abandoned = set()

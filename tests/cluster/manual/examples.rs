@@ -28,7 +28,8 @@ const RECORDING_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone, Copy)]
 enum Compare {
     Everything,
-    /// All lines in any order, without the numbers that precede siblings, whose order depends on the coordinators.
+    /// All lines, in any order. The numbers that precede siblings are ignored, because the order of siblings depends on
+    /// which nodes coordinated the writes.
     Unordered,
     /// The first words of the last line. Progress messages and notes may precede that line.
     LastLine(usize),
@@ -216,7 +217,8 @@ impl Drop for Workspace {
     }
 }
 
-/// Replaces every number in the port range that starts at `from` with the corresponding port from `to`.
+/// Moves the port numbers in a text from the range of `PORTS` ports that starts at `from` to the range that starts at
+/// `to`.
 fn move_ports(text: &str, from: u64, to: u64) -> String {
     let move_port = |piece: &str| {
         let digits = piece.trim_end_matches(|c: char| !c.is_ascii_digit());
