@@ -33,7 +33,7 @@ def mount(description):
     assert name in FILE["volumes"], f"volume {name} is not declared"
     source = WORK / "volumes" / name
     if not source.exists():
-                # A new volume takes its owner and mode from the image's directory. If the image has none, root owns it.
+        # A new volume takes its owner and mode from the image's directory. If the image has none, root owns it.
         source.mkdir(parents=True, mode=0o700 if target == Image.volume else 0o755)
         if target == Image.volume:
             shutil.chown(source, *map(int, Image.user.split(":")))

@@ -214,7 +214,8 @@ fn read_triggers_repair_of_corrupt_record() {
     });
 }
 
-/// Corrupt records that are never read are found by the scrub, which checks one partition at a time and all in a day.
+/// The scrub finds corrupt records even if they are never read. It checks one partition at a time, and covers all
+/// partitions in a day.
 #[test]
 fn scrub_finds_and_repairs_corruption() {
     simulate(9, 0.1, |simulation| async move {

@@ -78,7 +78,7 @@ struct FaultInjector {
     rng: StdRng,
     kinds: Vec<Fault>,
     durability: Durability,
-    /// The only node that may lose acknowledged writes. Durability requires that fewer than W nodes do.
+    /// The only node that may lose acknowledged writes. Durability is guaranteed only if fewer than W nodes lose them.
     lossy_node: usize,
     /// The disk contents of `lossy_node` at the start of the round.
     snapshot: DiskSnapshot,
@@ -357,7 +357,8 @@ fn same_seed_gives_same_trace() {
     assert_eq!(run(7), run(7), "seed 7: the runs differ");
 }
 
-/// Durability only holds while fewer than W nodes lose data. This verifies that the checks detect the loss otherwise.
+/// Durability only holds while fewer than W nodes lose data. This test erases W disks, and verifies that the checks
+/// detect the lost writes.
 #[test]
 fn checks_detect_loss_of_w_disks() {
     let violations = simulate(1, 0.1, |simulation| async move {

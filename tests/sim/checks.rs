@@ -192,7 +192,7 @@ mod tests {
         for values in [&[("b", None)][..], &[("b", None), ("c", None)], &[("b", None), ("c", Some(NOW_MS + 1))]] {
             assert_eq!(find_violations(&history(), &state_with(values), NOW_MS), Vec::<String>::new());
         }
-        // A value that a write with an unknown outcome replaced may or may not survive.
+        // If the write that replaces a value has an unknown outcome, the value may or may not survive.
         let mut history = history();
         history.writes.push(write(None, &["b"], Outcome::Unknown));
         assert_eq!(find_violations(&history, &state_with(&[]), NOW_MS), Vec::<String>::new());

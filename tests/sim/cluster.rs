@@ -223,8 +223,8 @@ impl Cluster {
         panic!("failed to get the status of {name}")
     }
 
-    /// Starts a node on a restored snapshot, including the metadata that could reveal the rollback, or on empty
-    /// storage.
+    /// Starts a node on a restored snapshot, or on empty storage if there is none. The snapshot also restores the
+    /// node's metadata, so the node cannot detect the rollback from its own state.
     pub(crate) async fn start_node_on(&mut self, number: usize, snapshot: Option<MemorySnapshot>) {
         self.surviving.remove(&number);
         self.run_node(number, snapshot, false).await;
@@ -521,7 +521,8 @@ impl Cluster {
         self.load_material(&self.authority.issue(&[uri]), uri)
     }
 
-    /// Loads a certificate of the cluster's CA. `uri` selects the source of randomness.
+    /// Builds the TLS material for a certificate that the cluster's CA has issued. `uri` only seeds the crypto
+    /// provider's randomness.
     pub(crate) fn load_material(&self, issued: &IssuedCert, uri: &str) -> TlsMaterial {
         let file = |bytes| PemFile { name: "memory", bytes };
         let (chain, key) = (file(issued.chain.as_bytes()), file(issued.key.as_bytes()));

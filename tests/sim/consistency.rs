@@ -1,7 +1,8 @@
 //! Regression tests for specific consistency bugs, each with the shortest sequence of faults that exposes it.
 //!
-//! Most bugs need a fault at one step of the protocol. Such a test starts the same command on many keys, one
-//! millisecond apart, and then injects the fault, so every step is hit whatever the protocol's timing is.
+//! Most of these bugs appear only if a fault occurs at one particular step of the protocol. Their tests start the same
+//! command on many keys, one millisecond apart, and then inject the fault. Each command is then at a different step, so
+//! the fault hits every step regardless of the protocol's timing.
 
 use std::time::Duration;
 
@@ -122,7 +123,7 @@ fn paused_increment_does_not_resurrect_deleted_key() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = &start(simulation, three_nodes()).await;
         fill(cluster, STAGGERED, "1000").await;
-        // A write that takes time lets the pause fall between the local write and the messages that follow it.
+        // Slow down the disk, so that the pause can begin between a local write and the messages that follow it.
         cluster.host(1).disk.set_faults(DiskFaults { slow: Some((millis(2), millis(2))), ..DiskFaults::default() });
 
         let increments = staggered(async |key| cluster.listeners.connection(1).call(&format!("INCR k{key}")).await);

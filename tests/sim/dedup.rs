@@ -16,8 +16,8 @@ use crate::replicas::converged;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
-/// The tolerance for expiry times, needed because the transit time of a connection's fastest request is unknown. It is
-/// shorter than the client's delay before a retry.
+/// The tolerance for expiry times. A node measures a request's delay relative to the fastest request on its connection,
+/// and cannot know how long that fastest request took. The tolerance is shorter than the client's delay before a retry.
 const SLACK: Duration = Duration::from_millis(10);
 
 /// The size of a scenario.
@@ -38,7 +38,7 @@ struct Size {
 /// A delay that just exceeds [`TTL`].
 const SHORT_DELAY: Duration = TTL.saturating_add(Duration::from_millis(300));
 
-/// `later_writes` exceeds the number of predecessors that a version can list.
+/// `later_writes` exceeds the number of replaced writes whose request IDs a version can list.
 const DEFAULT_SIZE: Size =
     Size { keys: 12, later_writes: 20, warm_up_writes: 50, early_checks: 10, delay: SHORT_DELAY };
 
@@ -312,7 +312,8 @@ fn write_is_not_acknowledged_without_retry_marker() {
     });
 }
 
-/// A retry would be slower than the first attempt, and would delay its acknowledgement.
+/// The replicas are far away, so writes are slow even without faults. The client must not retry, because a retry would
+/// be slower than the first attempt and would delay the acknowledgement.
 #[test]
 fn new_client_does_not_retry_when_replicas_are_distant() {
     simulate(1, 0.0, |simulation| async move {
@@ -333,7 +334,8 @@ fn new_client_does_not_retry_when_replicas_are_distant() {
     });
 }
 
-/// There is only one attempt, so no retry can tell the node how much of the TTL has elapsed.
+/// The write is delayed in a paused node. The client makes only one attempt, so the node must work out by itself how
+/// much of the TTL has elapsed.
 #[test]
 fn ttl_counts_from_the_call() {
     simulate(3, 0.0, |simulation| async move {

@@ -142,7 +142,8 @@ fn expired_values_are_freed_within_seconds_without_repair_traffic() {
         sleep(Duration::from_secs(5)).await;
         assert!(stored_bytes(&cluster).await.iter().all(|bytes| *bytes < 20_000));
 
-        // By its own clock, n3 must keep the next values for another hour. The other nodes have already read its clock.
+        // The clock of n3 falls an hour behind, so n3 must keep the next values for another hour. The other nodes read
+        // its clock before the jump, so they still free theirs.
         cluster.skew(3, -3_600_000);
         set_expiring(&mut redis, (0..20).map(|number| format!("late{number}")), &"v".repeat(10_000)).await;
         sleep(Duration::from_secs(5)).await;
@@ -279,7 +280,7 @@ impl Keys {
                 continue;
             }
 
-            // The value that expires replaces one that never would.
+            // Replace the value, which has no TTL, with a value that expires.
             let expiring = PutOptions { ttl: Some(Duration::from_secs(1)), ..PutOptions::after(&written.context) };
             if client.put(key.clone(), value, expiring).await.is_ok() {
                 self.deleted.push(key);
@@ -324,8 +325,8 @@ async fn await_layout(cluster: &Cluster, members: usize) {
 
 /// Injects faults at random points of the garbage collection rounds. Returns the number of replicas purged.
 ///
-/// A run has only one ownership change and one disk rollback. With more, every owner that can prove a removal might be
-/// gone.
+/// A run has only one ownership change and one disk rollback. With more of them, there might be no owner left that
+/// knows that a tombstone was removed.
 async fn chaos(simulation: Simulation) -> u64 {
     let mut rng = simulation.rng("gc chaos");
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
@@ -379,7 +380,8 @@ async fn chaos(simulation: Simulation) -> u64 {
             }
         }
 
-        // Reads would repair the replicas, so most faults leave that to hints and anti-entropy.
+        // Checking the keys reads them, which would repair the replicas. Skip the check after most faults, so that
+        // hints and anti-entropy have to do the repair.
         sleep(MINUTE).await;
         if rng.random_bool(0.3) {
             keys.check(&client, &format!("after {fault:?}")).await;

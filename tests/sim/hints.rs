@@ -1,5 +1,6 @@
-//! Hinted handoff. A hint survives failed deliveries and is only deleted once the owner has the record. When hints
-//! exceed their budget, they collapse into partition marks with the same guarantee, and no write is rejected.
+//! Hinted handoff. A hint survives failed deliveries and is only deleted once the owner has the record. When a node has
+//! too many hints, it marks whole partitions for delivery instead. A mark is kept until delivery just like a hint, and
+//! no write is rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -126,7 +127,8 @@ fn status_reports_marks_until_they_are_delivered() {
     }
 }
 
-/// The nodes that are partitioned from the clients' nodes. Some keys have all of their owners among them.
+/// The nodes on the far side of the network partition. Clients use only the `NEAR` nodes. For some keys, all owners are
+/// on the far side.
 const FAR: [usize; 3] = [4, 5, 6];
 const NEAR: [usize; 3] = [1, 2, 3];
 const OVERFLOW_KEYS: u64 = 30;

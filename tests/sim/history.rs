@@ -33,7 +33,8 @@ pub(crate) struct Write {
     pub(crate) expires: bool,
     /// The values that the write's context covers, and that it therefore replaces.
     pub(crate) seen: BTreeSet<String>,
-    /// Values that this client has written and not read since. The context may omit a write that had siblings.
+    /// Values that this client has written since it last read the key. This write may or may not replace them, because
+    /// the session's context can omit a write that had siblings.
     pub(crate) unread_writes: BTreeSet<String>,
     /// Whether the write replaces all siblings, regardless of its context.
     pub(crate) replaces_all: bool,
@@ -202,7 +203,8 @@ impl Worker {
         self.finish_session_write(write, result.map(drop));
     }
 
-    /// Writes a key more often than a version can list its predecessors, and then deletes it half of the time.
+    /// Writes a key so often that a version can no longer list all the writes that it replaced. Then deletes the key
+    /// with a probability of one half.
     async fn rewrite(&mut self, key: String, stopped: &RefCell<bool>) {
         for _ in 0..self.rng.random_range(9..20) {
             if *stopped.borrow() {

@@ -100,7 +100,8 @@ fn no_false_deaths_with_40_percent_loss() {
     }
 }
 
-/// Verifies that the check can fail: a suspicion timeout shorter than a refutation causes false positives.
+/// Verifies that the check can fail. If the suspicion timeout ends before a member can refute the suspicion, healthy
+/// members are declared dead.
 #[test]
 #[should_panic(expected = "no_false_death")]
 fn check_detects_too_short_suspicion_timeout() {

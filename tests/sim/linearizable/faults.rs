@@ -1,4 +1,5 @@
-//! The faults of the linearizability scenario, and the rules that keep them within what the store promises to survive.
+//! The faults of the linearizability scenario, and the rules that limit them to combinations that the store is designed
+//! to survive.
 
 use std::time::Duration;
 
@@ -185,7 +186,8 @@ impl Injector {
         match &self.loss {
             _ if self.active.len() >= ACTIVE_MAX => false,
             Some(loss) if loss.fault.needs_witnesses() => fault == Fault::ClockJump,
-            // A corrupt record is only repaired when it is read, so the node never counts as caught up.
+            // A corrupt record is only repaired when it is read, so a node with corruption never counts as caught up.
+            // From then on, the only data loss allowed is more corruption on the same node.
             Some(loss) if fault.loses_data() => fault == Fault::Corrupt && loss.fault == fault && loss.node == node,
             _ => self.active.is_empty() || !fault.needs_witnesses(),
         }

@@ -44,7 +44,8 @@ const BURSTS: u32 = 24;
 const HEALTHY_BURSTS: u32 = 2;
 /// The most bursts that a run adds while it waits for an ownership change to finish.
 const EXTRA_BURSTS_MAX: u32 = 16;
-/// The time at which the first round of garbage collection purges: an initial pause, then the grace period.
+/// The time from the start of a run until garbage collection first removes tombstones. It consists of the collector's
+/// initial pause and the grace period.
 const FIRST_PURGE: Duration = Duration::from_secs(limits::GC_GRACE.as_secs() * 3 / 2);
 /// The lowest percentage of writes with a definite outcome under faults, in one run and over all runs.
 const DEFINITE_PERCENT_OF_RUN: usize = 10;
@@ -112,7 +113,8 @@ impl Plan {
             ..Conditions::default()
         };
 
-        // A run with few kinds of fault repeats and combines them, which a run with all kinds rarely does.
+        // Choose only a few kinds of fault, so that they recur and overlap. That would rarely happen in a run with all
+        // kinds.
         let count = rng.random_range(2..=7);
         let mut faults: Vec<Fault> = Fault::ALL.sample(rng, count).copied().collect();
         faults.extend([Fault::Pause, Fault::Kill, Fault::ClockJump].into_iter().filter(|_| rng.random_bool(0.25)));

@@ -186,7 +186,8 @@ fn paused_node_enforces_missed_changes_before_serving() {
     simulate(2, 0.0, |simulation| node_misses_changes(simulation, true));
 }
 
-/// An isolated node cannot change the catalog, and serves with the one that it has saved until the partition heals.
+/// An isolated node cannot change the catalog. Until the partition heals, it serves requests with its saved copy of the
+/// catalog.
 #[test]
 fn isolated_node_serves_with_its_saved_catalog() {
     simulate(3, 0.0, |simulation| async move {
@@ -245,8 +246,9 @@ fn catalog_survives_restarts_and_reaches_new_nodes() {
     });
 }
 
-/// Contexts and backups of a dropped namespace do not cover the writes to its successor, and the backup can be restored
-/// into the successor. Creating a namespace does not rebuild the hash trees.
+/// A namespace is dropped and created again under the same name. Contexts and backups from the old namespace must not
+/// supersede writes to the new one, but the backup must still be restorable into it. The test also checks that creating
+/// a namespace does not rebuild the hash trees.
 #[test]
 fn successor_does_not_reuse_the_dots_of_a_dropped_namespace() {
     simulate(5, 0.0, |simulation| async move {
@@ -306,12 +308,14 @@ fn delayed_write_does_not_reach_the_successor() {
     });
 }
 
-/// Creates, fills, changes and drops a namespace until `stop` is set, and returns the number of incarnations. In each
-/// round, it also competes with another administrator for a shared name, and reports the names that it has won.
+/// Creates, fills, changes and drops a namespace in a loop until `stop` is set. In each round, it also races another
+/// administrator to create a namespace with a shared name. Returns the number of rounds and the shared namespaces that
+/// it created.
 async fn administer(admin: &Client, id: u64, stop: &Cell<bool>) -> (u64, Vec<Namespace>) {
     let name = namespace(&format!("own{id}"));
     let client = admin.in_namespace(name.clone());
-    // A failed change may still take effect, so an error that says so counts as success on a retry.
+    // An attempt that failed may still have taken effect. Its retry then fails with an error that contains `text`, such
+    // as "already exists", which counts as success.
     let tolerating = |outcome: Result<_, ClientError>, text: &str| match outcome {
         Err(error) if !error.to_string().contains(text) => Err(error),
         _ => Ok(()),

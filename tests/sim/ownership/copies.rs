@@ -45,8 +45,8 @@ impl SecondaryLoad {
     }
 }
 
-/// Three owners shrink to one, which may be the owner that missed an acknowledged write. `SIM_SEEDS` sets the number of
-/// seeds.
+/// The replication factor drops from three to one. The remaining owner may have missed an acknowledged write.
+/// `SIM_SEEDS` sets the number of seeds.
 #[test]
 fn last_owner_fetches_missed_writes_before_serving_alone() {
     for seed in seeds(750, 1) {
