@@ -252,8 +252,9 @@ fn duplicate_on_disk_of_down_node_has_no_effect() {
     });
 }
 
-/// The client tries all three owners. Only the first receives the request. It responds slowly, and then becomes
-/// unreachable for the client, so the retry marker must go to the fourth node.
+/// The client tries all three owners, but only the first receives the request. That owner responds slowly, and then
+/// becomes unreachable for the client. The client must therefore send its retry marker, which tells the cluster that
+/// the write may have duplicates, to the fourth node.
 #[test]
 fn retry_marker_fails_over_to_another_node() {
     simulate(1, 0.0, |simulation| async move {
@@ -288,7 +289,8 @@ fn retry_marker_fails_over_to_another_node() {
     });
 }
 
-/// An acknowledgement promises that no duplicate will reappear, which cannot be enforced without the retry marker.
+/// Acknowledging a retried write guarantees that its duplicates will never reappear. The nodes can enforce that only if
+/// they have received the client's retry marker.
 #[test]
 fn write_is_not_acknowledged_without_retry_marker() {
     simulate(1, 0.0, |simulation| async move {

@@ -76,8 +76,9 @@ fn single_node_collects_many_keys_within_15_minutes() {
     });
 }
 
-/// Node 1 loses a live record that is older than its frontier. The other owners restart at the same time and ask node 1
-/// which of their versions it has collected.
+/// Node 1 loses a live record that is older than its frontier, the latest timestamp up to which it has removed
+/// tombstones. The other owners restart at the same time and ask node 1 which of their versions it has collected. Node
+/// 1 must not report the lost record as collected.
 #[test]
 fn lost_record_is_not_reported_as_collected() {
     simulate(1, 0.0, |simulation| async move {

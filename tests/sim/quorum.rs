@@ -19,7 +19,8 @@ use crate::world::{Simulation, seeds, simulate};
 #[derive(Default)]
 struct Model {
     attempted: BTreeSet<String>,
-    /// Acknowledged values by key, except those in the context of a later write, whether or not it was acknowledged.
+    /// The acknowledged values of each key. A value is removed once a later write has it in its context, even if that
+    /// write fails.
     must_survive: BTreeMap<String, BTreeSet<String>>,
     dots: BTreeMap<(String, Dot), String>,
 }

@@ -107,7 +107,7 @@ fn batches_and_responses_are_charged() {
         let unlimited = cluster.pinned(3, 1).await;
         unlimited.set("large", vec![0; 200 * 1024]).await.unwrap();
 
-        // Each of these uses the tokens of 20 seconds.
+        // Each of these requests uses up as many tokens as its limit grants in 20 seconds.
         assert!(by_requests.multi_set((0..200).map(|key| (key.to_string(), "value"))).await.iter().all(Result::is_ok));
         assert!(by_bytes.get("large").await.unwrap().exists());
 
@@ -122,7 +122,7 @@ fn batches_and_responses_are_charged() {
         assert!(!unlimited.get("rejected").await.unwrap().exists());
         assert_eq!(cluster.metric_sum(1, "dynamomini_rate_limited_total").await, 2.0);
 
-        // A released client sees an error that it knows and retries.
+        // A client of an earlier release gets `Overloaded`, an error that it understands and retries.
         let get = GetRequest { namespace: Namespace::default(), keys: vec![Blob::copy(b"k")], r: None, strict: false };
         let reply = cluster.request_as("admin/c1", 1, Request::Get(get)).await.unwrap();
         assert!(matches!(reply, WireReply::Error(ServeError::Overloaded(_))), "{reply:?}");
@@ -185,7 +185,7 @@ fn redis_commands_are_admitted_or_rejected_as_a_whole() {
         assert_eq!(other.call("MGET n9 n10").await, Reply::Array(vec![Reply::bulk("1"), Reply::Nil]));
         assert!(!client.call("PING").await.is_error());
 
-        // This command needs several requests. It completes, and uses the tokens of 20 seconds.
+        // This command needs several requests. It completes, although it uses up 20 seconds' worth of tokens.
         sleep(SECOND).await;
         let pairs: Vec<String> = (0..200).map(|key| format!("k{key} v")).collect();
         assert_eq!(client.call(&format!("MSET {}", pairs.join(" "))).await, Reply::ok());

@@ -93,7 +93,7 @@ pub(crate) async fn caught_up(cluster: &Cluster, client: &Client, number: usize)
     }
 }
 
-/// Deletes the running nodes' records of their peers' progress and of collected tombstones.
+/// Makes each running node forget how far its peers' storage had progressed, and which tombstones were collected.
 async fn forget_peer_progress(cluster: &mut Cluster) {
     for number in cluster.running() {
         let snapshot = cluster.snapshot(number);
@@ -307,7 +307,8 @@ fn rollback_to_recent_snapshot_is_detected() {
     }
 }
 
-/// No checkpoint was written since the snapshot, and the peers have forgotten the progress that they observed.
+/// The rollback cannot be detected: no checkpoint was written since the snapshot, and the peers restart and forget the
+/// progress that they observed. The node's next write must still not replace the write that it lost.
 #[test]
 fn undetected_rollback_does_not_replace_missed_write() {
     for restart_twice in [false, true] {
@@ -518,7 +519,8 @@ fn node_without_peers_starts_new_epoch_and_serves() {
     });
 }
 
-/// Every node is full and has gossiped that. The deletes run concurrently with puts, which share the replicas' batches.
+/// Every node's disk is full, and the nodes have gossiped that state. The deletes run concurrently with puts, so the
+/// replicas process both in the same batches.
 #[test]
 fn full_cluster_accepts_deletes_and_recovers() {
     simulate(2_960, 0.1, |simulation| async move {
@@ -549,7 +551,8 @@ fn full_cluster_accepts_deletes_and_recovers() {
             deleted.unwrap();
         }
         let deadline = simulation.elapsed() + CATCH_UP_TIMEOUT;
-        // Polling with puts would fill the first node that recovers with siblings.
+        // Poll the status instead of retrying a put. Failed puts would pile up as siblings on the first node that
+        // recovers, and fill its disk again.
         for node in 1..=3 {
             while cluster.status(&client, node).await.health != "ok" {
                 assert!(simulation.elapsed() < deadline, "the deletes freed no space on node {node}");

@@ -1,5 +1,5 @@
-//! The error prefixes of the Redis listener: only `UNCERTAIN` may follow a change, and only a command that is alone on
-//! its connection may get `TRYAGAIN`.
+//! The error prefixes of the Redis listener. A failed command that may have changed data must return `UNCERTAIN`. A
+//! command may return `TRYAGAIN` only if no other command is pipelined with it.
 
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ fn only_lone_command_gets_tryagain() {
         let mut client = cluster.listeners.connection(1);
         assert!(!client.call("CONSISTENCY READ all").await.is_error());
 
-        // The last pipelines make `GET` wait for the other command, or the reverse.
+        // In the last two pipelines, both commands use the same key, so the second waits for the first.
         let pipelines =
             [["GET k", "INCR n"], ["PING", "GET k"], ["GET k", "PING"], ["SET k v", "GET k"], ["GET k", "SET k v"]];
         for pipeline in pipelines {

@@ -40,7 +40,8 @@ async fn until(description: &str, condition: impl AsyncFn() -> bool) {
     }
 }
 
-/// Revokes the key that the cluster's CA derives for a role and name, through n1.
+/// Revokes, through n1, the key of the certificate for this role and name. The test CA derives keys from names, so
+/// issuing the certificate again yields the same key.
 async fn revoke(cluster: &Cluster, admin: &Client, role: &str, name: &str) {
     let issued = cluster.authority.issue(&[&format!("dynamomini://{role}/{name}")]);
     let public_key = KeyPair::from_pem(&issued.key).unwrap().subject_public_key_info();
@@ -132,7 +133,8 @@ fn revocation_under_load_with_a_node_down() {
     });
 }
 
-/// n5 misses the revocation of n4 and stays connected to it, and then meets the members that have the new key.
+/// n5 misses the revocation of n4 and stays connected to n4. It then exchanges keys with a member that has the new
+/// gossip key, and must not pass that key on to n4.
 #[test]
 fn lagging_member_does_not_leak_the_new_gossip_key() {
     simulate(1, 0.0, |simulation| async move {

@@ -143,7 +143,8 @@ fn scripts_obey_grants() {
     });
 }
 
-/// An encoded command states its own grants, so not even an administrator may send one.
+/// An encoded command carries the grants that it runs with. Its sender could claim any grant, so no client may send
+/// one, not even an administrator.
 #[test]
 fn native_clients_cannot_send_scripts() {
     simulate(1, 0.0, |simulation| async move {

@@ -21,8 +21,8 @@ use crate::world::{EPOCH_MS, Simulation, seeds, simulate};
 
 /// The age at which tombstones may be removed.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// The time within which tombstones are removed if all nodes are up. It allows for one pass that finds them too young
-/// and another that finds a member busy.
+/// The time within which tombstones are removed if all nodes are up. It allows for two unsuccessful collection passes:
+/// one in which the tombstones are too young, and one in which a member is busy.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(2_400);
 const KEYS: usize = 24;
 
@@ -329,8 +329,9 @@ fn unmergeable_record(
     record::encode(&ClusterHash::new(&cluster.info.cluster), &storage_key.key, &state)
 }
 
-/// Garbage collection relies on all owners having held identical data. Here one owner has a value that the others
-/// cannot merge. If any tombstone in that partition were removed, the others would treat the value as collected too.
+/// Garbage collection relies on all owners having held identical data. Here one owner has a value that the other owners
+/// cannot merge. If any tombstone in that partition were removed, those owners would later conclude that the value had
+/// been deleted and collected too.
 #[test]
 fn nothing_is_collected_while_owners_differ() {
     simulate(970, 0.1, |simulation| async move {

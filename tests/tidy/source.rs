@@ -71,8 +71,8 @@ impl Source {
 
     /// Returns the paths in the non-test code, relative to the crate at `root`.
     ///
-    /// A path that starts with neither `crate` nor `super` is taken as relative to this module. If it really names
-    /// another crate or an imported type, the result is still inside this module, which no rule objects to.
+    /// A path that starts with neither `crate` nor `super` is treated as relative to this module. That is wrong for a
+    /// path into another crate or an imported type, but harmless, because the rules allow every import within a module.
     pub(crate) fn imports(&self, root: &str) -> Vec<Import> {
         let code = self.code.as_bytes();
         let module = self.module(root);

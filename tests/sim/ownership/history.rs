@@ -21,7 +21,7 @@ use crate::world::Simulation;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The timeout of a probe, which runs against a node that may be unable to respond.
+/// The timeout of the requests of `History::probe` and `History::increment`, whose node may be unable to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The name of the reader that verifies the final state.

@@ -1,5 +1,5 @@
-//! Nodes are lost permanently during an ownership change. The change continues without them where that is safe.
-//! Otherwise the cluster suggests commands to the operator, each of which must let the change finish.
+//! Nodes are lost permanently during an ownership change. The change continues without the lost nodes if that is safe.
+//! If it is not safe, the cluster suggests commands to the operator, and each of them must unblock the change.
 
 use std::time::Duration;
 

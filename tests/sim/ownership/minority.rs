@@ -26,7 +26,8 @@ fn is_expected(layout: &Layout, number: usize) -> bool {
     layout.members().contains_key(&node(number)) && !layout.is_dead(&node(number))
 }
 
-/// Removes the lost members as the manual describes: without a majority where necessary, and by consensus otherwise.
+/// Removes the lost members as the manual describes. Each removal is first forced without a majority. If the node
+/// rejects that, for example because a majority responds again, the removal is requested normally.
 async fn remove_majority(cluster: &Cluster) {
     let start = Instant::now();
     loop {

@@ -550,7 +550,7 @@ async fn incomplete_replicas(simulation: Simulation, to_one: bool) {
         cluster.start_joining(4).await;
         cluster.start_joining(5).await;
     }
-    // Delete the records so late that copying starts before anti-entropy repairs them.
+    // Delete the records only after the change has begun, so that copying starts before anti-entropy can repair them.
     wait_for_stage(&cluster, Stage::Spreading).await;
     for number in 1..=3 {
         cluster.crash(number);

@@ -24,8 +24,9 @@ use crate::ownership::{KEYS, STAGE_TIMEOUT, commit_change, join, node, start_clu
 use crate::replicas::records;
 use crate::world::{Simulation, seeds, simulate};
 
-/// Three of six nodes leave while a remaining node can reach only one peer. That node is alive and coordinates with the
-/// old layout, so copying must not start while it can still write without the next owners.
+/// Three of six nodes leave while n3, which stays, can reach only one peer. n3 is alive and still coordinates requests
+/// with the old layout, so its writes do not reach the future owners. Copying must not start until n3 has the new
+/// layout.
 async fn stale_coordinator(simulation: Simulation) {
     let cluster = start_cluster(&simulation, 6, false).await;
     let (one, stale) = (cluster.client(1).await, cluster.pinned(2, 3).await);
@@ -116,7 +117,8 @@ fn removed_member_hands_over_unique_records() {
     simulate(1, 0.0, removed_and_back);
 }
 
-/// A node has left, and the owners lose their data before it has dropped its records. It must detect that.
+/// A node has left, and the owners lose their data before that node has dropped its records. The former owner must
+/// detect the loss and hand over its records instead of dropping them.
 async fn owners_lose_data(simulation: Simulation) {
     let cluster = start_cluster(&simulation, 4, false).await;
     let client = cluster.client(1).await;
@@ -147,8 +149,9 @@ fn former_owner_drops_records_only_when_owners_have_them() {
     simulate(1, 0.0, owners_lose_data);
 }
 
-/// A duplicate of a replaced write reaches an owner that has forgotten the write, and a future owner that so far only
-/// receives writes. The future owner must notify the current one.
+/// A duplicate of a replaced write first reaches a current owner that has restarted and forgotten the write. It then
+/// reaches a future owner, which receives writes but serves no reads yet. The future owner recognizes the duplicate and
+/// must notify the current owner.
 async fn duplicate_of_replaced_write(simulation: Simulation) {
     let mut cluster = start_cluster(&simulation, 3, false).await;
     let client = cluster.client(1).await;

@@ -100,8 +100,8 @@ fn detects_split_without_stages() {
     assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
-/// Compared with a layout that is not in use, some nodes hold records that they do not own, and others lack records
-/// that they do own.
+/// The stored records are checked against a layout that the cluster does not use. Under that layout, some nodes hold
+/// records that they do not own and others lack records that they do own, so the check must fail.
 #[test]
 fn detects_missing_records() {
     simulate(3, 0.0, |simulation| async move {

@@ -118,7 +118,7 @@ fn message_id(message: &Reply) -> MessageId {
     (publisher.parse().unwrap(), number.parse().unwrap())
 }
 
-/// Injects faults whose durations lie on both sides of the timeouts and of the retention time.
+/// Injects random faults. Some are shorter and some are longer than the timeouts and the retention time of messages.
 async fn inject_faults(cluster: &mut Cluster) {
     let mut rng = cluster.simulation.rng("faults");
     for _ in 0..FAULTS {
@@ -156,7 +156,8 @@ async fn inject_faults(cluster: &mut Cluster) {
                 sleep(duration).await;
                 cluster.start_node(node).await;
             }
-            // One peer cannot read the node's last messages, or those of one whole process.
+            // Cut one peer off from the node until the node crashes, so that the peer misses the node's last messages.
+            // In case 5, the node also restarts behind the partition, so the peer misses all messages of that process.
             kind => {
                 if kind == 5 {
                     cluster.stop(node).await;

@@ -80,7 +80,7 @@ impl Operation {
         matches!(self.outcome, Outcome::Indeterminate(_)) && !self.command.is_read()
     }
 
-    /// Checks whether the operation is read-only: it changes no state in which it can produce its reply.
+    /// Checks whether the operation leaves the state unchanged, given the reply that it produced.
     fn is_pure(&self) -> bool {
         match (&self.command, &self.outcome) {
             (Command::Get { context }, _) => context.is_none(),
@@ -195,7 +195,8 @@ impl Search<'_> {
             return false;
         }
         let earlier = self.visited.entry((self.linearized.clone(), state.clone())).or_default();
-        // An earlier visit that had used a subset of the optional operations had all the choices that this one has.
+        // Skip this configuration if an earlier visit reached it with a subset of these optional operations. That visit
+        // has already explored every choice that is available now.
         if earlier.iter().any(|earlier| earlier & !used == 0) {
             return false;
         }

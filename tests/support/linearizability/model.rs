@@ -62,7 +62,8 @@ pub(crate) enum Command {
         commands: Vec<Self>,
         /// The context of the preceding `WATCH`, if any.
         watch: Option<u64>,
-        /// Tombstones may be removed. A `WATCH` of a key without a value may then fail although nothing was written.
+        /// Whether the cluster may remove tombstones. If so, a transaction that watches a key without a value may fail
+        /// although nothing was written.
         tombstone_removable: bool,
     },
     /// A native `set`.
@@ -77,8 +78,9 @@ pub(crate) enum Command {
     PutIfCurrent {
         context: u64,
         value: Option<String>,
-        /// The read found no value and tombstones may be removed. While the key has no value, the store then cannot
-        /// tell whether it was written since the read, and may decide either way.
+        /// Whether the read found no value and the cluster may remove tombstones. In that case, as long as the key has
+        /// no value, the store cannot tell whether the key was written since the read. The write may then succeed or
+        /// fail.
         tombstone_removable: bool,
     },
 }
@@ -160,7 +162,8 @@ pub(crate) struct Entry {
     pub(crate) has_ttl: bool,
 }
 
-/// The validity of a context whose read saw the current entry. All other contexts are stale.
+/// The validity of a context that was read while the key had its current entry. A context from an earlier entry is
+/// stale and has no `Validity`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Validity {
     /// Nothing was written since the read, so an if-current write must succeed.
@@ -259,7 +262,8 @@ impl State {
 /// A reply, or the prefix of an error.
 type Executed = Result<Reply, &'static str>;
 
-/// Runs `$execute` on the collection that an entry holds. An absent key counts as an empty collection and vice versa.
+/// Runs `$execute` on the collection that an entry holds. An absent key is treated as an empty collection, and a
+/// collection that becomes empty deletes the key.
 macro_rules! on_collection {
     ($entry:expr, $variant:ident, $execute:ident, $arguments:expr) => {{
         let mut collection = match &$entry.value {

@@ -234,7 +234,8 @@ impl Workload {
         [first, (first + rng.random_range(1..slots)) % slots].map(|slot| self.hot_key(slot, rng))
     }
 
-    /// Returns one of the latest keys, which may have been replaced. Reading it reveals writes that take effect late.
+    /// Returns a recently added key, which may no longer be hot. Reading such a key reveals writes that take effect
+    /// late.
     fn recent_key(&self, rng: &mut StdRng) -> usize {
         let keys = self.keys.borrow().families.len();
         rng.random_range(keys.saturating_sub(3 * self.options.hot_keys)..keys)
