@@ -27,7 +27,7 @@
 //! | Read your own writes on any node | [`Session`](client::Session) |
 //! | Merge siblings | [`Resolve`](client::Resolve), or a built-in such as [`UnionOfSets`](client::UnionOfSets) |
 //! | Decide whether to retry | [`ClientError`](client::ClientError) |
-//! | Monitor the client | [`Client::metrics`](client::Client::metrics), and `tracing` [spans](client#watching-it) |
+//! | Monitor the client | [`Client::metrics`](client::Client::metrics), and `tracing` [spans](client#observability) |
 //! | Inspect and administer the cluster | [`Client`](client::Client) methods and the types in [`cluster`] |
 //!
 //! The API documented here stays compatible in later releases. Modules that are public but undocumented are internal

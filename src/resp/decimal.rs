@@ -35,7 +35,7 @@ fn parse_fixed(text: &str) -> Option<i128> {
     }
 
     let number: i128 = all_digits.parse().ok()?;
-    let shift = i32::try_from(PLACES).ok()? + exponent.checked_sub(i32::try_from(fraction.len()).ok()?)?;
+    let shift = exponent.checked_sub(i32::try_from(fraction.len()).ok()?)?.checked_add(i32::try_from(PLACES).ok()?)?;
     let fixed = if shift >= 0 {
         number.checked_mul(10_i128.checked_pow(u32::try_from(shift).ok()?)?)?
     } else {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::source::{Source, Violation, is_mid_command};
+use crate::source::{Source, Violation, is_within};
 
 /// The files of a crate by module path.
 type Modules<'a> = BTreeMap<String, &'a Source>;
@@ -50,7 +50,7 @@ fn siblings<'a>(from: &'a str, to: &'a str) -> Option<(&'a str, &'a str)> {
 /// Returns the module that defines the item at `path`, following a re-export from a directory's `mod.rs`.
 fn defining_module<'a>(path: &str, root: &str, modules: &'a Modules<'_>) -> &'a str {
     let closest =
-        |path: &str| modules.iter().filter(|(name, _)| is_mid_command(path, name)).max_by_key(|(name, _)| name.len());
+        |path: &str| modules.iter().filter(|(name, _)| is_within(path, name)).max_by_key(|(name, _)| name.len());
     let Some((name, source)) = closest(path) else { return "" };
     let item = path[name.len()..].split("::").nth(1);
 

@@ -1,6 +1,6 @@
 //! The layering of `src`, which ARCHITECTURE.md describes.
 
-use crate::source::{Source, Violation, is_mid_command};
+use crate::source::{Source, Violation, is_within};
 
 /// A top-level directory of `src`.
 pub(crate) struct Layer {
@@ -80,7 +80,7 @@ const IMPURE: &[&str] = &[
 ];
 
 fn is_pure(path: &str) -> bool {
-    PURE.iter().any(|module| is_mid_command(path, module))
+    PURE.iter().any(|module| is_within(path, module))
 }
 
 /// Finds imports that break the layering.
@@ -89,7 +89,7 @@ pub(crate) fn illegal_imports(source: &Source) -> Vec<Violation> {
     if module.is_empty() {
         return Vec::new();
     }
-    let Some(index) = LAYERS.iter().position(|layer| is_mid_command(&module, layer.name)) else {
+    let Some(index) = LAYERS.iter().position(|layer| is_within(&module, layer.name)) else {
         return vec![source.violation(0, "this directory is not a layer; add it to tests/tidy/layers.rs")];
     };
     let layer = &LAYERS[index];
@@ -98,8 +98,8 @@ pub(crate) fn illegal_imports(source: &Source) -> Vec<Violation> {
 
     let is_legal = |path: &str| {
         // This also rejects the old top-level paths that lib.rs re-exports, because they are not layers.
-        let follows_layers = is_mid_command(path, layer.name) || allowed.iter().any(|name| is_mid_command(path, name));
-        let is_forbidden = FORBIDDEN.iter().any(|(from, to)| is_mid_command(&module, from) && is_mid_command(path, to));
+        let follows_layers = is_within(path, layer.name) || allowed.iter().any(|name| is_within(path, name));
+        let is_forbidden = FORBIDDEN.iter().any(|(from, to)| is_within(&module, from) && is_within(path, to));
         follows_layers && !is_forbidden && (is_pure(path) || !is_pure(&module))
     };
     let illegal = source.imports("src").into_iter().filter(|import| !is_legal(&import.path));

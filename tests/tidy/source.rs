@@ -119,7 +119,7 @@ impl Source {
 }
 
 /// Returns whether `path` is `module` or an item inside it.
-pub(crate) fn is_mid_command(path: &str, module: &str) -> bool {
+pub(crate) fn is_within(path: &str, module: &str) -> bool {
     path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 

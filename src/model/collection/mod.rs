@@ -373,9 +373,9 @@ impl EncodedValue {
     pub fn read(&self) -> Value {
         // Preallocating is safe because `count` was validated on construction.
         fn collect_with_capacity<T>(count: usize, members: impl Iterator<Item = T>) -> Vec<T> {
-            let mut collect_with_capacity = Vec::with_capacity(count);
-            collect_with_capacity.extend(members);
-            collect_with_capacity
+            let mut items = Vec::with_capacity(count);
+            items.extend(members);
+            items
         }
         let members = self.members();
         match self.kind {

@@ -10,7 +10,7 @@ use crate::model::types::{ConflictPolicy, Consistency, NamespacePolicy, RateLimi
 use crate::placement::catalog::error::CatalogError;
 
 /// The settings to apply to a namespace. A setting that is `None` keeps its current value, or in a new namespace is
-/// copied from the default namespace.
+/// copied from another namespace.
 ///
 /// The replication factor is not among them, because changing it moves data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
