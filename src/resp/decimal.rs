@@ -70,6 +70,7 @@ mod tests {
             assert_eq!(sum(a, b).as_deref(), Some(expected), "{a} {b}");
         }
         assert_eq!(sum("1.7e308", "1.7e308"), None);
+        assert_eq!(sum("0e2147483647", "1").as_deref(), Some("1"));
         assert_eq!(sum("1e-300", "0").unwrap().len(), 302);
     }
 }

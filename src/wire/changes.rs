@@ -19,6 +19,7 @@ use crate::wire::data::{KeyRead, ScanCursor};
 pub struct Watermark {
     pub epoch: Epoch,
     /// The node's restart counter, as stored in the high bits of dot counters.
+    #[serde(rename = "start")]
     pub restarts: u64,
     /// The timestamp on the node's clock.
     pub stamp: Stamp,

@@ -293,6 +293,7 @@ pages! {
     pubsub: "docs/pubsub.md",
     recipes: "docs/recipes.md",
     redis_clients: "docs/redis.md",
+    redis_scripts: "docs/redis-scripts.md",
     redis_transactions: "docs/redis-transactions.md",
 }
 
