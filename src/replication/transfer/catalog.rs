@@ -26,7 +26,7 @@ impl Rejection for CatalogError {
     fn may_mean_already_applied(&self) -> bool {
         matches!(
             self,
-            Self::Nothing(_) | Self::Exists { is_identical: true, .. } | Self::Unknown(_) | Self::Recreated(_)
+            Self::NoChange(_) | Self::Exists { is_identical: true, .. } | Self::Unknown(_) | Self::Recreated(_)
         )
     }
 }

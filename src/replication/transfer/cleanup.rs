@@ -75,7 +75,7 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let cleanup = &rebalancer.ownership.cleanup;
     // A catalog change moves no data. Any remaining trees hold records that this node keeps for other nodes, so they
     // are not reported as a cleanup task.
-    let is_catalog_change = view.catalog().version == version && rebalancer.ownership.state().cleaned_up == version;
+    let is_catalog_change = view.catalog().version == version && rebalancer.ownership.state().cleaned_up >= version;
     if !trees.is_empty() && !is_catalog_change {
         cleanup.begin(version, (version, rebalancer.replica.epoch()), rebalancer.env.wall_ms());
         cleanup.set_remaining(trees.len());
