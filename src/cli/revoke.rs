@@ -39,7 +39,7 @@ revocation before it serves again. Revoking a node also replaces the gossip key.
 
 The revocation is permanent and covers every certificate with the same key, including renewals. It requires an \
 administrator certificate and a majority of the nodes that own data. With --force, the command also revokes a \
-certificate from an unknown CA, or a running node without which no majority would be up.
+certificate from an unknown CA, or the certificate of a running node that is needed for a majority.
 
 Example:
   dynamomini certs revoke certs/web.crt"

@@ -23,7 +23,8 @@ pub(crate) struct Args {
     connect: Connect,
 }
 
-const HELP: &str = "Replaces whatever the key holds, including all siblings. Of several concurrent sets, only one value survives.
+const HELP: &str = "Replaces whatever the key holds, including all siblings. If several clients set \
+the key concurrently, only one value survives.
 
 Prints how many replicas acknowledged the write; the others receive it in the background. With -v, it also prints the write's \
 dot and a context for a later `put`. With --json, it prints {\"key\", \"dot\", \"acks\", \"context\"}.

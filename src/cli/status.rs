@@ -21,7 +21,7 @@ use crate::wire::sync::SyncStatus;
 
 STATE     up, not ready or down; reasons are printed below the table
 KEYS      the number of stored keys, including tombstones
-COMPARED  the time since anti-entropy checked the node's least recently checked partition; - until all were checked
+COMPARED  the age of the node's oldest anti-entropy comparison, or \"-\" if a partition has not been compared yet
 PEERS     how many of the other nodes the node is connected to
 GOSSIP    the number of live members, out of all members known to the node
 

@@ -37,7 +37,7 @@ impl PauseDetector {
         self.state.store(u64::from(self.count(now)) << DEADLINE_BITS | deadline_ms, Ordering::Relaxed);
     }
 
-    /// Returns the number of pauses up to `now`, which wraps around.
+    /// Returns the number of pauses up to `now`. The count wraps around on overflow.
     pub(crate) fn count(&self, now: Instant) -> u16 {
         let state = self.state.load(Ordering::Relaxed);
         let is_overdue = self.elapsed_ms(now) > state & NO_DEADLINE;

@@ -1,4 +1,5 @@
-//! The persisted part of the deduplication table: retry markers, and the IDs of retried requests that were replaced.
+//! The persisted part of the deduplication table: retry markers, and the IDs of retried writes whose versions were
+//! replaced by later writes.
 //!
 //! A duplicate can stay for days on the disk of a node that is down. Its ID is therefore kept like a tombstone: it is
 //! never evicted by age or count, only after proof that no duplicate is left. The [`dedup`](super::dedup) module

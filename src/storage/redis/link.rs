@@ -123,7 +123,8 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
 pub(super) enum Watch {
     /// The hash is not watched, or its state is unknown.
     Off,
-    /// The hash is watched and matched this session. Any change to it aborts the next transaction.
+    /// The hash is watched, and was verified to hold this session's sentinel. Any change to the hash aborts the next
+    /// transaction.
     On,
     /// `WATCH` cannot be used: the node's user may not run transactions, or the server is too old.
     Unavailable,

@@ -127,7 +127,8 @@ fn split_survives_faults() {
     run_scenarios(2_000, |seed| if seed % 2 == 0 { ChangeKind::Split } else { ChangeKind::SplitAndJoin });
 }
 
-/// The hash trees must follow both changes, in either order. `SIM_SEEDS` sets the number of seeds.
+/// The hash trees must stay correct through a split and a change of the replication factor, in either order.
+/// `SIM_SEEDS` sets the number of seeds.
 #[test]
 fn split_with_replication_factor_change_survives_faults() {
     run_scenarios(2_500, |seed| {

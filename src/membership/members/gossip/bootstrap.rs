@@ -75,8 +75,8 @@ impl Bootstrap {
         Ok(info.filter(|info| info.cluster == self.cluster && info.node == self.node))
     }
 
-    /// Fetches the description from the seeds. Falls back to the cached description if they do not respond soon, and
-    /// retries indefinitely if there is none. Sends the reason for the delay to `reasons` whenever it changes.
+    /// Fetches the description from the seeds. If no seed responds soon, returns the cached description, or retries
+    /// indefinitely if nothing is cached. Sends the reason for the delay to `reasons` whenever the reason changes.
     ///
     /// # Errors
     /// Fails if there are no seeds and no cached description, if a seed belongs to another cluster, or if the cache

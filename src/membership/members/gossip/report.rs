@@ -137,7 +137,7 @@ impl Gossip {
             state: state_of(member.liveness),
             since_ms: ago(member.since),
             indirect_acks: member.indirect_acks,
-            // Count from the last state change at the earliest, so that a member that just returned is not silent.
+            // A state change resets the silence, so that a member that just came back is not reported as silent.
             silent_ms: ago(member.last_heard.map_or(member.since, |heard| heard.max(member.since))),
         };
 

@@ -102,7 +102,8 @@ fn strip_and_purge_need_only_headers() {
     assert_eq!(Some(&replica.stored[&stripped]), record::strip(&replica.hash, &stripped.key, &original).as_ref());
 }
 
-/// A key stays in the expiry queue when it is overwritten, as a session is on every request.
+/// Overwriting a key leaves its old entry in the expiry queue. This is common: a web session is overwritten on every
+/// request.
 #[test]
 fn strip_of_an_overwritten_key_reads_no_value() {
     let mut replica = TestReplica { headers: Some(BTreeMap::new()), ..TestReplica::new(1) };
@@ -180,7 +181,8 @@ fn dots_are_not_reused_after_a_purge_and_a_restart() {
     one.delete(&storage_key, None);
     assert!(one.purge(&storage_key));
     one.restart();
-    // A client that read before the delete writes at the other owner, which brings back a smaller counter.
+    // A client that read before the delete writes to the other owner. Replicating that write recreates the key on the
+    // first owner, with a context whose counter is below the counters that the first owner has already used.
     let op = two.mint_op(&storage_key, Some(stale), &[]);
     let record = two.run(&[op]).pop().unwrap().unwrap().unwrap().record;
     one.apply(&storage_key, &record, &[]).unwrap();
@@ -204,7 +206,8 @@ fn record_with_an_absurd_count_is_kept() {
 
 #[derive(Debug, Clone)]
 enum Action {
-    /// A put or delete at an owner, with the context of an earlier record, of the owner's record, or with none.
+    /// A put or delete at an owner. It uses the context of the earlier record that `seen` selects, or else the context
+    /// of the owner's current record, or else an empty context.
     Write {
         at: usize,
         delete: bool,
@@ -218,7 +221,8 @@ enum Action {
     Send {
         to: usize,
     },
-    /// A record arrives late. A round rules this out for the records that were sent before a purge.
+    /// An owner receives a delayed record. Records sent before a purge are excluded, because garbage collection purges
+    /// only after it has confirmed that no older version remains.
     Late {
         to: usize,
         which: prop::sample::Index,
