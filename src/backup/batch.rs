@@ -32,8 +32,8 @@ pub(crate) struct BatchEntry {
 
 /// A source of entries.
 pub(crate) trait EntrySource {
-    /// Returns the next entry. `now_ms` converts expiry times to TTLs. After the end of the input, the result is
-    /// always `None`.
+    /// Returns the next entry. `now_ms` is the current time, which is used to convert expiry times to TTLs. After the
+    /// end of the input, the result is always `None`.
     ///
     /// # Errors
     /// Fails if the input cannot be read any further.
@@ -146,7 +146,7 @@ pub(crate) fn next_chunk(env: &Env, source: &mut dyn EntrySource) -> anyhow::Res
     Ok(chunk)
 }
 
-/// Reduces an entry's results to its first error, or else its last write.
+/// Returns the first error among an entry's results. If all writes succeeded, returns the result of the last write.
 fn reduce_outcomes(outcomes: Outcomes) -> Result<Option<Written>, String> {
     let written = outcomes.into_iter().collect::<Result<Vec<Written>, _>>();
     written.map(|mut written| written.pop()).map_err(|error| error.to_string())

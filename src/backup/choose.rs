@@ -22,7 +22,8 @@ pub(crate) struct ChosenBackup {
 
 /// Returns the backups to read, newest first. The result is never empty.
 ///
-/// `number` selects a backup instead of the newest ones, and `namespace` selects one namespace instead of all.
+/// If `number` is given, only that backup is read, instead of the newest backups. If `namespace` is given, only that
+/// namespace is read.
 pub(super) fn choose(
     directory: &BackupDirectory,
     number: Option<u32>,
@@ -74,8 +75,8 @@ pub(super) fn choose(
     Ok(chosen)
 }
 
-/// Returns the metadata of the newest chosen backup, extended to all chosen namespaces. The settings and keyspace of
-/// each namespace come from the backup that the namespace is read from.
+/// Returns the metadata of the newest chosen backup, modified to list the namespaces of all chosen backups. The
+/// settings and keyspace of each namespace come from the backup that the namespace is read from.
 pub(super) fn combined_metadata(chosen: &[ChosenBackup]) -> BackupMetadata {
     let newest = chosen[0].backup.manifest.metadata.clone();
     let mut combined = BackupMetadata { namespaces: Vec::new(), settings: [].into(), keyspaces: [].into(), ..newest };
@@ -91,7 +92,7 @@ pub(super) fn combined_metadata(chosen: &[ChosenBackup]) -> BackupMetadata {
     combined
 }
 
-/// Returns the error for a namespace that is not among the `available` ones of a backup.
+/// Returns the error for a `namespace` that the backup does not contain. `available` lists the backup's namespaces.
 pub(super) fn no_such_namespace<'a>(
     namespace: &Namespace,
     available: impl IntoIterator<Item = &'a Namespace>,

@@ -50,7 +50,7 @@ pub(crate) struct BackupReport {
     pub(crate) parent: Option<u32>,
     pub(crate) metadata: BackupMetadata,
     pub(crate) size: BackupSize,
-    /// Whether an interrupted backup was resumed. Its earlier keys were not read again.
+    /// Whether an interrupted backup was resumed. The keys that were saved before the interruption were not read again.
     pub(crate) resumed: bool,
     /// The members that did not respond when the backup started.
     pub(crate) unresponsive: Vec<NodeName>,

@@ -144,7 +144,8 @@ impl DataReader {
             }
             (BlockKind::End, body) => {
                 self.is_finished = true;
-                // A skipped block was already reported, and would fail these checks too.
+                // The corruption of a skipped block was already reported. Its keys are missing from the counts, so
+                // checking the totals would only report the same problem again.
                 if !self.has_skipped_block {
                     self.check_totals(serde_json::from_slice(&body)?)?;
                 }

@@ -78,7 +78,7 @@ impl BackupDirectory {
     }
 
     /// Opens `path`, which is a backup directory or the subdirectory of one backup. Also returns the number of the
-    /// backup that `path` or `number` selects.
+    /// selected backup: the subdirectory's number if `path` is a subdirectory, and `number` otherwise.
     pub(crate) fn open(path: &Path, number: Option<u32>) -> anyhow::Result<(Self, Option<u32>)> {
         if !is_single_backup(path) {
             return Ok((Self::read(path)?, number));
@@ -129,9 +129,9 @@ impl BackupDirectory {
             _ if self.unreadable.contains_key(&number) => "has a corrupt or missing manifest",
             None => "is missing",
             Some(parent) if !is_candidate(parent) => "is unfinished or belongs to another series",
-            // Releases that wrote no manifest checksum always built on the newest complete backup with the same cluster
-            // and scope. If such a manifest names an older parent, it is corrupt, and following it would silently omit
-            // the backups in between.
+            // Earlier releases wrote no manifest checksum, and always built on the newest complete backup with the same
+            // cluster and scope. A manifest without a checksum that names an older parent must therefore be corrupt.
+            // Using that parent would silently omit the backups between the parent and `child`.
             Some(_)
                 if !child.manifest.has_checksum
                     && self.backups.range(number + 1..child.number).any(|(_, other)| is_candidate(other)) =>

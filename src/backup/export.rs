@@ -28,13 +28,14 @@ pub(crate) enum ExportFormat {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ExportReport {
     pub(crate) keys: u64,
-    /// The number of keys that had several siblings and were exported to a Redis dump, which keeps only the latest.
+    /// The number of keys that lost siblings in the export, because a Redis dump keeps only a key's latest value.
     pub(crate) keys_with_dropped_siblings: u64,
-    /// Whether the reader closed the pipe before the end of the export.
+    /// Whether the export stopped early because the process that reads its output closed the pipe.
     pub(crate) is_cut_short: bool,
 }
 
-/// Writes an export to `W`. If the reader closes the pipe, the export stops early, and its report says so.
+/// Writes an export to `W`. If `W` is a pipe and its reader closes it, the export stops early and sets `is_cut_short`
+/// in its report.
 pub(crate) struct Exporter<W> {
     output: W,
     /// `None` for JSON lines.
@@ -113,8 +114,8 @@ impl<W: Write> Exporter<W> {
     }
 }
 
-/// Returns the values that a read of the record would return. The latest comes last, so that it wins when the values
-/// are imported in order into a last-write-wins namespace.
+/// Returns the values that a read of the record would return, oldest first. With this order, the latest value wins when
+/// the values are imported into a last-write-wins namespace.
 fn live_values(state: &Siblings, now_ms: u64) -> Found {
     let sibling = |version: &Version| {
         let value = version.value.clone().unwrap_or_default();

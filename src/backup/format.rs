@@ -14,7 +14,8 @@ pub(super) enum JsonLayout {
 
 pub(super) const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
-/// Binary formats that cannot be read: the offset and bytes of each signature, and a description with a remedy.
+/// The binary formats that cannot be imported. Each entry holds the offset of the format's signature, the signature's
+/// bytes, and a description that tells the user what to do.
 const SIGNATURES: &[(usize, &[u8], &str)] = &[
     (0, b"DMBACKUP", "a backup; use `dynamomini backup restore` or `dynamomini export --backup`"),
     (0, GZIP_MAGIC, "compressed with gzip twice; decompress it once with `gunzip`"),
@@ -38,7 +39,8 @@ pub(super) fn unsupported_binary(start: &[u8]) -> Option<&'static str> {
     SIGNATURES.iter().find(|(offset, magic, _)| matches(*offset, magic)).map(|(.., description)| *description)
 }
 
-/// Returns the layout of a JSON text that starts with `start`, or else a description of the text with a remedy.
+/// Detects the layout of a JSON text from its first bytes, `start`. If the text is not in a supported layout, the error
+/// describes the text and tells the user what to do.
 pub(super) fn json_layout(start: &[u8]) -> Result<JsonLayout, String> {
     let start = start.trim_ascii_start();
     let mut lines = start.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);

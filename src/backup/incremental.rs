@@ -49,8 +49,9 @@ impl Diff {
         Ok(())
     }
 
-    /// Compares one page of digests, and writes the differences. The page ends at `end`, or at the end of the namespace
-    /// for `None`. Keys of namespaces that no longer exist are not marked as removed.
+    /// Compares one page of digests with the previous backups, and writes the differences. The page ends at `end`, or
+    /// at the end of the namespace if `end` is `None`. Keys of namespaces that no longer exist are not marked as
+    /// removed.
     pub(super) async fn compare(
         &mut self,
         fetcher: &RecordFetcher<'_>,
@@ -64,7 +65,8 @@ impl Diff {
             let current_position =
                 KeyPosition::new(&self.previous.hash, self.previous.metadata.partitions, &storage_key);
             let mut previous_digest = None;
-            // Advance the previous backups up to this key. Any earlier key is missing from the cluster.
+            // Read the previous backups up to this key. The page would have listed any smaller key first, so a smaller
+            // key that is found here no longer exists in the cluster.
             while let (Some(next), Some(current)) = (self.previous.peek()?, &current_position) {
                 if next > current {
                     break;
@@ -81,7 +83,8 @@ impl Diff {
                 self.push(fetcher, Difference { key: key.0, removed: current_digest.is_none() }, writer).await?;
             }
         }
-        // Keys between the last item and the end of the page are missing from the cluster too.
+        // The previous backups may have keys between the page's last item and the end of the page. These keys no longer
+        // exist in the cluster either.
         while self.previous.peek()?.is_some_and(|next| match end {
             Some(end) => end.includes(next),
             None => *next.namespace <= *name,

@@ -139,7 +139,8 @@ pub(crate) struct JsonEntries {
 }
 
 impl JsonEntries {
-    /// Reads from `source`, which must not be a dump. `ttl` is the default for values that have none.
+    /// Creates a reader for `source`, which must not be a Redis dump. `ttl` applies to values without a TTL of their
+    /// own.
     pub(crate) fn new(Source { name, content }: Source, ttl: Option<Duration>) -> anyhow::Result<Self> {
         match content {
             Content::Json(objects) => Ok(Self { objects, name, ttl }),
@@ -169,7 +170,8 @@ impl Line {
         }
         let text = str::from_utf8(text).map_err(|_| "is not UTF-8 text; save the file as UTF-8".to_owned())?;
         serde_json::from_str(text).map_err(|error| {
-            // The parser's position is relative to the object, and would contradict the line number in the file.
+            // Remove the position from the parser's message. That position is relative to the start of the object, and
+            // would contradict the line number in the file.
             let message = error.to_string();
             let message = message.rsplit_once(" at line ").map_or(&*message, |(message, _)| message);
             match message.strip_prefix("invalid type: ") {

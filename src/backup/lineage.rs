@@ -28,7 +28,7 @@ pub(super) struct Lineages {
     pub(super) unresponsive: Vec<NodeName>,
 }
 
-/// Returns the lineage IDs of the cluster's nodes, after assigning one to each node that has none.
+/// Assigns a lineage ID to each node that does not have an ID yet, and returns the IDs of all nodes that responded.
 pub(super) async fn get_or_assign(env: &Env, client: &Client) -> anyhow::Result<Lineages> {
     let mut members: Vec<NodeName> = client.view().info().members.iter().map(|member| member.name.clone()).collect();
     let (responsive, existing) = waiting::explain(client, request_all(client, &members, None)).await?;

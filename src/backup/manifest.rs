@@ -47,7 +47,8 @@ pub struct BackupMetadata {
     pub namespaces: Vec<Namespace>,
     /// The start time, in milliseconds since the Unix epoch.
     pub begun_ms: u64,
-    /// The settings of the namespaces, with which a restore can create them. Release b06a88b did not record them.
+    /// The settings of the namespaces, which a restore uses to create missing namespaces. Backups written by release
+    /// b06a88b do not contain these settings.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<Namespace, NamespacePolicy>,
     /// The keyspace of each namespace that was created at run time. A namespace gets a new keyspace when it is dropped

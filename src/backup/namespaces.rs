@@ -60,7 +60,8 @@ pub(super) async fn survey(client: &Client, unresponsive: &[NodeName]) -> anyhow
     })
 }
 
-/// Returns the reports of the nodes that respond. While all nodes fail, the requests are retried.
+/// Requests the list of namespaces from `nodes`, and returns the reports of the nodes that respond. If all nodes fail,
+/// the requests are retried for up to `RETRY_TIMEOUT`.
 async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesReport>, ClientError> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
@@ -83,8 +84,9 @@ async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesR
     }
 }
 
-/// Checks that the target namespaces of a restore or import exist. If any are missing, the error message suggests
-/// `alternative`, and lists the commands that would create them with their settings from `saved`.
+/// Checks that the target namespaces of a restore or import exist. If any are missing, the error message shows the
+/// advice in `alternative`, followed by the commands that would create the missing namespaces. The commands use the
+/// settings in `saved`.
 pub(crate) fn require_targets(
     client: &Client,
     names: &[Namespace],

@@ -21,9 +21,9 @@ pub(super) struct Plan {
 /// An unfinished newest backup is resumed if it is not corrupt and covers the same cluster and namespaces. However, an
 /// incremental backup is not resumed when `full` is set.
 ///
-/// If no backup is resumed, a new one is started. Unless `full` is set, it builds on the newest complete backup with
-/// the same cluster and scope, provided that the chain of that backup can be restored and has not reached the length
-/// limit.
+/// If no backup is resumed, a new backup is started. Unless `full` is set, the new backup builds on the newest complete
+/// backup with the same cluster and scope. However, a full backup is created if that parent's chain (the parent and the
+/// backups that it builds on) cannot be restored or has reached the length limit.
 pub(super) fn plan(
     directory: &BackupDirectory,
     metadata: BackupMetadata,

@@ -99,7 +99,7 @@ impl Layer {
 
 /// Reads backups as one sorted sequence, in which the newest entry for each key wins.
 pub(crate) struct BackupReader {
-    /// The metadata of the newest backup, with the namespaces that are read.
+    /// The metadata of the newest backup, except that its list of namespaces holds the namespaces that are being read.
     pub(crate) metadata: BackupMetadata,
     /// The hash function of the source cluster.
     pub(crate) hash: ClusterHash,
@@ -165,7 +165,8 @@ impl BackupReader {
 
     /// Adds the layers of a chosen backup and of the backups that it builds on.
     fn add_chain(&mut self, directory: &BackupDirectory, chosen: &ChosenBackup) -> anyhow::Result<()> {
-        // The older backups of the chain may contain namespaces that were dropped since.
+        // Read only the chosen namespaces, because older backups in the chain may contain namespaces that were later
+        // dropped.
         let namespaces = Some(&chosen.namespaces[..]);
         let chain = directory.chain(&chosen.backup);
         self.layers.extend(chain.backups.iter().map(|backup| Layer::of_backup(backup, namespaces)));

@@ -49,8 +49,8 @@ pub(crate) struct Selection {
     /// Whether to restore keys that the original cluster appears to have deleted and garbage-collected.
     #[serde(default)]
     pub(crate) include_deleted: bool,
-    /// Whether corrupt data is skipped. This is part of the selection so that a restore without `force` never resumes
-    /// from the checkpoint of a restore that may have skipped data.
+    /// Whether corrupt data is skipped. A restore with `force` may have skipped data, so a restore without `force` must
+    /// not resume from its checkpoint. Including the flag in the selection prevents that.
     #[serde(default)]
     pub(crate) force: bool,
 }
@@ -62,7 +62,7 @@ pub(crate) struct RestoreReport {
     pub(crate) bytes: u64,
     /// The number of keys that were not restored because the cluster has deleted them since the backup.
     pub(crate) deleted_since: u64,
-    /// Whether an interrupted restore was resumed. The counts omit the keys that it had restored.
+    /// Whether an interrupted restore was resumed. The counts omit the keys that were restored before the interruption.
     pub(crate) resumed: bool,
 }
 
@@ -255,7 +255,8 @@ impl Batcher<'_> {
         };
         let SavedRecord { position, storage_key, record, state } = saved;
         let record = if !self.originals.contains(position.namespace.as_str()) && state.ballot() > Ballot::NONE {
-            // Ballots order overwrites only within the cluster that issued them, so they cannot be carried over.
+            // A ballot orders overwrites only within the cluster that issued it, so the record's ballot must not be
+            // copied to the target cluster.
             let lineage = self.reader.metadata.lineages.first().map_or("", String::as_str);
             let origin = self.reader.hash.checksum(lineage.as_bytes(), &[]);
             record::encode(&self.target_hash, &storage_key, &state.imported_from(origin))

@@ -75,7 +75,8 @@ fn peek(input: &mut Box<dyn Read>) -> io::Result<Vec<u8>> {
     let mut sample = Vec::new();
     input.take(SAMPLE_LEN).read_to_end(&mut sample)?;
     let rest = std::mem::replace(input, Box::new(io::empty()));
-    // A terminal reports the end of the input only once, so it must not be read again.
+    // A short sample means that the input has ended. Do not read from the input again in that case: a terminal reports
+    // the end of input only once, and another read would block.
     *input = match (sample.len() as u64) < SAMPLE_LEN {
         true => Box::new(Cursor::new(sample.clone())),
         false => Box::new(Cursor::new(sample.clone()).chain(rest)),

@@ -20,7 +20,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Awaits a request. While the request is slow, periodically logs a warning with the likely cause.
 pub(super) async fn explain_delay<T>(client: &Client, request: impl Future<Output = T>) -> T {
-    // The warnings are boxed only once the request has to wait, which keeps this future small and cheap.
+    // The future that logs the warnings is large. Boxing it keeps this function's future small, and the allocation
+    // happens only if the request does not complete immediately.
     let warnings = async { Box::pin(warn_periodically(client)).await };
     tokio::select! {
         biased;

@@ -29,7 +29,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Removes the store's loss marker, after confirmation.
+    /// Asks for confirmation, and then removes the marker that says that the store has lost records.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let config = load_node(&self.flags.inputs(), HostChecks::None, context.env.wall_ms()).into_result()?;
         let (node, store) = (&config.name, config.store_dir());

@@ -15,7 +15,7 @@ use crate::cli::{Context, output};
 use crate::client::{Client, Written};
 use crate::common::escape::escape;
 
-/// Opens a batch file. `ttl` is the default for values that have none.
+/// Opens a batch file. `ttl` applies to values without a TTL of their own.
 pub(crate) fn open_lines(file: &Path, ttl: Option<Duration>) -> anyhow::Result<JsonEntries> {
     JsonEntries::new(Source::open(file)?, ttl)
 }

@@ -21,7 +21,8 @@ pub(crate) struct ImportReport {
     pub(crate) written: u64,
     pub(crate) expired: u64,
     pub(crate) failed: u64,
-    /// The number of written keys that differ from the input.
+    /// The number of keys whose written data differs from the input, such as hashes whose fields lost their expiry
+    /// times.
     pub(crate) changed: u64,
     /// The number of written keys without a TTL, to which the namespace's default TTL was applied.
     pub(crate) given_default_ttl: u64,

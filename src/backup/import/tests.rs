@@ -1,5 +1,5 @@
-//! Tests that every supported container and encoding yields the same keys, that other formats are named, and that no
-//! input panics.
+//! Tests that every supported JSON layout, compression and text encoding yields the same keys, that the error for an
+//! unsupported format names the format, and that no input causes a panic.
 
 use std::io::{Cursor, Read, Write};
 

@@ -147,7 +147,7 @@ impl Input {
         Ok(())
     }
 
-    /// Reads a count, and then calls `element` that many times.
+    /// Reads an element count from the dump, and then calls `element` once per element.
     pub(super) fn repeat(
         &mut self,
         mut element: impl FnMut(&mut Self) -> Result<(), RdbError>,

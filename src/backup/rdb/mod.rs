@@ -33,7 +33,8 @@ pub enum RdbError {
     ChecksumMismatch,
     #[error("unexpected data follows the end of the dump; import one dump at a time")]
     TrailingData,
-    /// The file is an append-only file or its base. Importing only the dump in it would lose all later commands.
+    /// The file is a Redis append-only file, or the base file of a multi-part append-only file. Such a file starts with
+    /// a dump, but importing only that dump would lose all commands that were logged after it.
     #[error(
         "this is a Redis append-only file or a part of one, which cannot be imported; create a dump with `BGSAVE` or \
          `redis-cli --rdb dump.rdb`"
@@ -50,7 +51,7 @@ const MEMBER_COST: u64 = 32;
 const MAGIC: &[u8; 5] = b"REDIS";
 /// The magic bytes used since Valkey 9.
 const VALKEY_MAGIC: &[u8; 6] = b"VALKEY";
-/// The length of the header: either magic plus its version digits.
+/// The length of the header, which consists of `MAGIC` or `VALKEY_MAGIC` followed by the version digits.
 const HEADER_LEN: usize = 9;
 
 /// Opcodes, which introduce file metadata or attributes of the next key.

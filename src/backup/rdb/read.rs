@@ -50,7 +50,8 @@ pub struct DumpKey {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
     Key(DumpKey),
-    /// Server state other than keys, with the plural name of its kind, such as "function libraries".
+    /// Server state other than keys. The string describes the kind of state in the plural, such as "function
+    /// libraries".
     Other(&'static str),
 }
 
@@ -138,7 +139,7 @@ impl Parser {
         let (name, value) = (self.input.string()?, self.input.string()?);
         let server = |product| format!("{product} {}", value[..value.len().min(32)].escape_ascii());
         match &name[..] {
-            // These fields precede all keys, so nothing has been imported yet.
+            // These fields precede all keys, so an append-only file is rejected before any of its keys is imported.
             b"aof-preamble" | b"aof-base" if value != "0" => return Err(RdbError::AppendOnlyFile),
             b"valkey-ver" => self.version.server = Some(server("Valkey")),
             b"redis-ver" if self.version.server.is_none() => self.version.server = Some(server("Redis")),
@@ -172,7 +173,8 @@ impl Parser {
     fn read_key(&mut self, type_byte: u8) -> Result<DumpKey, RdbError> {
         let input = &mut self.input;
         let unknown = || RdbError::UnknownType(type_byte, self.version.to_string());
-        // Redis and Valkey share the types up to `STREAM_3`. Reject others before misreading their bytes as a key.
+        // Redis and Valkey agree on the type bytes up to `STREAM_3`. Above that, accept only the types of the server
+        // that wrote the dump. Check this first, because the bytes after an unknown type byte may not be a key.
         let own_types = match self.version.is_valkey {
             true => value_type::VALKEY_HASH_EXPIRING..=value_type::VALKEY_HASH_EXPIRING,
             false => value_type::HASH_EXPIRING..=value_type::ARRAY,

@@ -59,7 +59,7 @@ pub(super) fn array(input: &mut Input) -> Result<(), RdbError> {
 
 /// Skips a stream. Each newer stream type has a higher type byte, and adds fields to the previous type.
 pub(super) fn stream(input: &mut Input, type_byte: u8) -> Result<(), RdbError> {
-    // The entries, followed by the length and the notable IDs.
+    // Skip the entries, and then the stream's length and metadata, such as its last entry ID.
     input.repeat(|input| input.skip_string().and_then(|()| input.skip_string()))?;
     input.skip_lengths(if type_byte >= value_type::STREAM_2 { 8 } else { 3 })?;
     input.repeat(|input| consumer_group(input, type_byte))?;

@@ -8,12 +8,12 @@ use super::*;
 use crate::common::limits;
 use crate::model::collection::{Value, by_score};
 
-/// Dumps that real servers wrote. `fixtures/create` has the commands.
+/// Dumps written by real servers. The script `fixtures/create` contains the commands that produced them.
 pub(crate) const REDIS_8: &[u8] = include_bytes!("fixtures/redis-8.8.rdb");
 pub(crate) const VALKEY_9: &[u8] = include_bytes!("fixtures/valkey-9.1.rdb");
 pub(crate) const AOF_BASE: &[u8] = include_bytes!("fixtures/redis-8.8-aof-base.rdb");
 
-/// The checksum that means that none was computed.
+/// The checksum field of a dump whose server did not compute a checksum.
 const NO_CHECKSUM: &[u8] = &[0; 8];
 
 fn read_chunks(chunks: impl Iterator<Item = Bytes> + 'static) -> Result<Vec<Item>, RdbError> {
@@ -190,7 +190,8 @@ proptest! {
     #[test]
     fn mutated_dumps_are_rejected(is_valkey: bool, index: prop::sample::Index, flip in 1..=u8::MAX) {
         let mut dump = if is_valkey { VALKEY_9 } else { REDIS_8 }.to_vec();
-        // A version below 5 would disable the checksum, which is then rejected as trailing data.
+        // The flip may lower the format version below 5, which has no checksum. The dump is rejected in that case too,
+        // because its checksum bytes then count as trailing data.
         let index = index.index(dump.len());
         dump[index] ^= flip;
         prop_assert!(read(&dump, 64).is_err());

@@ -49,7 +49,7 @@ impl Args {
     }
 }
 
-/// Warns if `path` is a data file of a backup directory, which may hold only a part of its backup.
+/// Warns if `path` is a single data file inside a backup directory, because such a file may hold only part of a backup.
 pub(super) fn warn_if_partial(path: &Path) {
     if path.is_file() && path.parent().is_some_and(is_single_backup) {
         output::note(&format!("{} is only one data file of a backup; the other files are not read", path.display()));

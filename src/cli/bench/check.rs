@@ -41,7 +41,7 @@ pub(crate) struct Args {
     connect: Connect,
 }
 
-/// The result of one pass over the data set. The field names are released JSON keys.
+/// The result of one pass over the data set. The field names are the keys of the JSON output, and must not change.
 #[derive(Debug, Default, Serialize)]
 struct Pass {
     node: Option<NodeName>,

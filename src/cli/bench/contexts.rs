@@ -31,7 +31,7 @@ struct KeyEntry {
     context: CausalContext,
     /// The number of writes in flight.
     writing: u32,
-    /// The number of writes since the last read that may have created a sibling.
+    /// The number of writes that may have created a sibling, counted since the key was last read.
     contested: u32,
 }
 
@@ -39,7 +39,7 @@ struct KeyEntry {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct WritePlan {
     pub(super) context: CausalContext,
-    /// Whether to read the key first, and use that context instead.
+    /// Whether to read the key before the write, and to use the context of that read instead of `context`.
     pub(super) read_first: bool,
 }
 

@@ -16,13 +16,13 @@ const KEY_PREFIX: &str = "key:";
 /// The number of digits in a key's number.
 const KEY_DIGITS: usize = 12;
 const KEY_SIZE_MIN: usize = KEY_PREFIX.len() + KEY_DIGITS;
-/// The number of trailing digits in which neighbouring keys differ.
+/// The number of trailing digits that a scan prefix omits. Keys that differ only in these digits are neighbours.
 const NEIGHBOUR_DIGITS: usize = 2;
 /// The maximum number of keys that a scan reads.
 pub(super) const SCAN_LENGTH_MAX: u64 = 10_u64.pow(2);
 /// The size of each number in a value, and of the checksum.
 const WORD: usize = 8;
-/// The size of two numbers and a checksum.
+/// The minimum size of a value, which must hold the key number, the write number and the checksum.
 const VALUE_SIZE_MIN: usize = 3 * WORD;
 
 /// Tags that separate the random streams for key sizes, value sizes and value contents.
@@ -101,7 +101,7 @@ impl DataSet {
         key.into()
     }
 
-    /// Returns the prefix that a key shares with its neighbours.
+    /// Returns a key without its last `NEIGHBOUR_DIGITS` digits and its padding, for use as the prefix of a scan.
     pub(super) fn scan_prefix(&self, number: u64) -> Bytes {
         self.key(number).slice(..KEY_SIZE_MIN - NEIGHBOUR_DIGITS)
     }

@@ -65,7 +65,8 @@ impl fmt::Display for KeyDistribution {
 #[derive(Debug, Clone)]
 pub(super) struct KeyChooser {
     distribution: KeyDistribution,
-    /// The rank distribution over the initial keys. It is not rebuilt after inserts.
+    /// The distribution of popularity ranks for `Zipf` and `Latest`. It is built for the initial number of keys, and is
+    /// not rebuilt when keys are inserted.
     ranks: Option<Zipf<f64>>,
     /// The next key and the stride for `Sequential`.
     next: u64,
@@ -73,7 +74,7 @@ pub(super) struct KeyChooser {
 }
 
 impl KeyChooser {
-    /// Creates the chooser for driver `index` of `drivers`.
+    /// Creates the chooser for the driver with this `index`. `drivers` is the total number of drivers, one per client.
     pub(super) fn new(distribution: KeyDistribution, keys: u64, index: u64, drivers: u64) -> Self {
         let ranks = match distribution {
             KeyDistribution::Zipf(theta) | KeyDistribution::Latest(theta) => {
@@ -84,7 +85,7 @@ impl KeyChooser {
         Self { distribution, ranks, next: index, step: drivers.max(1) }
     }
 
-    /// Returns a key number below `keys`, which grows as keys are inserted.
+    /// Returns a key number below `keys`, the current number of keys. That number grows as keys are inserted.
     pub(super) fn choose(&mut self, keys: u64, rng: &mut Stream) -> u64 {
         let keys = keys.max(1);
         let rank = |rng: &mut Stream| self.ranks.map_or(0, |ranks| random::floor(ranks.sample(rng)).saturating_sub(1));

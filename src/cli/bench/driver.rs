@@ -19,7 +19,7 @@ use crate::cli::bench::schedule::{Schedule, Step};
 use crate::cli::bench::target::{OperationError, OperationOutcome, Target};
 use crate::cli::bench::workload::{Operation, OperationSource};
 
-/// A recorder that its driver writes and the timeline reads.
+/// A shared recorder. A driver records its operations in it, and the task that samples the timeline reads it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SharedRecorder(Arc<Mutex<Recorder>>);
 
@@ -86,9 +86,9 @@ impl<T: Target> Driver<T> {
                 () = wait(&mut self.pacer, wake), if wake.is_some() => {}
             }
         }
-        // Count the operations that never started because the target was stalled. If the driver had spare capacity, the
-        // target was not the cause: any operation that is due now was cut off by the end of the run, and is not
-        // counted.
+        // Count the operations that never started because the target was stalled. If the driver was below its in-flight
+        // limit, the target was not holding it up. In that case, an operation that is due now failed to start only
+        // because the run ended, and is not counted.
         let has_capacity = !exhausted && running.len() < self.in_flight;
         self.recorder.lock().not_started = if has_capacity { 0 } else { self.schedule.overdue_slots(Instant::now()) };
     }

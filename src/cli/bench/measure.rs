@@ -56,15 +56,16 @@ pub(super) enum RunEvent<'a> {
 pub(super) struct Measurement {
     /// The merged results of all drivers.
     pub(super) total: Recorder,
-    /// From the end of the warm-up to the end of the last operation.
+    /// The time from the end of the warm-up to the end of the last operation.
     pub(super) elapsed: Duration,
     pub(super) points: Vec<Point>,
     /// Whether the run was interrupted.
     pub(super) interrupted: bool,
 }
 
-/// Runs a workload with one driver per target. `exact` paces an open loop with a dedicated thread instead of tokio's
-/// timers. If `interrupt` completes, the run ends early and returns what was measured so far.
+/// Runs a workload with one driver per target. If `exact` is set, an open loop (a run at a fixed rate) is timed by a
+/// dedicated thread instead of tokio's less accurate timers. If `interrupt` completes, the run ends early and returns
+/// what was measured so far.
 ///
 /// # Errors
 /// Fails if a driver panicked.

@@ -74,7 +74,8 @@ async fn run<T: Target>(targets: Vec<T>, plan: RunPlan) -> Measurement {
     measure(&Env::real(), targets, &workload(), plan, false, pending(), |_| {}).await.unwrap()
 }
 
-/// Compares a latency, allowing for millisecond timers and three-digit histograms.
+/// Returns whether a latency is close to `expected`. The tolerance covers timers that round up to a millisecond, and
+/// histograms that keep three significant digits.
 fn is_about(actual: Option<f64>, expected: f64) -> bool {
     actual.is_some_and(|actual| (expected..=expected * 1.002 + 1.0).contains(&actual))
 }
@@ -89,7 +90,7 @@ async fn percentiles_match_the_target() {
     {
         assert!(is_about(all.quantile_ms(quantile), expected), "{quantile}: {:?}", all.quantile_ms(quantile));
     }
-    // 10 × (900 × 2 + 95 × 10 + 4 × 100 + 500) ms, and up to a millisecond more for each.
+    // The expected total is 10 × (900 × 2 + 95 × 10 + 4 × 100 + 500) ms. Timer rounding adds up to 1 ms per operation.
     let expected = 36.5;
     assert!((expected..expected + 10.0).contains(&elapsed.as_secs_f64()), "{elapsed:?}");
     assert!(is_about(all.mean_ms(), 3.65), "{:?}", all.mean_ms());
@@ -165,7 +166,7 @@ async fn excludes_warmup_and_separates_failures() {
     let total = run(vec![Stalling::new(true)], plan).await.total;
     assert_eq!(total.successful().count() + total.failed.count(), 1_000);
     assert!(total.errors["quorum"].count.abs_diff(100) <= 1, "{:?}", total.errors);
-    assert!(total.successful().quantile_ms(1.0).unwrap() < 3.0, "the stall was in the warm-up");
+    assert!(total.successful().quantile_ms(1.0).unwrap() < 3.0, "the stall occurred during the warm-up, and must not be measured");
 }
 
 #[tokio::test(start_paused = true)]

@@ -69,7 +69,7 @@ fn latencies(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
     for (index, (name, colour, value_of)) in CURVES.iter().enumerate() {
         let legend_x = RIGHT - 60.0 * random::float(u64::try_from(index).unwrap_or(0)) - 20.0;
         parts.push(format!("<g fill=\"{colour}\">{}</g>", text(legend_x, 44.0, "middle", name)));
-        // An interval in which nothing succeeded is a gap.
+        // Leave a gap in the curve for each interval in which no operation succeeded.
         for run in points.split(|point| value_of(point).is_none()).filter(|run| !run.is_empty()) {
             let coordinates = run.iter().filter_map(|point| Some((x(point.at_s), y(value_of(point)?))));
             parts.push(curve(coordinates, colour));

@@ -1,7 +1,7 @@
 //! Seeded random number streams, and conversions between integers and floats.
 //!
-//! The generator is named explicitly, because a seed must produce the same data set on every machine and in every
-//! release.
+//! This module uses a specific algorithm instead of `rand`'s default generator, because a seed must produce the same
+//! data set on every machine and in every release.
 
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
