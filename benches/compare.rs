@@ -107,7 +107,8 @@ impl Pair {
         Mutation::Put { slot: StorageKey { bucket, key }, value }
     }
 
-    /// Returns the number of writes of a record that a replica has seen. Zero means that the record is missing.
+    /// Returns how many writes of record `number` the replica `index` has received. Zero means that the replica lacks
+    /// the record.
     fn versions(&self, index: usize, number: usize) -> usize {
         let stride = self.records / self.different.max(1);
         if !number.is_multiple_of(stride) || number / stride >= self.different {

@@ -2,8 +2,8 @@
 //! on another thread that is not counted.
 //!
 //! `cargo bench --bench ops -- [put|get] [OPERATIONS] [IN_FLIGHT]` uses 1,000 keys with 1 KiB values. The nodes use the
-//! memory engine by default. `--cache-mib=N` selects the embedded engine with a cache of that size; with 0, every put
-//! reads the old record from a file.
+//! memory engine by default. `--cache-mib=N` selects the embedded engine with a cache of N MiB. With a cache size of 0,
+//! every put reads the old record from a file.
 //!
 //! To count instructions, pass `--wait`, which prints `ready` after the warmup and waits for a line of input. Run under
 //! `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, and then run `callgrind_control --instr=on`.
@@ -82,7 +82,7 @@ fn main() {
         None => StoreConfig::Memory,
     };
 
-    // Without a context each put would add a sibling.
+    // The puts carry no causal context, so each put would add a sibling under the default conflict policy.
     let policy = NamespacePolicy { conflict: ConflictPolicy::LastWriteWins, ..NamespacePolicy::default() };
     let cluster = BenchCluster::new(3, 64, policy);
     let runtime = |name: &str| {

@@ -4,7 +4,8 @@
 //! `cargo bench --bench soak -- [--seconds 3600] [--rate 3000] [--engine embedded|redis|memory] [--down-for 600]`
 //!
 //! The benchmark starts a three-node `dynamomini dev` cluster with default settings in a temporary directory. `--help`
-//! lists all arguments. The exit status is 1 if the verdict is negative. Memory is read from `/proc`, so it needs Linux.
+//! lists all arguments. The exit status is 1 if any check fails. Memory usage is read from `/proc`, so the benchmark
+//! needs Linux.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout, missing_docs)]
 
@@ -30,15 +31,16 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// The maximum number of writes in flight. Further writes wait, and the wait counts as latency.
 const IN_FLIGHT_MAX: usize = 4_096;
-/// The number of windows into which the run is divided. The first and the last window are compared.
+/// The number of equal time windows into which the run is divided. The checks compare the last window with earlier
+/// windows.
 const WINDOWS: usize = 6;
 /// The allowed growth of memory and disk use: the maximum ratio between the peak in the last window and the peak in the
 /// two windows before it.
 const GROWTH_MAX: f64 = 1.15;
 /// The factor by which p99 in the last window may exceed p99 in the first.
 const SLOWDOWN_MAX: f64 = 2.0;
-/// The minimum length of a run in which memory and disk use are checked. Tombstones accumulate for about 15 minutes, so
-/// in a shorter run the usage has not leveled off by the second half, which is the part that is compared.
+/// The shortest run for which memory and disk use are checked. The check compares windows in the second half of the
+/// run. Tombstones accumulate for about 15 minutes, so in a shorter run the usage could still be growing in that half.
 const STEADY_STATE_SECONDS: u64 = 40 * 60;
 
 #[derive(Parser)]
@@ -125,7 +127,8 @@ impl Cluster {
         self.nodes.iter().fold(Client::builder(tls), |builder, node| builder.node(&node.quic)).connect().await.unwrap()
     }
 
-    /// Kills or restarts the last node, unless it is already in that state.
+    /// Kills the last node if `is_down` is true, and restarts it otherwise. Does nothing if the node is already in the
+    /// requested state.
     fn set_last_node_down(&mut self, is_down: bool, program: &Path) {
         let node = self.nodes.last_mut().unwrap();
         match node.pid {

@@ -17,7 +17,8 @@ use dynamomini::client::{Client, ClientError, PutOptions, Resolve, Session, Sibl
 /// The key of the counter.
 const VISITS: &str = "example/visits";
 
-/// The count of each writer, stored as one line per writer. A count only grows, so the larger of two is the newer.
+/// The count of each writer, stored as one line per writer. A count only grows, so if two siblings have different
+/// counts for a writer, the larger count is the newer one.
 #[derive(Debug, Default)]
 struct Counts(BTreeMap<String, u64>);
 

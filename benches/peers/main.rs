@@ -1,4 +1,5 @@
-//! Compares the cost of puts and gets with Redis Cluster configurations that wait for one replica, on the same machine.
+//! Compares the cost of puts and gets in DynamoMini and in Redis Cluster, on the same machine. Each Redis write waits
+//! until one replica has acknowledged it.
 //!
 //! `cargo bench --bench peers -- [ROUNDS] [STORAGE]` needs `redis-server` and `redis-cli`. STORAGE is a value for
 //! `dynamomini dev --storage`. The systems run in turn, each on fresh data: 100,000 keys, 1 KiB values and 64

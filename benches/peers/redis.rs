@@ -84,7 +84,8 @@ struct Master {
 }
 
 impl Master {
-    /// The hash tags `{b}`, `{c}` and `{a}` map to the first, second and last third of the slots.
+    /// Connects to the master with this number. Its hash tag is `{b}`, `{c}` or `{a}`, which map to the first, second
+    /// and last third of the slots respectively.
     async fn connect(number: usize, tls: Option<&TlsConnector>) -> Self {
         let (port, tag) = (PORT + u16::try_from(number).unwrap(), ["b", "c", "a"][number]);
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();

@@ -1,6 +1,7 @@
 # A three-node cluster. It needs the secret dynamomini-nodes and your image; see docs/containers.md.
 
-# Gives each pod a DNS name that survives restarts, and resolves to all pods for discovery.
+# This headless service gives each pod a DNS name that survives restarts. The service's own name resolves to all pods,
+# which lets new nodes discover the cluster.
 apiVersion: v1
 kind: Service
 metadata:
@@ -38,7 +39,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: dynamomini}
 ---
-# Settings for all nodes. Those that depend on the pod or its namespace are environment variables below.
+# Settings for all nodes. Settings that depend on the pod or its namespace are set below as environment variables.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -68,9 +69,11 @@ metadata:
 spec:
   serviceName: dynamomini
   replicas: 3
-  # The first pod is not ready until the second one runs. Updates still restart one pod at a time.
+    # Start the pods in parallel, because the first pod cannot become ready until the second pod runs. Updates still
+    # restart one pod at a time.
   podManagementPolicy: Parallel
-  # Peers and clients find a pod's new address once their cached DNS record expires, usually within 30 seconds.
+    # A restarted pod has a new address, which peers and clients find only when their cached DNS record expires. That
+    # usually takes at most 30 seconds, so wait longer than that before an update restarts the next pod.
   minReadySeconds: 45
   selector:
     matchLabels: {app.kubernetes.io/name: dynamomini}
@@ -81,7 +84,7 @@ spec:
       automountServiceAccountToken: false
       # Service links would add environment variables that start with DYNAMOMINI_, the prefix of the node's settings.
       enableServiceLinks: false
-      # The time for preStop and twice timeouts.shutdown_ms, plus a margin for closing the store.
+            # This period covers the preStop hook, twice timeouts.shutdown_ms, and a margin for closing the store.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true

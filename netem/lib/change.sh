@@ -34,7 +34,7 @@ want_link() {
     while read -r from to; do set_path "$from" "$to" "$spec"; done <<<"$directions"
 }
 
-# want_cuts TEXT: adds each `FROM TO` line to the desired cuts.
+# want_cuts TEXT: adds each `FROM TO` line to the desired cuts. A cut drops all packets from node FROM to node TO.
 want_cuts() {
     local from to
     while read -r from to; do
@@ -92,7 +92,8 @@ arm_undo() {
     setsid bash "$netem_home/netem" undo-at "$token" "$deadline" </dev/null >>"$state_dir/undo.log" 2>&1 9>&- &
 }
 
-# undo_at TOKEN UPTIME: clears the host at UPTIME, unless the undo is cancelled or replaced before then.
+# undo_at TOKEN UPTIME: clears the host when its uptime reaches UPTIME seconds. Returns without clearing if the undo
+# file no longer holds TOKEN, which means that the undo was cancelled or replaced.
 undo_at() {
     local token=
     while read -r token _ 2>/dev/null <"$state_dir/undo" && [ "$token" = "$1" ]; do

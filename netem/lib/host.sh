@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Inspects this host: its node name, its devices, and the owner of the qdiscs on them. Does not modify the host.
+# Inspects this host: its node name, its devices, and whether this tool created their qdiscs. Does not modify the host.
 
 # The names of the kernel objects that this tool creates. They identify the objects even if the saved state is lost.
 root_handle=d1a0
@@ -14,8 +14,8 @@ self=
 backend=
 
 # `devices` lists the network devices that lead to peers. `peers_at` maps each device to the peers behind it, and
-# `addresses_at` maps `DEVICE PEER` to the peer's addresses. The ifb device, which shapes incoming traffic, has all
-# peers.
+# `addresses_at` maps `DEVICE PEER` to the peer's addresses. All peers are also listed under the ifb device, which
+# shapes incoming traffic.
 devices=()
 declare -A peers_at=()
 declare -A addresses_at=()

@@ -25,8 +25,8 @@ peer_matches() {
 # desired_spec out|in PEER: sets `spec` to the link's netem parameters.
 desired_spec() { if [ "$1" = out ]; then spec=${out_specs[$2]-}; else spec=${in_specs[$2]-}; fi; }
 
-# leaf_spec out|in PEER: like `desired_spec`, but with neutral parameters for an unimpaired link. Every link has a
-# class, so that impairing one later does not disturb the others.
+# leaf_spec out|in PEER: like `desired_spec`, but gives an unimpaired link parameters that have no effect. Unimpaired
+# links get an htb class too, so that impairing a link later does not disturb the other links.
 leaf_spec() {
     desired_spec "$1" "$2"
     if [ -z "$spec" ]; then spec='delay 0ms limit 20000'; fi
@@ -42,7 +42,7 @@ any_desired() {
     return 1
 }
 
-# any_saved out|in: succeeds if any link in this direction was impaired before.
+# any_saved out|in: succeeds if the saved state has an impaired link in this direction.
 any_saved() {
     local name
     for name in "${nodes[@]}"; do
@@ -73,8 +73,8 @@ plan_tree() {
 }
 
 # plan_leaves DEVICE out|in: updates the changed links in an existing tree. Each link's netem qdisc (its leaf) is
-# replaced by a new one, whose handle alternates between d3NN and d4NN. Under the same handle, tc would modify the qdisc
-# in place, and the qdisc would keep its old rate and distribution if the new parameters omit them.
+# replaced by a new qdisc, whose handle alternates between d3NN and d4NN. If the handle stayed the same, tc would modify
+# the qdisc in place, and the qdisc would keep its old rate and distribution if the new parameters omit them.
 plan_leaves() {
     local device=$1 direction=$2 name number other spec qdiscs
     load_qdiscs "$device"
@@ -127,7 +127,8 @@ plan_ingress_filters() {
     done
 }
 
-# plan_ingress DEVICE: recreates the ingress qdisc if its filters change. It is absent for a few milliseconds meanwhile.
+# plan_ingress DEVICE: recreates the ingress qdisc if its filters change. While the qdisc is being recreated, incoming
+# packets are not filtered for a few milliseconds.
 plan_ingress() {
     local device=$1 kind wanted=
     ingress_kind "$device"

@@ -37,8 +37,8 @@ action_check() {
     esac
 }
 
-# scenario_lines FILE: validates a scenario, and prints `MILLISECONDS ACTION ARGUMENT...` for each step. The cluster
-# file must have been read.
+# scenario_lines FILE: validates a scenario, and prints `MILLISECONDS ACTION ARGUMENT...` for each step. The caller
+# must read the cluster file first.
 scenario_lines() {
     local text line fields at last=0 number=0 out=()
     [ -r "$1" ] || { usage_error "failed to read $1"; return; }

@@ -8,7 +8,8 @@ tables_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 profiles_file=${NETEM_PROFILES:-$tables_dir/profiles.tsv}
 regions_file=${NETEM_REGIONS:-$tables_dir/regions.tsv}
 
-# The rate of the tbf qdisc that segments large sends, which limits the speed of every link.
+# The rate of the tbf qdisc that splits large sends into datagrams. Every link has such a qdisc, so no link can be
+# faster.
 rate_max_bit=1000000000
 
 is_percent() { [[ $1 =~ ^([0-9]{1,2}(\.[0-9]+)?|100(\.0+)?)%$ ]]; }
@@ -46,7 +47,8 @@ take_numbers() {
 
 
 # Each parse_* function receives the arguments that follow a parameter's name, and sets `taken` to the arguments that it
-# consumed. By default, tc receives the name followed by `taken`. A function can set `kept` to pass other words instead.
+# consumed. By default, tc receives the name followed by `taken`. If the function sets `kept`, tc receives `kept`
+# instead.
 
 parse_delay() {
     take_numbers is_time 2 "$@"

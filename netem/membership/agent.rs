@@ -37,7 +37,8 @@ impl Program {
         }
     }
 
-    /// Returns whether a member can be queried for its view. If not, its log is the only source.
+    /// Returns whether a member can be queried over HTTP for its view of the membership. Without such an endpoint, the
+    /// view can only be inferred from the member's log.
     pub(crate) fn has_status_endpoint(&self) -> bool {
         matches!(self, Self::DynamoMini(_))
     }

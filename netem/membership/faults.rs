@@ -1,4 +1,4 @@
-//! Scenarios with temporary faults: packet loss, starved members and network partitions.
+//! Scenarios with temporary faults: packet loss, members that are starved of CPU time, and network partitions.
 
 use std::time::{Duration, Instant};
 
@@ -84,7 +84,8 @@ pub(crate) fn starved(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), St
         &healthy_deaths_seen_by_healthy,
         Some(0.0),
     );
-    // As in the simulation, each observer may declare each starved member dead four times in two minutes.
+    // The target is the same as in the simulation tests: in two minutes, each observer may declare each starved member
+    // dead at most four times.
     let pairs = f64::from(u32::try_from(starved.len() * (lab.members - 1)).unwrap_or(u32::MAX));
     results.record_values("sick", "deaths of starved members, all observers", &starved_deaths, Some(4.0 * pairs));
     results.record_values("sick", "starved members alive again, all observers", &revivals, None);

@@ -147,8 +147,8 @@ impl<'a> Lab<'a> {
         poll_until(TIMEOUT, condition).ok_or_else(|| format!("timed out after {TIMEOUT:?} waiting for {description}"))
     }
 
-    /// Waits until all `observers` have logged `state` for a member after `since`. Returns the time from `since` to the
-    /// last of those events.
+    /// Waits until every member in `observers` has logged, after `since`, that `subject` is in `state`. Returns the
+    /// time from `since` to the last of those log events.
     pub(crate) fn wait_for_state(
         &self,
         observers: &[usize],
@@ -176,7 +176,8 @@ impl<'a> Lab<'a> {
     /// Returns whether a member has logged every peer as alive since it started.
     fn logged_all_alive(&self, observer: usize) -> bool {
         let events = self.log.since(self.started[observer]);
-        // Serf does not log refuted suspicions.
+        // Ignore Serf's suspicions. Serf logs nothing when a suspicion is refuted, so the peer would appear to stay
+        // suspect.
         let is_ignored = |state| !self.program.has_status_endpoint() && state == State::Suspect;
         self.others(observer).into_iter().all(|subject| {
             let mut last = events.iter().rev().filter(|event| (event.observer, event.subject) == (observer, subject));

@@ -46,7 +46,7 @@ impl Log {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Returns the latest state other than suspect that `observer` reported for `subject` after `since`.
+    /// Returns the latest state that `observer` reported for `subject` after `since`, ignoring `Suspect` reports.
     pub(crate) fn last(&self, observer: usize, subject: usize, since: Instant) -> Option<State> {
         let events = self.since(since);
         let mut matching = events.iter().rev().filter(|event| (event.observer, event.subject) == (observer, subject));

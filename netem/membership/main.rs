@@ -48,8 +48,8 @@ fn is_selected(arguments: &[String]) -> bool {
     !listing && (filters.peek().is_none() || filters.any(|filter| NAME.contains(filter.as_str())))
 }
 
-/// Re-executes this program in new namespaces, where it continues in `inside`. Missing privileges are an error only if
-/// the run was `requested` with `run`.
+/// Re-executes this program in new namespaces, where it continues in the function `inside`. `requested` is true if the
+/// user passed `run`. Missing privileges are an error in that case, and otherwise only cause the test to be skipped.
 fn enter(arguments: &[String], requested: bool) -> ExitCode {
     if let Err(error) = Options::parse(arguments) {
         eprintln!("{error}");

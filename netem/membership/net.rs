@@ -1,13 +1,14 @@
 //! Network namespaces on one bridge, with packet loss and partitions between them.
 //!
-//! Packets are dropped at the receiver's input, so the sender sees no error. Neighbour entries are permanent, because
-//! all namespaces share the kernel's table of dynamic entries, which would overflow and cause unintended loss.
+//! Packets are dropped when they arrive at the receiver, so the sender sees no error. The neighbour (ARP) entries are
+//! configured statically. All namespaces share one kernel table for dynamic entries, and an overflow of that table
+//! would cause unintended packet loss.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-/// The last address byte of the harness itself, whose packets are never dropped.
+/// The last byte of the test harness's own IP address. Packets from the harness are never dropped.
 const HARNESS_HOST: usize = 254;
 
 /// Returns a member's IP address.

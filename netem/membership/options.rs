@@ -20,7 +20,8 @@ pub(crate) struct Options {
     pub(crate) duration: Duration,
     /// Percentage of packets lost on each path.
     pub(crate) loss: u32,
-    /// Whether this is the test run, whose time limits allow for a busy machine and a debug build.
+    /// Whether this is the short run that `cargo test` starts. Its time limits are relaxed to allow for a busy machine
+    /// and a debug build.
     pub(crate) brief: bool,
     /// The directory to which the members' logs are copied.
     pub(crate) logs: Option<PathBuf>,

@@ -38,7 +38,8 @@ impl Results {
     pub(crate) fn record_times(&mut self, scenario: &str, label: &str, times: &[Duration], target: Option<Duration>) {
         let seconds: Vec<f64> = times.iter().map(Duration::as_secs_f64).collect();
         print_row(scenario, label, &summarize(&seconds, 2, " s"), target.map(|target| target.as_secs_f64()));
-        // The test run uses a debug build and shares the machine with other tests, so it gets ten times as long.
+        // Under `cargo test`, the program is a debug build and shares the machine with other tests, so allow ten times
+        // the target.
         let bound = target.map(|target| if self.options.brief { 10 * target } else { target });
         let worst = times.iter().max();
         if let (Some(bound), Some(worst)) = (bound, worst)

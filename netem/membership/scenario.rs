@@ -15,8 +15,8 @@ pub(crate) const NAMES: [&str; 10] =
 const DETECTION_TARGET: Duration = Duration::from_secs(3);
 const CONVERGENCE_TARGET: Duration = Duration::from_secs(5);
 const FULL_RESTART_TARGET: Duration = Duration::from_secs(10);
-/// Time to wait before measuring an idle cluster. It excludes a one-time burst of traffic: one minute after starting,
-/// each member sends its storage position to all other members.
+/// Time to wait before measuring an idle cluster. The wait keeps a one-time burst of traffic out of the measurement:
+/// one minute after starting, each member sends its storage checkpoint to all other members.
 const IDLE_DELAY: Duration = Duration::from_secs(75);
 
 /// Runs one scenario on a new cluster.
@@ -39,7 +39,7 @@ pub(crate) fn run(name: &str, lab: &mut Lab<'_>, results: &mut Results) -> Resul
     }
 }
 
-/// Starts all members but the first at once, with the first as their only seed.
+/// Starts the first member, and then all other members at once. The first member is their only seed.
 fn join(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     let all = lab.all();
     let mut times = Vec::new();
