@@ -69,11 +69,11 @@ metadata:
 spec:
   serviceName: dynamomini
   replicas: 3
-    # Start the pods in parallel, because the first pod cannot become ready until the second pod runs. Updates still
-    # restart one pod at a time.
+  # Start the pods in parallel, because the first pod cannot become ready until the second pod runs. Updates still
+  # restart one pod at a time.
   podManagementPolicy: Parallel
-    # A restarted pod has a new address, which peers and clients find only when their cached DNS record expires. That
-    # usually takes at most 30 seconds, so wait longer than that before an update restarts the next pod.
+  # A restarted pod has a new address, which peers and clients find only when their cached DNS record expires. That
+  # usually takes at most 30 seconds, so wait longer than that before an update restarts the next pod.
   minReadySeconds: 45
   selector:
     matchLabels: {app.kubernetes.io/name: dynamomini}
@@ -84,7 +84,7 @@ spec:
       automountServiceAccountToken: false
       # Service links would add environment variables that start with DYNAMOMINI_, the prefix of the node's settings.
       enableServiceLinks: false
-            # This period covers the preStop hook, twice timeouts.shutdown_ms, and a margin for closing the store.
+      # This period covers the preStop hook, twice timeouts.shutdown_ms, and a margin for closing the store.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true

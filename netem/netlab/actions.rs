@@ -156,8 +156,8 @@ pub(crate) fn regions() -> Vec<&'static str> {
     rows(REGIONS).next().unwrap_or_default().into_iter().skip(1).collect()
 }
 
-/// Returns the parameters of every link direction, with half the round-trip time between the nodes' regions as the
-/// delay.
+/// Returns the parameters of every link direction. The delay of each direction is half the round-trip time between the
+/// regions of its two nodes.
 fn by_regions(nodes: usize, node_regions: &[String]) -> Result<Vec<LinkSpec>, String> {
     let all: NodeSet = (0..nodes).collect();
     let between = |(from, to): (usize, usize)| {

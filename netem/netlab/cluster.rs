@@ -238,8 +238,8 @@ impl Cluster {
         })
     }
 
-    /// Returns whether a node's status reports all members as alive. A node that restored its peers from disk does not
-    /// log them as alive.
+    /// Returns whether a node's status reports all members as alive. This check is needed in addition to the log,
+    /// because a node that restored its peers from disk does not log them as alive.
     fn reports_all_alive(&self, node: usize) -> bool {
         let mut command = inside(node, &self.config.program);
         command.args(["status", "--json", "--config"]).arg(self.client_file());
@@ -278,7 +278,7 @@ impl Cluster {
         times.iter().min().copied().zip(times.iter().max().copied())
     }
 
-    /// Returns the numbers of suspicions and deaths logged after `since`.
+    /// Returns how many times, after `since`, a node logged a peer as suspect, and how many times as dead.
     pub(crate) fn accusations(&self, since: Instant) -> (usize, usize) {
         let events = self.log.since(since);
         let count = |state| events.iter().filter(|event| event.state == state).count();

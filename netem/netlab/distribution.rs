@@ -1,4 +1,5 @@
-//! Loads jitter distribution tables from tc's own files, so that `distribution normal` means the same to both backends.
+//! Loads jitter distribution tables from tc's own files, so that `distribution normal` behaves the same in the emulator
+//! as in the kernel.
 //! There are no built-in tables: a distribution whose file is not installed is rejected.
 
 use std::fs;
@@ -10,7 +11,7 @@ const SCALE: f64 = 8192.0;
 /// Directories in which Linux distributions install the tables. Multiarch directories are searched as well.
 const TABLE_DIRS: &[&str] = &["/usr/lib/tc", "/usr/lib64/tc", "/lib/tc", "/usr/share/tc"];
 
-/// Deviations from the mean in standard deviations, in ascending order.
+/// A table of delay offsets from the mean, in ascending order. The unit is one standard deviation.
 pub(crate) type Distribution = Arc<[f64]>;
 
 /// Parses a table in tc's format: integers in units of `1 / SCALE`, and comment lines that start with `#`.

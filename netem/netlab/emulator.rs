@@ -1,4 +1,5 @@
-//! The link emulator's event loop, which connects the pure `Fabric` to TUN devices, the clock and a control socket.
+//! The link emulator's event loop. It connects `Fabric`, the model of the links that does no I/O, to TUN devices, the
+//! clock and a control socket.
 //!
 //! One thread polls for packets, control commands and deadlines. The parent process creates the namespaces and moves
 //! the devices into them. The emulator reports its own inaccuracy: how late it delivered packets, and how many the
@@ -176,7 +177,7 @@ impl Emulator {
         }
     }
 
-    /// Executes one command per line, and returns the response to the last.
+    /// Executes one command per line, and returns the response to the last command.
     fn execute_all(&mut self, commands: &str) -> Result<String, String> {
         let mut response = "ok".to_owned();
         for command in commands.lines() {

@@ -20,7 +20,7 @@ pub(crate) struct Counts {
     pub(crate) lost: u64,
     /// Dropped because the link's queue was at its limit.
     pub(crate) full: u64,
-    /// Dropped because the link was cut when the packet was sent or due.
+    /// Dropped because the link was cut, either when the packet was sent or when it was due for delivery.
     pub(crate) cut: u64,
     pub(crate) duplicated: u64,
     pub(crate) corrupted: u64,
@@ -205,7 +205,8 @@ fn destination(packet: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// Flips one bit. The first byte is spared, because the receiving kernel rejects a packet with an invalid IP version.
+/// Flips one bit, selected by `random`. The first byte is never changed: it holds the IP version, and the receiving
+/// kernel rejects a packet whose version is invalid.
 fn flip_bit(packet: &mut [u8], random: u64) {
     let bits = (packet.len() as u64).saturating_sub(1) * 8;
     if let Some(bit) = random.checked_rem(bits)

@@ -1,10 +1,10 @@
 //! The `gauge` subcommand: measures a link's actual loss, duplication, reordering and delay with numbered, timestamped
 //! datagrams.
 //!
-//! The gauge supports both backends, so the emulator can be compared with the kernel. The sender and receiver are
-//! threads of one process and share a clock. If the machine stalls, datagrams are sent late and in a burst, which
-//! distorts ordering and queueing. The measurement is then repeated, up to `--tries` attempts in total, and the attempt
-//! with the fewest late datagrams is reported.
+//! The gauge supports both link backends, so the emulator can be compared with the kernel's netem. The sender and
+//! receiver are threads of one process and share a clock. If the machine stalls, datagrams are sent late and in a
+//! burst, which distorts ordering and queueing. The measurement is then repeated, up to `--tries` attempts in total,
+//! and the attempt with the fewest late datagrams is reported.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -19,7 +19,7 @@ use crate::lab::Lab;
 use crate::sandbox::print_line;
 use crate::{actions, groups};
 
-/// The default cases: each netem parameter once, and the combinations in which parameters interact.
+/// The default cases. They cover each netem parameter, and the combinations in which parameters interact.
 const CASES: [&str; 18] = [
     "none",
     "delay 1ms",
@@ -49,8 +49,8 @@ const DRAIN_TIME: Duration = Duration::from_secs(2);
 /// Number of datagrams that `matrix` sends per pair of nodes, and the time that it waits for them.
 const MATRIX_DATAGRAMS: usize = 10;
 const MATRIX_WAIT: Duration = Duration::from_secs(1);
-/// Datagram sizes. At the default rate, small datagrams (228-byte packets) stay below 1 Mbit/s and large ones exceed
-/// it.
+/// Datagram sizes in bytes. At the default send rate, small datagrams (228-byte packets) produce less than 1 Mbit/s of
+/// traffic, and large datagrams produce more.
 const SMALL: usize = 200;
 const LARGE: usize = 1_000;
 const PORT: u16 = 9_000;
@@ -121,8 +121,8 @@ impl Args {
         Ok(())
     }
 
-    /// Repeats a case until the machine does not stall or the attempts are used up. Returns the attempt with the fewest
-    /// late datagrams.
+    /// Measures a case, and repeats the measurement if the machine stalled, up to `--tries` attempts in total. Returns
+    /// the attempt with the fewest late datagrams.
     fn best_attempt(&self, lab: &mut Lab, case: &str) -> Result<CaseResult, String> {
         let mut best = self.measure(lab, case)?;
         for _ in 1..self.tries {
@@ -208,7 +208,8 @@ pub(crate) fn matrix(lab: &Lab) -> Result<String, String> {
     Ok(sockets.iter().map(row).collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
-/// Binds a socket in a node's namespace. Only a temporary thread enters the namespace.
+/// Binds a socket in a node's network namespace. A temporary thread enters the namespace to do so, which leaves the
+/// calling thread in its own namespace.
 fn socket(node: usize, port: u16) -> Result<UdpSocket, String> {
     let bind = move || -> Result<UdpSocket, String> {
         let path = format!("/run/netns/{}", groups::name(node));

@@ -91,7 +91,8 @@ fn shape(arguments: &[&str], nodes: usize) -> Result<Vec<NodeSet>, String> {
     }
 }
 
-/// Splits the other nodes into two halves, both of which can reach `middle`.
+/// Returns two overlapping groups. Each group holds `middle` and half of the remaining nodes, so only `middle` can
+/// reach both halves.
 fn bridge(middle: usize, nodes: usize) -> Vec<NodeSet> {
     let others: Vec<usize> = (0..nodes).filter(|other| *other != middle).collect();
     let (left, right) = others.split_at((nodes / 2).min(others.len()));

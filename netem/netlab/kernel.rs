@@ -1,9 +1,9 @@
 //! The kernel backend: each node has a veth pair to one bridge, and netem on the bridge side shapes the node's incoming
 //! traffic separately for each sender.
 //!
-//! A token bucket (tbf) with a burst size of less than two packets precedes netem. It forces the kernel to split GSO
-//! (segmentation offload) batches, so that netem drops single datagrams instead of whole batches. Changing a link drops
-//! its packets in flight.
+//! A token bucket (tbf) with a burst size of less than two packets precedes netem. The token bucket forces the kernel
+//! to split GSO (segmentation offload) batches, so that netem drops single datagrams instead of whole batches. When a
+//! link's parameters are changed, the packets in flight on that link are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -86,11 +86,12 @@ pub(crate) fn shape(
         let spec = match specs.get(direction).map_or("", String::as_str) {
             _ if cuts.contains(direction) => "loss 100%".to_owned(),
             "" => "limit 10000".to_owned(),
-            // The uniform distribution is the kernel's default and has no table, and old versions of tc reject `loss
-            // 0%`.
+            // Remove two parameters that tc may reject. tc has no table for the uniform distribution, which is the
+            // kernel's default anyway, and old versions of tc reject a loss of 0%.
             spec => spec.replace(" distribution uniform", "").replace("loss 0% ", ""),
         };
-        // Replace the leaf, because `qdisc change` would keep the parameters that are now omitted.
+        // Delete the link's netem qdisc and add a new one. `qdisc change` would keep the old values of any parameters
+        // that the new specification omits.
         lines += &format!("qdisc del dev v{} parent {:x}:1\n", groups::name(to), 0x100 + from);
         lines += &leaf("add", to, from, &spec);
     }

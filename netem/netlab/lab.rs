@@ -29,7 +29,8 @@ pub(crate) struct LabConfig {
 
 /// A running lab.
 pub(crate) struct Lab {
-    // Declared before the network, so that the processes are killed before their addresses disappear.
+    // Fields are dropped in declaration order. `cluster` comes before `net`, so that the processes are killed before
+    // their addresses disappear.
     pub(crate) cluster: Option<Cluster>,
     pub(crate) net: Net,
     dir: PathBuf,

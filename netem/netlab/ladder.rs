@@ -1,5 +1,5 @@
-//! The `run` subcommand, or "ladder": benchmarks every combination of profile, cluster size and storage engine, and
-//! appends one row per combination to a table.
+//! The `run` subcommand, which is also called the ladder. It benchmarks every combination of link profile, cluster size
+//! and storage engine, and appends one row per combination to a table.
 //!
 //! Existing rows are not measured again, so an interrupted run resumes where it stopped.
 
@@ -119,7 +119,8 @@ impl Args {
         (mut done, total): (usize, usize),
     ) -> Result<usize, String> {
         let mut config = self.common.lab_config(nodes, engine)?;
-        // The benchmark writes without contexts to avoid a read per write, so siblings would otherwise accumulate.
+        // Use last-write-wins to keep siblings from accumulating. The benchmark writes without causal contexts, because
+        // getting a context would cost an extra read.
         config.cluster.settings.insert(0, "namespaces.default.conflict=last-write-wins".to_owned());
         let cluster_dir = dir.join(format!("{nodes}-{}", engine.name()));
         let mut lab = Lab::new(&config, &cluster_dir)?;
@@ -197,7 +198,7 @@ impl Args {
     }
 }
 
-/// The times until the first and the last node declared a killed node dead.
+/// The times from killing a node until the first and the last of the other nodes declared it dead.
 type DetectionTimes = Option<(Duration, Duration)>;
 
 /// Kills a node and restarts it. Returns the detection times, and the time until membership converged again. A value is
@@ -280,7 +281,8 @@ fn markdown(rows: &[Row]) -> String {
     let mut text = format!("| {} |\n|{}\n", COLUMNS.join(" | "), "---|".repeat(COLUMNS.len()));
     for row in rows {
         let fields: Vec<&str> = COLUMNS.iter().map(|column| row.get(*column).map_or("-", String::as_str)).collect();
-        // Drops outside the link model invalidate the row.
+        // The `unmodelled` column counts packets that were dropped for a reason other than the configured impairment.
+        // Any such drop invalidates the row.
         let validity = if row.get("unmodelled").is_some_and(|lost| lost != "0") { " invalid |" } else { "" };
         // Writing to a String does not fail.
         let _ = writeln!(text, "| {} |{validity}", fields.join(" | "));

@@ -1,7 +1,8 @@
 //! The model of one link direction, which decides whether and when each packet arrives.
 //!
-//! The steps follow the kernel's netem: duplication, loss, corruption, queue limit, reordering, delay
-//! and rate. The model is deterministic for a given seed. The packets themselves are held by the `Fabric`.
+//! Each packet passes through the same steps as in the kernel's netem: duplication, loss, corruption, queue limit,
+//! reordering, delay and rate. The model is deterministic for a given seed. It does not store the packets; `Fabric`
+//! does.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use crate::distribution::Distribution;
 use crate::impairment::{Impairment, Loss};
 
-/// Size of the Ethernet header. The kernel counts it against the rate, but TUN packets do not have one.
+/// Size of the Ethernet header. The kernel's netem includes this header when it applies a rate limit. TUN packets have
+/// no Ethernet header, so the model adds its size to each packet.
 const ETHERNET_HEADER: usize = 14;
 
 /// The outcome for one copy of a packet.
@@ -150,7 +152,7 @@ impl Link {
         let mut delay = self.delay();
         if let Some(rate) = self.impairment.rate {
             if self.in_flight > 1 && self.last_arrival > now {
-                // Queue behind the previous packet. Time spent waiting for it counts towards the delay.
+                // Queue this packet behind the previous packet. The time spent in the queue is deducted from the delay.
                 delay = (delay - (self.last_arrival - now).as_secs_f64()).max(0.0);
                 from = self.last_arrival;
             }

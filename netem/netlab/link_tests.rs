@@ -157,7 +157,8 @@ fn duplication_and_corruption_match_configured_rates() {
 fn reordered_packets_skip_the_delay_and_keep_their_gap() {
     let fates = run(&mut link("delay 10ms reorder 25% gap 5"), PACKETS, Duration::from_millis(1));
     let overtakes = |fate: &Fate| matches!(fate, Fate::Arrives { overtakes: true, .. });
-    // Each cycle has four packets for the gap, and on average four more until one is reordered at 25%.
+    // After each reordered packet, the gap keeps the next four packets in order. With a probability of 25%, it then
+    // takes four more packets on average to reach the next reordered packet.
     assert_near("overtaking", share(&fates, overtakes), 1.0 / 8.0, 0.01);
     let positions: Vec<usize> =
         fates.iter().enumerate().filter(|(_, one)| overtakes(&one.1)).map(|(position, _)| position).collect();
@@ -192,7 +193,7 @@ fn queued_packets_incur_the_delay_once() {
     let fates = run(&mut link("delay 50ms rate 1mbit"), 100, Duration::from_millis(4));
     let latencies_ms = latencies(&fates);
     assert_near("the first", latencies_ms[0], 58.112, 0.001);
-    // A queued packet adds its own transmission time, but not the delay again.
+    // A packet that queues behind another packet is delayed by its own transmission time, but not by another 50 ms.
     assert_near("the second", latencies_ms[1], 58.112 + 8.112 - 4.0, 0.001);
 }
 

@@ -1,4 +1,5 @@
-//! The lab's network: one namespace per node, connected by either of two backends with the same names and addresses.
+//! The lab's network, which has one namespace per node. Either of two backends connects the namespaces, and nodes have
+//! the same names and addresses with both.
 //!
 //! With the emulator, a node's `eth0` is a TUN device that the emulator holds. With the kernel backend, it is a veth
 //! device on a bridge. The caller chooses the backend, and there is no fallback from one to the other.
@@ -18,7 +19,7 @@ use crate::{emulator, groups, kernel, shell};
 
 /// Timeout for a request to the emulator.
 const EMULATOR_TIMEOUT: Duration = Duration::from_secs(10);
-/// Amount added to the last byte of a node's address on each move.
+/// Amount added to the last byte of a node's address each time the `move` action gives the node a new address.
 const ADDRESS_STEP: usize = 32;
 /// Maximum number of nodes. With more nodes, the emulator's report might not fit into one datagram, and the new address
 /// of a moved node could collide with the address of another node.
@@ -270,8 +271,9 @@ impl Net {
         Ok(LinkStats { emulator, unmodelled })
     }
 
-    /// Returns the number of packets that each node's device has dropped. Receive drops count only with the emulator,
-    /// because the kernel's netem can cause them by corrupting frames.
+    /// Returns the number of packets that each node's device has dropped. Drops of incoming packets are counted only
+    /// with the emulator. With the kernel backend, such drops can be intended, because netem may have corrupted the
+    /// frames.
     fn all_dropped(&self) -> Result<Vec<u64>, String> {
         let count_received = matches!(self.links, Links::Emulator { .. });
         (0..self.nodes)

@@ -1,5 +1,5 @@
-//! Draws the ladder results as an SVG chart. Each row is a bar from p50 to p99 on a logarithmic scale, with a mark at
-//! p99.9.
+//! Draws the results of the `run` subcommand (see `ladder`) as an SVG chart. Each result row becomes a bar from p50 to
+//! p99 on a logarithmic scale, with a mark at p99.9.
 
 use std::collections::BTreeMap;
 

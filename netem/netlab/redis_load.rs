@@ -28,7 +28,7 @@ pub(crate) struct Args {
     connections: u16,
 }
 
-/// Upper bound of the latency histogram, in microseconds. It exceeds the deadline.
+/// Upper bound of the latency histogram, in microseconds. It is larger than `DEADLINE`.
 const LATENCY_MAX_US: u64 = 60_000_000;
 /// The deadline of each write, equal to the DynamoMini client's default.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ impl Args {
     }
 
     async fn load(&self) -> Result<(), String> {
-        // The pool has capacity for every connection, so returning one never fails.
+        // The channel has capacity for every connection, so putting a connection back into the pool never fails.
         let (pool, mut idle) = mpsc::channel(usize::from(self.connections.max(1)));
         for _ in 0..self.connections {
             let stream = TcpStream::connect("127.0.0.1:6379").await.map_err(|error| format!("redis: {error}"))?;

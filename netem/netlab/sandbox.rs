@@ -1,9 +1,10 @@
 //! The lab's sandbox: namespaces that disappear when the lab's first process exits for any reason, and a directory that
 //! is removed with them.
 //!
-//! The outer process holds a lock file in the directory and waits, while an inner process does all the work. When the
-//! outer process dies, so does the inner one, along with all processes, devices and namespaces. A killed lab leaves
-//! only its directory, which the next lab or `down` removes.
+//! The outer process runs outside the namespaces. It holds a lock file in the directory and waits, while an inner
+//! process does all the work inside the namespaces. When the outer process dies, the inner process is killed, and all
+//! of the lab's processes, devices and namespaces disappear. A killed lab leaves only its directory behind, which the
+//! next lab or the `down` subcommand removes.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -96,7 +97,7 @@ impl Drop for Sandbox {
     }
 }
 
-/// Returns the reason that no lab can be created here, if there is one.
+/// Checks whether a lab can be created on this machine. Returns the reason if it cannot, and `None` if it can.
 pub(crate) fn missing_prerequisite() -> Option<String> {
     let mut probe = namespaces();
     probe.args(["sh", "-c", PROBE_SCRIPT]);

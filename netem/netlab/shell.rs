@@ -25,7 +25,8 @@ pub(crate) fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
     run_with_input(command, "")
 }
 
-/// Runs a batch of `ip` commands in the given namespace, or in the lab's own.
+/// Runs a batch of `ip` commands in the given network namespace, or in the lab's own namespace if `namespace` is
+/// `None`.
 pub(crate) fn ip(namespace: Option<&str>, lines: &str) -> Result<(), String> {
     let mut command = Command::new("ip");
     if let Some(name) = namespace {

@@ -1,6 +1,6 @@
 //! The `trips` subcommand: measures quorum put and get latency on lossy links, in multiples of the round-trip time. The
-//! client runs in its coordinator's namespace. Redis over TCP is the baseline, with the same links, request schedule
-//! and number of replicas.
+//! client runs in the same network namespace as the node that coordinates its requests. Redis over TCP is the baseline,
+//! with the same links, request schedule and number of replicas.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

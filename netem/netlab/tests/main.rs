@@ -33,8 +33,8 @@ fn netlab_output(dir: &Path, arguments: &[&str]) -> String {
 }
 
 /// Builds `dynamomini` into the directory where `netlab` looks for it, because Cargo does not build other packages'
-/// binaries for a test. An example is built as well, so that Cargo enables the same dependency features as it does for
-/// tests. This avoids a rebuild during a full test run.
+/// binaries for a test. The command also builds an example, because Cargo then enables the same dependency features as
+/// it does for tests. With different features, a full test run would have to rebuild the dependencies.
 static PROGRAM: LazyLock<()> = LazyLock::new(|| {
     let executable = std::env::current_exe().unwrap();
     let profile = match executable.ancestors().nth(2).unwrap().file_name().unwrap().to_str().unwrap() {
@@ -54,7 +54,8 @@ fn can_create_lab() -> bool {
     let output = command.output().unwrap();
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
-        // The test harness captures `eprintln!` and discards it for a passing test, but not direct writes.
+        // Write to standard error directly. The test harness would capture `eprintln!`, and discard the output because
+        // the test passes.
         let banner = format!("########## SKIPPED: a lab cannot be created here: {} ##########\n", reason.trim());
         io::stderr().write_all(banner.as_bytes()).unwrap();
     }
@@ -122,9 +123,10 @@ fn links_match_their_parameters() {
     );
     let field = |case: usize, name: &str| results[case][name].as_f64().unwrap();
     assert!((20.0..26.0).contains(&field(0, "p50")) && field(0, "lost") == 0.0, "{output}");
-    // Five standard deviations of 1500 draws.
+    // The tolerance is five standard deviations for 1,500 samples.
     assert!((field(1, "lost") - 0.1).abs() < 0.039, "{output}");
-    // With a 10% chance of duplication, a packet is lost only if both copies are.
+    // The expected loss is below 30%, because 10% of the packets are duplicated, and a single surviving copy counts as
+    // delivered.
     assert!((field(2, "lost") - 0.3 * (1.0 - 0.1 * 0.7)).abs() < 0.06, "{output}");
     assert!((5.0..9.0).contains(&field(2, "p50")) && field(2, "doubled") > 0.02, "{output}");
     assert!(!dir.path().join("lab").exists(), "the lab directory was not removed");

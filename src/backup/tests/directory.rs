@@ -285,7 +285,7 @@ fn resumes_only_the_newest_unfinished_backup() {
     fixture.add_unfinished(2, all(&["a"], Some(1)));
     fixture.add_unfinished(3, all(&["a"], Some(1)));
     assert_eq!(fixture.plan(only("a"), false), (4, None));
-    assert!(exists(2) && exists(3), "a backup of one namespace must not delete the unfinished backups of all namespaces");
+    assert!(exists(2) && exists(3), "a backup of one namespace must not delete backups of all namespaces");
     assert_eq!(fixture.plan(all(&["a"], None), false), (3, Some(1)));
     assert!(!exists(2));
 

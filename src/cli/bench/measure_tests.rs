@@ -166,7 +166,7 @@ async fn excludes_warmup_and_separates_failures() {
     let total = run(vec![Stalling::new(true)], plan).await.total;
     assert_eq!(total.successful().count() + total.failed.count(), 1_000);
     assert!(total.errors["quorum"].count.abs_diff(100) <= 1, "{:?}", total.errors);
-    assert!(total.successful().quantile_ms(1.0).unwrap() < 3.0, "the stall occurred during the warm-up, and must not be measured");
+    assert!(total.successful().quantile_ms(1.0).unwrap() < 3.0, "a stall during the warm-up must not be measured");
 }
 
 #[tokio::test(start_paused = true)]
