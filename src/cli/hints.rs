@@ -80,8 +80,8 @@ impl Args {
     }
 }
 
-/// Returns an upper bound on the hints and marks that are at least `age` old, or `None` if a node did not respond or is
-/// still counting its hints.
+/// Returns an upper bound on the number of hints that are at least `age` old. A whole partition that is marked for
+/// delivery counts as one hint. Returns `None` if a node did not respond or is still counting its hints.
 fn count_pending(reports: &[StatusResponse], age: Duration) -> Option<u64> {
     let mut pending = 0;
     for (_, response) in reports {

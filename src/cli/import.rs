@@ -53,7 +53,7 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { file, database, all_databases, connect } = self;
-        // A pipe can be read only once.
+        // Checking the input before the import requires a regular file, because a pipe can be read only once.
         let is_regular_file = file != Path::new("-") && file.is_file();
         let open = |database| ImportEntries::new(Source::open(&file)?, database);
         let entries = open(database)?;
@@ -65,7 +65,7 @@ impl Args {
         }
 
         let mut report = ImportReport::default();
-        // The namespace of each further database that was imported.
+        // The target namespace of each additional Redis database that `--all-databases` imports.
         let mut databases = BTreeMap::new();
         let result = connect.run(context, async |client, config| {
             namespaces::require_targets(
@@ -78,7 +78,8 @@ impl Args {
                 let others = check(open(database)?)?.other_databases.into_keys().filter(|_| all_databases);
                 databases.extend(others.map(|number| (number, Namespace::of_redis_database(number))));
             }
-            // Like the Redis listener, give the other databases the settings of database 0.
+            // Create the namespaces of the additional databases with the settings of database 0's namespace, as the
+            // Redis listener does.
             let view = client.view();
             for namespace in databases.values() {
                 namespaces::create_if_missing(client, namespace, view.policy(&config.namespace)).await?;
@@ -115,7 +116,7 @@ impl Args {
     }
 }
 
-/// Reads an input once before it is imported.
+/// Reads the whole input without importing it, to detect corruption before anything is written.
 fn check(entries: ImportEntries) -> anyhow::Result<DumpOmissions> {
     let on_key = |keys: u64| {
         if keys.is_multiple_of(CHECK_PROGRESS_KEYS) {

@@ -184,7 +184,7 @@ impl Context {
         if let Some(threads) = threads {
             builder.worker_threads(threads);
         }
-        // Timer slots are aligned to the runtime's start, so record that instant.
+        // Tokio counts its timer ticks from the start of the runtime, so make `Env` record that instant as its origin.
         self.env.origin();
         let runtime = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build()?;
         runtime.block_on(future)

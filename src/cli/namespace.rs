@@ -310,8 +310,8 @@ impl DropArgs {
     }
 }
 
-/// Waits until all members have deleted the data of a dropped namespace. `version` is the catalog version that dropped
-/// it. If `within` expires first, returns the members that have not finished.
+/// Waits until all members have deleted the data of a dropped namespace. `version` is the catalog version in which the
+/// namespace was dropped. If `within` expires first, returns the members that have not finished.
 async fn wait_until_deleted(
     client: &Client,
     name: &Namespace,

@@ -24,7 +24,7 @@ pub(crate) struct OutFile {
 /// The permissions of an output file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// The permissions of the replaced file, or else the default of the umask.
+    /// The permissions of the replaced file, or the default permissions under the umask if the file is new.
     Inherited,
     OwnerOnly,
 }
@@ -72,7 +72,8 @@ impl OutFile {
         let out = Self { file, target, temp: Some(temp), is_unnamed };
 
         if let Some(existing) = existing {
-            // Only root can change the owner. If the group cannot be kept either, drop the group's permissions.
+            // Keep the owner and group of the replaced file if possible. Only root can set the owner. If setting the
+            // group fails too, the new file has a different group, so clear the group's permission bits.
             let set_owner = |owner| fchown(&out.file, owner, Some(existing.gid())).is_ok();
             let mask = if set_owner(Some(existing.uid())) || set_owner(None) { 0o777 } else { 0o707 };
             if access == Access::Inherited {

@@ -82,8 +82,8 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Replaces the progress line on standard error, which must be a terminal. Empty text clears the line. The cursor
-/// stays at the start of the line, so that a log message overwrites the text.
+/// Replaces the progress line on standard error, which must be a terminal. Empty text clears the line. The cursor is
+/// left at the start of the line, so a later log message overwrites the progress text.
 pub(crate) fn progress(text: &str) {
     let _ = write!(std::io::stderr(), "\r\u{1b}[K{text}\r");
 }

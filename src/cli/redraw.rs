@@ -1,4 +1,5 @@
-//! Periodic status displays. Frames are redrawn in place on a terminal, and appended otherwise.
+//! Periodic status displays. On a terminal, each frame replaces the previous frame. In a file or pipe, frames are
+//! appended.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -53,7 +54,7 @@ pub(crate) async fn fetch_statuses(client: &Client, timeout: Duration) -> Vec<St
     let requests =
         members.iter().map(async |member| match tokio::time::timeout(timeout, client.status(&member.name)).await {
             Ok(response) => response.map_err(|error| match error {
-                // The general message would repeat the node's name.
+                // Use only the cause, because the full error message would repeat the node's name.
                 ClientError::Unreachable(Unreachable { mut tried, .. }) if tried.len() == 1 => tried.remove(0).1,
                 error => error.to_string(),
             }),

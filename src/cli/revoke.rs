@@ -143,7 +143,7 @@ struct MemberReport {
     key: Option<KeyHash>,
 }
 
-/// The report of each member, or the reason why there is none.
+/// The report of each member, or the error message if the member did not send a report.
 struct Survey(BTreeMap<NodeName, Result<MemberReport, String>>);
 
 impl Survey {
@@ -185,7 +185,8 @@ impl Survey {
                 .as_ref()
                 .is_ok_and(|report| keys.keys().all(|key| report.catalog.revocations.keys.contains_key(key)))
         };
-        // Leave out a member that is itself revoked and did not respond. It is shut out, so it will never confirm.
+        // Leave out a member that did not respond and whose own certificate is revoked. Such a member can no longer
+        // connect, so it will never confirm the revocations.
         let is_revoked = |name: &NodeName| {
             self.0[name].is_err() && keys.values().any(|revoked| revoked.is_node() && revoked.name == name.as_str())
         };
@@ -194,7 +195,7 @@ impl Survey {
     }
 }
 
-/// The members that enforce revocations, and those that have not confirmed it.
+/// The members that enforce the revocations, and the members that have not yet confirmed that they do.
 struct Enforcement {
     enforced_by: Vec<NodeName>,
     pending: Vec<NodeName>,
@@ -258,8 +259,9 @@ impl Revoke {
     }
 }
 
-/// Revokes a certificate of the node `name`. The second result is `Some(name)` if the revocation shuts a member out of
-/// the cluster, that is, if the node is a member and is not known to use a different key.
+/// Revokes a certificate of the node `name`. The second element of the result is `Some(name)` if the revocation
+/// excludes a member from the cluster. That is the case if the node is a member, unless it is known to use a different
+/// key.
 async fn revoke_node<'a>(
     client: &Client,
     target: &Target,

@@ -16,8 +16,8 @@ use crate::client::{Change, Client, Resume, Watch, WatchOptions};
 use crate::common::escape::escape;
 use crate::common::{limits, text};
 
-/// How long after a change the resume token is saved again. By then every node has reported the change, so a resumed
-/// watch does not repeat it.
+/// The delay after the last change before the resume token is saved again. By then every node has reported that change,
+/// so a watch that resumes from the saved token does not repeat the change.
 const SAVE_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// How often the resume token is saved while nothing changes.
 const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
@@ -117,7 +117,8 @@ impl Printer<'_> {
             let change = tokio::select! {
                 biased;
                 _ = interrupt.recv() => {
-                    // Do not advance the token past buffered changes, so that a resumed watch repeats them.
+                    // Save the newest token only if no changes are waiting in `text`. Those changes have not been
+                    // printed, so a resumed watch must deliver them again.
                     watch.resume().filter(|_| text.is_empty()).map_or(Ok(true), |resume| self.print("", resume))?;
                     return Ok(());
                 }

@@ -27,7 +27,7 @@ pub(super) struct RunParameters {
     pub(super) rate: Option<u64>,
     pub(super) seed: u64,
     pub(super) namespace: String,
-    /// `None` for the namespace's default.
+    /// The read quorum, or `None` for the namespace's default.
     pub(super) r: Option<String>,
     pub(super) w: Option<String>,
     /// Whether writes carried causal contexts.

@@ -104,8 +104,9 @@ async fn run_benchmark(context: &Context, connector: &Connector, run_config: &Ru
     Ok(report)
 }
 
-/// Reads the contexts of the keys that will be written, so that the first write to each replaces its value. Read errors
-/// are ignored here, because the run itself reports them.
+/// Reads the causal contexts of the keys that the run will write. With these contexts, the first write to each key
+/// replaces the existing value instead of adding a sibling. Read errors are ignored here, because the run itself
+/// reports them.
 async fn preload_contexts(connector: &Connector, client: &Client, workload: &Workload, contexts: &ContextCache) {
     if !workload.mix.has(OperationKind::Put) {
         return;

@@ -1,8 +1,8 @@
 //! Decides when operations start. The current time is always passed in.
 //!
-//! A closed loop starts an operation whenever there is capacity. An open loop assigns each operation a fixed start
-//! time, called its slot. Latency is measured from that time even if the operation starts late, which avoids
-//! coordinated omission.
+//! A run is executed by one or more drivers, which are the tasks that start operations. In a closed loop, a driver
+//! starts an operation whenever there is capacity. In an open loop, each operation has a fixed start time, called its
+//! slot. Latency is measured from that time even if the operation starts late, which avoids coordinated omission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -181,7 +181,7 @@ mod tests {
         .collect();
         assert_eq!(start_times, (0..75).map(|index| begin + ms(10 + 20 * index)).collect::<Vec<_>>());
         assert_eq!(drivers[0].overdue_slots(late), 74);
-        // There are 200 slots, and the grace period lasts for two seconds after them.
+        // The run has 200 slots and ends after two seconds. The grace period then lasts for another two seconds.
         assert_eq!(drivers[0].next(begin + ms(3_990)), Step::Begin { from: begin + ms(20), measured: false });
         assert_eq!(drivers[0].next(begin + ms(4_001)), Step::Over);
         assert_eq!(drivers[0].overdue_slots(begin + ms(4_001)), 98);

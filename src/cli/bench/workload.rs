@@ -1,6 +1,7 @@
 //! Generates the sequence of operations from the mix, the key distribution and the seed.
 //!
-//! The only shared state is the key count, which grows with each insert by any driver.
+//! Each driver (a task that starts operations) has its own generator. The generators share only the key count, which
+//! grows with every insert.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,7 +39,7 @@ pub(super) struct Workload {
     pub(super) distribution: KeyDistribution,
     /// The initial number of keys.
     pub(super) keys: u64,
-    /// The number of this run's first write, which is higher than those of all earlier runs.
+    /// The sequence number of this run's first write. It is higher than the sequence numbers that earlier runs used.
     pub(super) first_write: u64,
 }
 

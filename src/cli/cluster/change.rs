@@ -71,7 +71,7 @@ pub(crate) struct StartedChange {
     change: Change,
     /// The plan as JSON.
     plan: Value,
-    /// The ID of the task, unless the change cancelled the previous one.
+    /// The ID of the task that carries out the change, or `None` if the request was to cancel the change in progress.
     task: Option<String>,
     version: u64,
 }
@@ -150,8 +150,9 @@ impl StartedChange {
     }
 }
 
-/// Submits the change for consensus. A node that became unreachable may have committed the change before it could
-/// respond, so the layout is checked before the next node is tried.
+/// Submits the change for consensus, and retries on another node if a node becomes unreachable. The unreachable node
+/// may have committed the change without responding, so each retry first checks whether the layout already contains the
+/// change.
 async fn submit(client: &Client, change: &Change, force_level: Despite) -> anyhow::Result<Layout> {
     let mut attempts_left = MAX_ATTEMPTS;
     loop {

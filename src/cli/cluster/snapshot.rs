@@ -18,7 +18,7 @@ use crate::wire::tasks::{Task, TaskKind, TaskOrder};
 /// The transfer rate per node, in bytes per second, that is assumed until one has been measured. Debug builds sharing
 /// two busy cores transferred 2 to 5 MiB/s of 1 KiB records.
 const ASSUMED_RATE: u64 = 4 << 20;
-/// The minimum size of a transfer whose rate counts as a measurement.
+/// The minimum size of a past transfer for its rate to be used in the estimate.
 const MIN_MEASURED_BYTES: u64 = 4 << 20;
 
 /// The current state of a cluster.

@@ -1,5 +1,5 @@
-//! `dynamomini dev add`: requests another node from the running `dev`, and waits until the node has its share of the
-//! data.
+//! `dynamomini dev add`: asks the running `dev` process to start another node, and waits until that node has its share
+//! of the data.
 
 use std::fs;
 use std::io::IsTerminal;

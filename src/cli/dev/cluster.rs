@@ -32,7 +32,7 @@ use crate::storage::lock::{Lock, LockError};
 
 /// How long to wait for the processes of the previous run to exit.
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(12);
-/// The polling interval for that wait.
+/// The polling interval while waiting for the processes of the previous run to exit.
 const PREVIOUS_RUN_POLL: Duration = Duration::from_millis(100);
 /// The extra time that a node gets to exit, beyond its own shutdown timeout.
 const NODE_GRACE: Duration = Duration::from_secs(5);
@@ -85,8 +85,8 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
     outcome.map(drop)
 }
 
-/// Claims the ports for the cluster. With `base_port`, only that range is tried. Without it, the ports of the previous
-/// run are preferred, and the first free range is the fallback.
+/// Claims the ports for the cluster. If `base_port` is given, tries only the range that starts there. If it is not
+/// given, tries the ports of the previous run, and then falls back to the first free range.
 fn claim_ports(spec: &Spec, base_port: Option<u16>) -> anyhow::Result<Ports> {
     if let Some(base) = base_port {
         ports::check(base, spec.total())?;
@@ -415,7 +415,8 @@ impl Cluster {
                     let Exited { name, kind, exit_status: how, .. } = exited;
                     self.events.emit(&Event::Stopped { id: name, process: process_name(kind), how });
                 }
-                // Never kill a guard, because that would orphan its server.
+                // A repeated signal kills only the nodes. Killing the guard process of a redis-server would orphan the
+                // server.
                 _ = signals.next() => if kind == ProcessKind::Node { self.stop_nodes.kill.cancel() },
                 _ = progress.tick() => {
                     let remaining: Vec<&str> = self.names.iter().filter(|(remaining, _)| *remaining == kind).map(|(_, name)| name.as_str()).collect();

@@ -154,7 +154,8 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
     for (key, value) in values {
         set(&mut table, key, to_toml(key, value));
     }
-    // An added node has no member list, and any other node may be down, so it gets as many seeds as possible.
+    // An added node has no member list in its configuration and finds the cluster only through its seeds. Any seed may
+    // be down, so the node gets as many seeds as possible.
     let max_seeds = if spec.added(index).is_some() { limits::SEEDS_MAX } else { SEEDS };
     let seeds = (0..spec.total()).filter(|seed| *seed != index).take(max_seeds);
     let seeds: Vec<toml::Value> = seeds.map(|seed| loopback_address(ports.node(seed).quic).into()).collect();

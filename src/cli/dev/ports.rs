@@ -117,7 +117,8 @@ fn claim_block(block: u16) -> Result<Lock, ClaimError> {
     })
 }
 
-/// Returns whether the lock file belongs to another user, who may claim the block at any time.
+/// Returns whether `error` shows that the lock file belongs to another user. That user may claim the block of ports at
+/// any time, so the block is treated as taken.
 fn belongs_to_other_user(error: &io::Error, lock: &Path) -> bool {
     error.kind() == ErrorKind::PermissionDenied && lock.exists()
 }

@@ -1,7 +1,7 @@
 //! The child processes of a dev cluster.
 //!
 //! Each child has its own process group, so that Ctrl-C reaches only `dev`, which then stops the children in order.
-//! Each child's standard input is a pipe from `dev`, and its closing tells the child that `dev` has exited.
+//! Each child's standard input is a pipe from `dev`. When the pipe closes, the child knows that `dev` has exited.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -37,7 +37,8 @@ pub(super) enum ProcessKind {
 pub(super) struct Process {
     pub(super) name: NodeName,
     pub(super) kind: ProcessKind,
-    /// The process ID of the node, or of the redis-server itself rather than its guard.
+    /// The process ID of the node or the redis-server. For a redis-server, this is not the ID of `child`, which is the
+    /// wrapper process that runs the server (see the `guard` module).
     pub(super) pid: u32,
     child: Child,
     /// The standard output of a guard.

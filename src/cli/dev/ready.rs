@@ -50,7 +50,8 @@ pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyh
     Ok(())
 }
 
-/// Returns whether a node owns data. A node that has left or awaits approval is not waited for.
+/// Returns whether a node owns data. The caller waits only for such nodes, and skips nodes that have left or await
+/// approval.
 fn is_member(client: &Client, name: &NodeName) -> bool {
     client.view().info().members.iter().any(|member| member.name == *name)
 }

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Returns the first supported executable that is installed.
 ///
 /// # Errors
-/// Fails with installation instructions if there is none.
+/// Fails with installation instructions if neither redis-server nor valkey-server is installed.
 pub(super) async fn find() -> anyhow::Result<&'static str> {
     for program in PROGRAMS {
         let version = Command::new(program).arg("--version").stdin(Stdio::null()).output().await;
@@ -58,7 +58,8 @@ pub(super) fn configure(paths: &ClusterPaths, name: &NodeName, durability: Optio
         bail!("{path_text}: {length} bytes is too long for a Unix socket path; choose a shorter directory with --dir");
     }
     std::fs::create_dir_all(&dir)?;
-    // Both modes write the append-only file before each reply, so killing the server loses nothing.
+    // With either `appendfsync` value, the server writes the append-only file before each reply, so killing the server
+    // loses nothing.
     let sync = if matches!(durability, None | Some("every-batch")) { "always" } else { "everysec" };
     let text = format!(
         "# Written by `dynamomini dev` at each start.\nport 0\nunixsocket {socket}\nunixsocketperm 700\ndir {dir}\n\
@@ -99,8 +100,8 @@ pub(super) async fn wait_until_idle(socket: &Path) {
     }
 }
 
-/// Stops a server that has lost its guard, and waits until it exits. This uses the socket, because the process ID may
-/// have been reused.
+/// Stops a server whose wrapper process (see the `guard` module) has exited, and waits until the server exits. Sends
+/// `SHUTDOWN` over the socket instead of a signal, because the process ID may have been reused.
 pub(super) async fn shut_down(socket: &Path) {
     while is_listening(socket).await {
         // The server exits instead of replying, so an error is expected.

@@ -1,4 +1,4 @@
-//! The signals that stop `dev` and its guards.
+//! The signals that stop `dev` and the wrapper processes of its redis-servers.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

@@ -16,7 +16,8 @@ pub(crate) struct TaskSummary {
     pub(crate) id: String,
     pub(crate) kind: TaskKind,
     pub(crate) state: TaskState,
-    /// The layout version at which the task's ownership change started, or 0 if it belongs to none.
+    /// The layout version at which the task's ownership change started, or 0 if the task is not part of an ownership
+    /// change.
     pub(crate) change: u64,
     pub(crate) description: String,
     /// The nodes that reported the task.
