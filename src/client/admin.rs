@@ -41,7 +41,8 @@ impl Client {
         }
     }
 
-    /// Returns the membership as seen by the pinned node, or by any available node if none is pinned.
+    /// Returns the membership as one node sees it. The request goes to the node set with `ClientBuilder::pin`, or to
+    /// any available node if the client is not pinned.
     ///
     /// # Errors
     /// Fails if no node responds.
@@ -58,7 +59,8 @@ impl Client {
     /// # Errors
     /// Fails if the request is rejected or no node responds. If the response is lost, a key may still have been added.
     pub async fn gossip_keys(&self, order: KeyOrder) -> Result<KeysReport, ClientError> {
-        // Send to one node only. Adding two keys would be harmless, but the extra key would have to be removed.
+        // Send the request to only one node, without retries. A retried `Add` could create a second key, which would be
+        // harmless but would have to be removed.
         let node = self.responsive_node().await?;
         match self.request_node(&node, Request::Keys(order)).await? {
             Reply::Keys(report) => Ok(report),

@@ -1,5 +1,5 @@
-//! Backup requests. They rotate through the nodes, because each node throttles itself after a backup request to leave
-//! capacity for other traffic.
+//! Backup requests. Successive requests go to different nodes, because each node throttles itself after serving a
+//! backup request, to leave capacity for other traffic.
 
 use std::time::Duration;
 
@@ -56,7 +56,8 @@ impl Client {
         }
     }
 
-    /// Returns the nodes to try, in order: only the pinned node, or all members with down and suspect nodes last.
+    /// Returns the nodes to try, in order. A pinned client gets only its pinned node. Any other client gets all
+    /// members, rotated by `rotation`, with down and suspect nodes moved to the end.
     fn rotated_nodes(&self, rotation: usize) -> Vec<NodeName> {
         if let Some(pinned) = &self.inner.pinned {
             return vec![pinned.clone()];

@@ -93,8 +93,8 @@ impl Batch for Puts {
         item.key.len() + item.value.as_ref().map_or(0, |value| value.len())
     }
 
-    /// Concurrent attempts at a conditional write would compete for the key, and the loser could report a failed
-    /// condition.
+    /// Disables hedging for conditional writes. Two concurrent attempts at the same write would compete for the key,
+    /// and the losing attempt could report that the condition failed.
     fn is_exclusive(item: &PutItem) -> bool {
         item.condition.is_some()
     }
@@ -177,8 +177,9 @@ impl<B: Batch> BatchOperation<B> {
     }
 }
 
-/// Chooses the error for an item without a final result. If the operation ran out of retries, the item's own last error
-/// is preferred to the general one, as long as that does not hide that the write may have been applied.
+/// Chooses the error for an item without a final result. `general` is the error of the whole operation. If the
+/// operation ran out of retries, the item's own `last_error` is preferred because it is more specific. The chosen error
+/// always shows whether the write may have been applied.
 fn item_error(general: &ClientError, last_error: Option<ServeError>, may_have_applied: bool) -> ClientError {
     match (last_error, general) {
         (Some(ServeError::Quorum(mut quorum)), general) if general.is_retryable() => {
@@ -261,8 +262,8 @@ impl<B: Batch> Operation for BatchOperation<B> {
             }
         }
 
-        // Items that this attempt did not include already had a result when it was sent, so `retry_error` covers every
-        // item that is still pending.
+        // `retry_error` is `None` only if the whole batch is complete, because the items that this attempt did not
+        // include already had a result when the attempt was sent.
         Ok(retry_error)
     }
 

@@ -1,9 +1,9 @@
 //! Drives one operation through attempts at several nodes until it completes or its deadline passes.
 //!
 //! 1. The operation acquires a concurrency permit and is sent to the best node.
-//! 2. Halfway through the hedging delay, the driver samples how many packets the node has sent.
+//! 2. Halfway through the hedging delay, the driver records how many packets it has received from the node.
 //! 3. At the end of the delay, another node is tried in parallel: as a *failover* if the first node has sent nothing
-//!    since the sample, or as a *hedge* if it is alive but slower than usual. Budgets limit how often both happen.
+//!    since step 2, or as a *hedge* if it is alive but slower than usual. Budgets limit how often both happen.
 //! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
 //!    starts after a backoff.
 //! 5. A node that reports a rate limit is healthy, so the same node is tried again after the delay that it returned.
@@ -48,8 +48,8 @@ const OVERLOAD_PENALTY_US: u64 = 200_000;
 const BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Minimum time that must remain before the deadline for a rate-limited request to be retried. With less time, a write
-/// could time out with an uncertain outcome, which is worse than returning the rate limit error.
+/// A rate-limited request is retried only if at least this much time remains before the deadline. With less time, a
+/// write could time out with an uncertain outcome, which is worse than returning the rate limit error.
 const RATE_LIMIT_MARGIN: Duration = Duration::from_millis(100);
 
 /// An operation that is sent repeatedly until it has a final result.
@@ -177,7 +177,8 @@ struct OperationDriver<'a> {
     /// The node to try again when the timer fires, because it reported a rate limit.
     rate_limited_by: Option<Arc<Target>>,
     round: u32,
-    /// Whether a request may have reached a node since the last timer-driven attempt. If not, a retry needs no budget.
+    /// Whether a request may have reached a node since the timer last started an attempt. If no request did, a retry
+    /// adds no load and is not charged to the retry budget.
     may_have_reached_node: bool,
     /// The number of attempts that ended in this round, and how many of those were handshake rejections.
     round_counts: (u32, u32),
@@ -207,7 +208,7 @@ impl<'a> OperationDriver<'a> {
     fn needs_retry_marker(&self, attempt: &Attempt, reply: &Reply) -> bool {
         let Reply::Put(outcomes) = reply else { return false };
         let has_duplicate = !self.race.is_empty() || self.failures.may_have_applied;
-        // Protocol 1 nodes do not keep request IDs, so a flagged attempt would gain nothing.
+        // Nodes that speak only protocol version 1 do not keep request IDs, so resending the write would gain nothing.
         has_duplicate
             && !attempt.is_retry
             && outcomes.iter().any(Result::is_ok)
@@ -216,9 +217,10 @@ impl<'a> OperationDriver<'a> {
 
     /// Resends an acknowledged write to the same node with the retry flag set.
     ///
-    /// A duplicate of the write may be delayed at a node that is cut off from the others. Owners keep the request ID
-    /// long enough to discard that duplicate, but only if they have received a flagged attempt. The write therefore
-    /// succeeds only once a flagged attempt is acknowledged, either the existing duplicate or this new attempt.
+    /// Another attempt at the same write may be delayed at a node that is cut off from the other nodes. To discard that
+    /// duplicate when it finally arrives, the owners must still know its request ID. They keep the ID for long enough
+    /// only if they have received the write with the retry flag. The write therefore succeeds only when an attempt with
+    /// the retry flag is acknowledged. That can be the other attempt or the attempt that this function starts.
     fn send_retry_marker(&mut self, operation: &mut impl Operation, attempt: Attempt) {
         let latency = self.record_response(&attempt);
         self.call.calls.hedge_policy.record_latency(self.shape, latency);
@@ -559,7 +561,7 @@ impl<'a> OperationDriver<'a> {
     fn postpone_if_early(&mut self, now: Instant, now_us: u64) -> bool {
         let round_trips = match self.shape.kind {
             OperationKind::Read => 1.5,
-            // Wait as long as a second attempt would take, because a second attempt would slow down the first.
+            // A second attempt at a write slows down the first, so wait for as long as the second attempt would take.
             OperationKind::Write => 3.0,
             OperationKind::Other => return false,
         };
@@ -610,8 +612,9 @@ impl Failures {
         self.last_error = Some(error);
     }
 
-    /// Returns the most informative error: a quorum failure, a rate limit, the rejection by the only node that was
-    /// tried, or otherwise the list of nodes and their errors.
+    /// Returns the most informative error. The last error reply is returned if it is a quorum failure. It is also
+    /// returned if it is a rate limit or came from the only node that was tried, unless the write may have been
+    /// applied. In all other cases, the error lists the nodes that were tried and their errors.
     fn give_up(self, timed_out: bool) -> ClientError {
         match self.last_error {
             Some(ServeError::Quorum(mut error)) => {
@@ -639,7 +642,7 @@ fn failure_reason(error: NetError) -> String {
     }
 }
 
-/// A request that succeeds or fails as a whole, and is not tracked as a write.
+/// A request that succeeds or fails as a whole. The client does not track whether it may have been applied.
 struct SingleRequest {
     request: Request,
     reply: Option<Reply>,

@@ -52,7 +52,7 @@ impl Client {
     /// [`Client::change_layout`] to change the replication factor. Requires an administrator certificate.
     ///
     /// # Errors
-    /// Fails if the namespace does not exist, and otherwise like [`Client::create_namespace`].
+    /// Fails if the namespace does not exist. The other errors are those of [`Client::create_namespace`].
     pub async fn alter_namespace(
         &self,
         namespace: Namespace,
@@ -65,7 +65,7 @@ impl Client {
     /// administrator certificate.
     ///
     /// # Errors
-    /// Fails if the namespace does not exist or is the default namespace, and otherwise like
+    /// Fails if the namespace does not exist or is the default namespace. The other errors are those of
     /// [`Client::create_namespace`].
     pub async fn drop_namespace(&self, namespace: Namespace) -> Result<CatalogOutcome, ClientError> {
         self.change_catalog(CatalogChange::DropNamespace { namespace, keyspace: None }).await

@@ -1,8 +1,9 @@
 //! Node selection, as a pure function of each candidate's state.
 //!
-//! Candidates are narrowed to those with the best connection state, then to the client's zone, then to those not much
-//! farther away than the nearest. The cheaper of two random candidates wins ("power of two choices"), which spreads
-//! load without herding and never picks the most expensive candidate.
+//! Three filters narrow the candidates, in this order: the best connection state, the client's zone, and a round-trip
+//! time close to the shortest. Two of the remaining candidates are then picked at random, and the one with the lower
+//! cost (expected wait) wins. This "power of two choices" spreads load without sending all clients to the same node,
+//! and never picks the most expensive candidate.
 
 /// The connection state of a node, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

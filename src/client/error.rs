@@ -33,8 +33,8 @@ pub enum ClientError {
     #[error("{0}")]
     Unreachable(Unreachable),
     /// The client and the nodes reject each other because of the CA, a certificate's role or expiry, or the protocol
-    /// version. Nothing was executed, and retries fail until the certificates or versions change. Contains each node
-    /// with its reason.
+    /// version. Nothing was executed, and retries fail until the certificates or versions change. The list holds each
+    /// node and the reason why the connection to that node was rejected.
     #[error("the connection was rejected by the nodes or by this client{}", Tried(.0))]
     Refused(Vec<(String, String)>),
     /// The available replicas lack a version that the session has already seen, and the replicas that may have the
@@ -173,8 +173,8 @@ impl ClientError {
         }
     }
 
-    /// Attaches the trace ID to errors that the nodes' logs may explain. Errors in the request itself are returned
-    /// unchanged.
+    /// Attaches the trace ID to the error if the nodes' logs may hold more details. An error that the request itself
+    /// caused, such as an invalid argument, is returned unchanged.
     pub(crate) fn with_trace(self, trace: TraceId) -> Self {
         match self {
             Self::Quorum(mut error) => {

@@ -11,7 +11,8 @@ use crate::wire::blob::Blob;
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Explained, ExplainedOutcome};
 use crate::wire::rpc::{self, Reply, Request, ServeError};
 
-/// Wraps a batch in an explain request. An explained failure is returned to the caller instead of being retried.
+/// Wraps a batch in an explain request. If the node reports that the operation failed, the failure and its explanation
+/// are returned to the caller, and the operation is not retried.
 struct Explaining<B>(B);
 
 /// The outcome of an operation, with an explanation of how it was executed.

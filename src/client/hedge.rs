@@ -16,8 +16,9 @@ const PERCENTILE: f64 = 0.99;
 const ITEM_DELAY: Duration = Duration::from_micros(500);
 /// Extra delay per request byte, in nanoseconds.
 const BYTE_NS: u64 = 50;
-/// Base delay for scan pages, metadata requests and requests too large for a lane, whose latencies vary too much to
-/// predict. Requests too large for a lane are expensive to duplicate, so they fail over but are never hedged.
+/// The base delay for requests whose latencies vary too much to predict: scan pages, metadata requests, and requests
+/// that are too large for a lane. Those large requests are expensive to duplicate, so they can fail over but are never
+/// hedged.
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// Extra delay per byte of a large request, in nanoseconds.
 const LARGE_BYTE_NS: u64 = 1_000;
@@ -101,7 +102,8 @@ impl HedgePolicy {
     }
 
     /// Returns the delay before hedging a request to a live node, or `None` if the request is never hedged. The delay
-    /// has no upper bound: when all requests are slow, the node is not to blame and extra load would make things worse.
+    /// follows the recent latency and has no upper bound. When all requests are slow, another node would be no faster,
+    /// and the extra load would make things worse.
     pub(crate) fn hedge_delay(&self, shape: RequestShape) -> Option<Duration> {
         let recent = match shape.kind {
             _ if shape.exclusive || shape.bytes > limits::LANE_FRAME_MAX => return None,
@@ -129,7 +131,8 @@ impl HedgePolicy {
         };
         let base_delay = recent.hedge_delay(hedging.max).min(hedging.max).max(hedging.min);
 
-        // Allow the maximum delay once for the coordinator and once for each owner that it may be waiting for.
+        // A request that must not be hedged gets a longer delay: `hedging.max` for the coordinator, plus `hedging.max`
+        // for each owner that the coordinator may be waiting for.
         let base_delay = if shape.exclusive { hedging.max * EXCLUSIVE_FACTOR } else { base_delay };
         let items = u32::try_from(shape.items.saturating_sub(1)).unwrap_or(u32::MAX);
         Some(base_delay + ITEM_DELAY.saturating_mul(items) + Duration::from_nanos(bytes.saturating_mul(BYTE_NS)))

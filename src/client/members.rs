@@ -1,6 +1,7 @@
 //! Keeps the cluster view up to date by long-polling one node at a time, and reports membership events to applications.
 //!
-//! Membership data comes from the nodes, whereas responsiveness is the client's own observation.
+//! Events about joins, leaves and changed members come from the cluster view that the nodes send. Events about whether
+//! a node responds come from this client's own requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -123,8 +124,9 @@ pub enum MemberEvent {
     Answers(NodeName),
 }
 
-/// A subscription to membership events, created by [`Client::member_events`]. Events are computed by comparing states,
-/// so memory use is bounded, but two changes between calls may produce one event or none.
+/// A subscription to membership events, created by [`Client::member_events`]. Events are not queued as they happen, but
+/// are computed by comparing the current state with the previous state. Memory use is therefore bounded, but two
+/// changes between calls to `next` may produce only one event, or no event if they cancel out.
 #[derive(Debug)]
 pub struct MemberEvents {
     client: Client,

@@ -350,8 +350,9 @@ impl Client {
     pub async fn close_within(self, timeout: Duration) -> bool {
         let all_permits = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
         let permits = &self.inner.calls.permits;
-        // Holding every permit means that no operation is in flight. Acquiring fails immediately if another clone has
-        // already closed the client, in which case that clone has done the waiting.
+        // Holding every permit means that no operation is in flight. If another clone has already closed the client,
+        // acquiring fails immediately. That counts as success, because the other clone has already waited for the
+        // operations.
         let acquired = tokio::time::timeout(timeout, permits.acquire_many(all_permits)).await;
         let drained = acquired.is_ok();
         permits.close();

@@ -84,8 +84,9 @@ impl<'a> NodeOrder<'a> {
         self.non_owners.as_mut().and_then(Vec::pop)
     }
 
-    /// Returns the round-trip time to the nearest remaining owner, or zero if there is none. Starts connecting to the
-    /// remaining owners, and returns `None` if a handshake is in progress and no round-trip time is known yet.
+    /// Returns the round-trip time to the nearest owner that has not been tried in this round, or zero if no such owner
+    /// is reachable. Starts connecting to the untried owners. Returns `None` if a handshake is in progress and no
+    /// round-trip time is known yet.
     pub(crate) fn nearest_rtt(&self) -> Option<Duration> {
         let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else {
             return Some(Duration::ZERO);

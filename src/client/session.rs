@@ -27,7 +27,8 @@ use crate::model::version::Context;
 /// considered lost. The session then continues from the value that the owners have.
 #[derive(Debug)]
 pub struct Session {
-    /// A client without the resolver, which must run only after the responses of several replicas are joined.
+    /// A clone of the client with its resolver removed. The session applies `resolver` itself, because siblings must be
+    /// resolved only after the responses of several replicas have been merged.
     client: Client,
     resolver: Option<Arc<dyn Resolve>>,
     state: Mutex<SessionState>,
@@ -192,8 +193,8 @@ impl SessionState {
     }
 
     /// Clears the key's `min_context` after a read found that no owner has the versions in `unsatisfiable`. Does
-    /// nothing if a concurrent operation has since added versions to `min_context`, because those must not be
-    /// forgotten. A later read then clears it.
+    /// nothing if a concurrent operation has since added versions to `min_context`, because the session must not forget
+    /// those new versions. In that case, a later read clears `min_context`.
     fn reset(&mut self, key: &Bytes, unsatisfiable: &Context) {
         let entry = self.key_state(key);
         if unsatisfiable.includes(&entry.min_context) {

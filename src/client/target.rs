@@ -7,7 +7,8 @@ use crate::client::choose::NodeState;
 use crate::client::load::Load;
 use crate::net::link::{Link, LinkState};
 
-/// Delay before the first probe of a suspect node. It doubles each time the node becomes suspect in a row.
+/// The delay before the first probe of a suspect node. The delay doubles each time the node becomes suspect again
+/// without having responded to a real request in between.
 const PROBE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum delay between probes.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(2);

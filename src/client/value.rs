@@ -140,9 +140,9 @@ pub struct Several {
 /// The result of an acknowledged write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// The causal context for the writer's next write. It normally covers this write. The exception is a key that had
-    /// concurrent versions which the writer had not seen. A later write with this context may then become a sibling of
-    /// this write, until a client reads and replaces all siblings.
+    /// The causal context for the writer's next write. The context normally covers this write, but may not if the key
+    /// had concurrent versions that the writer had not seen. In that case, a later write with this context may become a
+    /// sibling of this write instead of replacing it. The siblings remain until a client reads and replaces them all.
     pub context: CausalContext,
     /// The dot that identifies the write.
     pub dot: Dot,

@@ -109,8 +109,9 @@ impl FromStr for Resume {
 /// The latest state of every changed key is delivered at least once. A value that is quickly overwritten may be
 /// skipped, and duplicates are possible, especially after a node or the watch was interrupted. Expiry is not reported.
 ///
-/// A watch survives node failures and rebalancing. After an error, poll it again to continue from the same position. To
-/// continue in a new watch, even much later, pass it [`Change::resume`].
+/// A watch survives node failures and rebalancing. After an error, poll the watch again to continue from the same
+/// position. To continue in a new watch, even much later, put the token from [`Change::resume`] in the options of the
+/// new watch.
 ///
 /// ```no_run
 /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -317,8 +318,8 @@ impl Watch {
         self.returned.clone().map(Resume)
     }
 
-    /// Returns whether the watch may have missed deletes. This happens if it was resumed from a token so old that nodes
-    /// may already have purged the tombstones of later deletes.
+    /// Returns whether the watch may have missed deletes. This happens if the watch was resumed from a very old token.
+    /// Nodes may then already have purged the tombstones of keys that were deleted after the token was issued.
     pub fn lacks_deletes(&self) -> bool {
         self.lacks_deletes
     }
@@ -531,8 +532,8 @@ impl RecentChanges {
         let context = &found.context;
         let dots = found.siblings.iter().map(|sibling| sibling.dot).collect();
         match self.keys.get(key) {
-            // Removing a delayed duplicate of a write changes the siblings but not the context, so compare the dots too
-            // when the contexts are equal.
+            // When a node removes a delayed duplicate of a write, the key's siblings change but its context does not.
+            // If the contexts are equal, the dots are therefore compared too.
             Some((last, reported_dots, _))
                 if last.covers(context) && (*reported_dots == dots || !context.covers(last)) =>
             {

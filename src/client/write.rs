@@ -104,7 +104,8 @@ impl Client {
             }
         }
 
-        // Protocol 1 nodes have no overwrite request. Read the key, then write with the resulting context.
+        // Nodes that speak only protocol version 1 have no overwrite request. Read the key, then write with the
+        // resulting context.
         let remaining = deadline.saturating_duration_since(Instant::now());
         let read = GetOptions { timeout: Some(remaining), ..GetOptions::default() };
         context.merge(self.get_with(key.clone(), read).await?.context);
@@ -155,7 +156,8 @@ impl Client {
         }
 
         if outcomes.len() < puts.len() {
-            // Protocol 1 nodes have no overwrite request. Read the keys, then write with the resulting contexts.
+            // Nodes that speak only protocol version 1 have no overwrite request. Read the keys, then write with the
+            // resulting contexts.
             let remaining: Vec<usize> = (0..puts.len()).filter(|index| !outcomes.contains_key(index)).collect();
             let keys: Vec<Bytes> = remaining.iter().map(|index| puts[*index].key.clone()).collect();
             let time_left = deadline.saturating_duration_since(Instant::now());

@@ -19,8 +19,8 @@ pub const SIBLINGS_MAX: usize = 32;
 pub const SIBLINGS_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Number of superseded request IDs that a version remembers. The most recent ones are kept.
 pub const SUPERSEDED_MAX: usize = 8;
-/// Maximum number of actors in a causal context. Each owner adds one per storage epoch, so a healthy cluster stays far
-/// below it.
+/// Maximum number of actors (pairs of a node and a storage epoch) in a causal context. Each owner of the key adds one
+/// actor per storage epoch, so a healthy cluster stays far below this limit.
 pub const CONTEXT_ACTORS_MAX: usize = 512;
 /// Maximum length of a namespace name.
 pub const NAMESPACE_NAME_MAX: usize = 64;
@@ -63,8 +63,9 @@ pub const PARTITIONS_MAX: u32 = 65_536;
 pub const PARTITIONS_DEFAULT: u32 = 1024;
 /// Maximum weight of a node.
 pub const WEIGHT_MAX: u32 = 1_000;
-/// Number of failed searches for a node with spare capacity after which placement gives up, leaving some nodes with
-/// more than their share. Failed searches are expensive; none occurred in tens of thousands of random rings.
+/// Maximum number of times that placement may search in vain for a node with spare capacity. Placement then gives up
+/// and leaves some nodes with more than their share. Failed searches are expensive but rare: none occurred in tens of
+/// thousands of random rings.
 pub const RING_SEARCHES_FAILED_MAX: u32 = 8;
 
 // Records.
@@ -146,7 +147,7 @@ pub const AUDIT_REPEATS_MAX: usize = 1024;
 /// Timeout of a handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keepalive interval of a connection without requests in flight. Firewalls typically track UDP flows for two minutes.
-/// A NAT that forgets sooner does no harm, because QUIC connections survive a change of the client's address.
+/// A NAT that drops its mapping sooner does no harm, because QUIC connections survive a change of the client's address.
 pub const IDLE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(100);
 /// Idle timeout of a connection without requests in flight.
 pub const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(330);
@@ -181,10 +182,10 @@ pub const ADDRESSES_MAX: usize = 16;
 pub const BATCH_KEYS_MAX: usize = 1_000;
 /// Maximum total size of the keys and values in a multi-put.
 pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum length of a line in an import file. It allows for a key with the maximum size of siblings, encoded both with
-/// six-byte JSON escapes and in base64.
+/// Maximum length of a line in an import file. A line must be able to hold a key whose siblings have the maximum total
+/// size. Each value may appear twice: as a JSON string with a six-byte escape for every byte, and in base64.
 pub const BATCH_LINE_MAX: usize = 8 * (SIBLINGS_BYTES_MAX + KEY_MAX) + RECORD_OVERHEAD_MAX;
-/// Length of an overlong line after which an import stops searching for its end.
+/// Maximum number of bytes that an import skips while it searches for the end of a line that is too long.
 pub const BATCH_LINE_SKIPPED_MAX: usize = 4 * BATCH_LINE_MAX;
 /// Maximum number of keys in a scan page.
 pub const SCAN_PAGE_MAX: usize = 1_000;
@@ -208,8 +209,8 @@ pub const BACKUP_FILE_BYTES: u64 = 64 * 1024 * 1024;
 pub const BACKUP_MANIFEST_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum length of a chain of incremental backups. After that, a full backup is required.
 pub const BACKUP_CHAIN_MAX: usize = 1_000;
-/// Maximum memory for decoding one key of a Redis dump. It allows for the largest value with the most members, so a key
-/// that needs more cannot be stored and is skipped.
+/// Maximum memory for decoding one key of a Redis dump. This is enough for a value of the maximum size with the maximum
+/// number of members. A key that needs more memory could not be stored anyway, and is skipped.
 pub const RDB_ENTRY_MAX: usize = 4 * VALUE_MAX;
 /// Maximum number of databases in a Redis dump.
 pub const RDB_DATABASES_MAX: usize = 1024 * 1024;
@@ -248,7 +249,7 @@ pub const STORE_FILE_MAX: u64 = 512 * 1024 * 1024;
 pub const STORE_FILES_SHARE: u64 = 16;
 /// Log cleaning (compaction) starts when the garbage exceeds half of the live data plus this many files.
 pub const STORE_FILES_SLACK: u64 = 4;
-/// Bytes of the oldest log file that a batch cleans for each byte that it writes.
+/// Number of bytes of the oldest log file that are cleaned (compacted) for each byte that a write batch appends.
 pub const STORE_CLEAN_SHARE: u64 = 3;
 /// Bytes that each batch cleans in addition to those from [`STORE_CLEAN_SHARE`].
 pub const STORE_CLEAN_MIN: u64 = 16 * 1024;
@@ -289,8 +290,8 @@ pub const NODE_WORK_MAX: usize = 64 * 1024;
 pub const WORK_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Capacity of a rate limit's token bucket, as time at the full rate.
 pub const RATE_BURST: Duration = Duration::from_secs(1);
-/// Maximum time for which a rate limit rejects requests because of earlier traffic. Usage that would take longer to pay
-/// off is not charged.
+/// Maximum time for which a rate limit rejects requests because of earlier traffic. Traffic above the limit puts the
+/// token bucket into debt, and the debt is capped at the amount that is refilled in this time.
 pub const RATE_DEBT_MAX: Duration = Duration::from_secs(60);
 /// Number of recently active clients that have their own token buckets on a node. Further clients share one bucket.
 pub const RATE_LIMITED_NAMES_MAX: usize = 16 * 1024;
@@ -327,8 +328,9 @@ pub const KEY_ACTIVATION_DELAY: Duration = Duration::from_secs(10);
 pub const REPLAY_WINDOW: usize = 1024;
 /// Number of senders for which a node keeps a replay window. The least recently heard sender is evicted.
 pub const GOSSIP_SENDERS_MAX: usize = 2 * MEMBERS_MAX;
-/// Time for which a gossip sender must be silent before a datagram with a lower process ID than its last one is
-/// accepted. A lower ID normally means an old datagram, but the sender may have restarted with its clock set back.
+/// A gossip datagram is normally rejected as old if its process ID is lower than the last ID seen from its sender. But
+/// the sender may have restarted with its clock set back, so the lower ID is accepted once the sender has been silent
+/// for this long.
 pub const BOOT_SILENCE: Duration = Duration::from_secs(10);
 
 // Requests, consensus, garbage collection and hints.
@@ -343,15 +345,16 @@ pub const PROMISES_MAX: usize = 64 * 1024;
 /// Maximum number of operations that one consensus round applies to a key.
 pub const ROUND_OPERATIONS_MAX: usize = 256;
 /// Maximum number of requests that one consensus proposal applies. It is half of `SUPERSEDED_MAX`, because the next
-/// proposal must have space for the request IDs of both proposals.
+/// proposal must have space both for its own request IDs and for those of the previous proposal.
 pub const PROPOSAL_REQUESTS_MAX: usize = SUPERSEDED_MAX / 2;
 /// Maximum number of proposals in one message.
 pub const PROPOSALS_PER_MESSAGE_MAX: usize = 64;
-/// Timeout of a request that makes another node reject all ballots up to a given one.
+/// Timeout of a fence request, which makes another node reject all ballots up to a given ballot.
 pub const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The age that is assumed for a retry whose client does not report it.
+/// The assumed time since the first attempt of a retried write, if the client does not report that time.
 pub const RETRY_AGE_ASSUMED: Duration = Duration::from_secs(10);
-/// Lowest valid `storage.reap_after_ms`. Every request that predates a tombstone has ended by then.
+/// Lowest valid `storage.reap_after_ms`. When a tombstone reaches this age, every request that started before the
+/// tombstone was written has ended.
 pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
 /// How long a round of garbage collection waits for delayed messages, which may still arrive after their senders have
 /// timed out.
@@ -370,9 +373,10 @@ pub const EXPIRY_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Minimum total size of an expired record's values for the record to be stripped (rewritten without them). Below this
 /// size, the rewrite costs more than it saves.
 pub const STRIPPED_VALUE_MIN: usize = 64;
-/// A node does not remove a record whose context has a counter above this limit for the node itself. Removing a record
-/// makes its counter the minimum for the node's new dots on all keys. Clients can put any counter into a context, so an
-/// implausibly high counter must not become that minimum.
+/// The highest dot counter that garbage collection accepts. When a node removes a record, it looks up its own counter
+/// in the record's context, and from then on assigns only higher counters, for all keys. Clients can put any counter
+/// into a context, so an implausibly high counter must not affect all keys in this way. A node therefore does not
+/// remove a record in which its own counter exceeds this limit.
 pub const REAP_COUNT_MAX: u64 = 1 << 60;
 /// Each time a node starts, it takes a new range of dot counters. This is the base-2 logarithm of the size of that
 /// range, which bounds the number of versions that the node can create for one key before it restarts.
@@ -387,7 +391,7 @@ pub const REPLACED_RETENTION: Duration = Duration::from_secs(2 * DEADLINE_MAX.as
 /// Number of retry markers (records of the request IDs of retried writes) that may wait to be stored. Further retried
 /// requests are rejected.
 pub const PENDING_RETRY_MARKERS_MAX: usize = 65_536;
-/// Number of stored retry markers above which the node warns that it cannot drop them.
+/// Number of stored retry markers above which a node warns that it is unable to delete old markers.
 pub const RETRY_MARKERS_WARNING: usize = 1_000_000;
 /// Number of superseded requests that a node is guaranteed to remember. The table then takes about 36 MiB.
 pub const REPLACED_MIN: usize = 1_600_000;
@@ -400,7 +404,8 @@ pub const HINTS_BEFORE_SYNC_MAX: u64 = 10_000;
 pub const HINT_PAGE_MAX: usize = 256;
 /// Maximum number of hints in one message. A message also ends when its records reach [`SYNC_BYTES`].
 pub const HINTS_IN_MESSAGE_MAX: usize = 128;
-/// Size of a message of hinted records above which the target is first asked which of them it already has.
+/// If a message of hinted records is larger than this, the sender first asks the target which of the records it already
+/// has.
 pub const HINTS_PROBE_BYTES: usize = 256 * 1024;
 
 // Diagnostics and the admin listener.
@@ -473,7 +478,8 @@ pub const REDIS_FLUSH_BYTES: usize = 64 * 1024;
 pub const REDIS_REPLY_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of commands in a transaction.
 pub const REDIS_TRANSACTION_COMMANDS_MAX: usize = 100_000;
-/// Number of commands on one key up to which a transaction runs on a network thread. A longer one runs like a script.
+/// Maximum number of commands on one key for which a transaction runs directly on a network thread. A longer
+/// transaction runs on a worker thread, as a script does.
 pub const REDIS_TRANSACTION_INLINE_MAX: usize = 32;
 /// Maximum size of the commands in a transaction. Each argument counts for 32 bytes more than its length.
 pub const REDIS_TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -517,8 +523,8 @@ pub const PUBSUB_SUBSCRIBER_BYTES: usize = 32 * 1024 * 1024;
 pub const PUBSUB_QUEUED_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum memory of the subscriptions on a node.
 pub const PUBSUB_SUBSCRIPTION_BYTES: usize = 64 * 1024 * 1024;
-/// Maximum total length of the distinct patterns on a node, counted from the first wildcard of each. Matching a message
-/// takes at most this many steps for each byte of the channel name.
+/// Maximum total length of the distinct subscription patterns on a node. Only the part of each pattern from its first
+/// wildcard onwards is counted. Matching a message takes at most this many steps for each byte of the channel name.
 pub const PUBSUB_PATTERN_BYTES: usize = 8 * 1024;
 /// Maximum number of steps that matching the pattern of `PUBSUB CHANNELS` could take on one node.
 pub const PUBSUB_QUERY_STEPS: usize = 128 * 1024 * 1024;
@@ -558,8 +564,8 @@ pub const SCRIPT_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 pub const TREE_LEAVES_MAX: u32 = 1 << 18;
 /// Minimum number of leaves of a hash tree.
 pub const TREE_LEAVES_MIN: u32 = 4;
-/// Maximum number of concurrent writes to a partition that are tracked while a page of its records is read to build its
-/// hash trees. If there are more writes, the page is read again.
+/// A node builds a partition's hash trees by reading its records page by page, and tracks the writes that happen during
+/// each read. This is the maximum number of tracked writes. If there are more, the page is read again.
 pub const TREE_WRITTEN_MAX: usize = 16 * 1024;
 /// Maximum number of records in a page that is read for the trees.
 pub const TREE_PAGE_MAX: usize = 256;
@@ -572,7 +578,7 @@ pub const TREE_FILE_MAX: u64 = 128 * 1024 * 1024;
 /// Interval at which an idle node polls conditions that raise no event: its store, its connections and due work. Waking
 /// up is most of the cost, so polling shares the wakeups that happen anyway (`Env::idle_tick`).
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two polls. There are five pollers.
+/// Minimum time between the turns of two pollers. There are five pollers, so each gets one turn per `POLL_INTERVAL`.
 pub const POLL_SPACING: Duration = Duration::from_millis(200);
 /// Interval at which each tree is compared with the tree of each other owner.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);

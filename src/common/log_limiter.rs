@@ -26,7 +26,8 @@ impl LogLimiter {
         Self { lines_max, interval, window: Mutex::default() }
     }
 
-    /// Returns `None` if the line must be suppressed, and otherwise the number of lines suppressed since the last one.
+    /// Returns `None` if the line must be suppressed. If the line may be logged, returns the number of lines that were
+    /// suppressed since the last logged line.
     pub(crate) fn may_log(&self) -> Option<u64> {
         let mut window = self.window.lock();
         if window.started.is_none_or(|started| started.elapsed() >= self.interval) {

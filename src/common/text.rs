@@ -1,5 +1,5 @@
-//! Reads text as editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16, which Windows
-//! PowerShell writes by default. Every text file that users supply is read through [`Utf8Reader`].
+//! Reads text in the encodings that editors and shells produce: UTF-8 with or without a byte order mark, and UTF-16,
+//! which Windows PowerShell writes by default. Every text file that users supply is read through [`Utf8Reader`].
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};

@@ -34,8 +34,9 @@ pub struct ClientConfig {
 /// The path at which `dynamomini dev` writes the client configuration, relative to the working directory.
 pub const DEV_CLIENT_FILE: &str = ".dynamomini/client.toml";
 
-/// Locates the client configuration file. The flag takes precedence, then the environment variable, then the file under
-/// the working directory if it exists, then the user's file if it exists.
+/// Locates the client configuration file. The first of these is used: the `--config` flag, the environment variable,
+/// `.dynamomini/client.toml` if it exists, and `dynamomini/client.toml` in the user's configuration directory if it
+/// exists.
 ///
 /// # Errors
 /// [`ConfigError::NotFound`] if no file is found and the flags and the environment do not set `nodes`.

@@ -13,7 +13,7 @@ use crate::model::types::Namespace;
 pub struct RedisListener {
     /// The TCP address to listen on.
     pub address: SocketAddr,
-    /// The address that cluster clients are given, if the operator has set one.
+    /// The address that the node advertises to Redis Cluster clients, if the operator has set an address.
     pub advertise: Option<HostPort>,
     /// The kind of Redis server that the node appears to be to clients.
     pub mode: RedisMode,
@@ -34,11 +34,11 @@ pub struct RedisListener {
 /// The values of `redis.mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RedisMode {
-    /// Cluster clients are accepted, but each node scans all keys.
+    /// Redis Cluster clients are accepted, but a `SCAN` on any node returns all keys.
     Mixed,
     /// Cluster support is disabled.
     Standalone,
-    /// Each node scans only the keys of its slots.
+    /// A `SCAN` returns only the keys in the node's own Redis Cluster hash slots.
     Cluster,
 }
 

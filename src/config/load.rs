@@ -84,8 +84,8 @@ pub fn load_client(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Validate
 }
 
 impl NodeFlags {
-    /// Combines the flags with the process environment. The file is the one named by the flag, else by the environment,
-    /// else `./dynamomini.toml` if it exists.
+    /// Combines the flags with the process environment. The configuration file is the first of these: the `--config`
+    /// flag, the environment variable, and `./dynamomini.toml` if it exists.
     pub fn inputs(self) -> Inputs {
         let mut inputs = Inputs::from_process();
         let explicit = self.config.or_else(|| inputs.env.get(ENV_CONFIG).map(PathBuf::from));

@@ -287,7 +287,7 @@ impl MergedSettings {
         }
     }
 
-    /// Records a problem with a key that may clear without a configuration change.
+    /// Records a transient problem with a key. Such a problem may go away without a configuration change.
     pub fn report_transient(&mut self, key: &str, message: impl Into<String>, fix: impl Into<String>) {
         let problem = Problem::new(&self.source(key), key, message, fix);
         self.problems.push(Problem { transient: true, ..problem });

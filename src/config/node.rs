@@ -88,7 +88,8 @@ pub struct Listen {
     pub admin: SocketAddr,
 }
 
-/// The advertised addresses. An address is `None` if its listen port is 0, so that it is only known after binding.
+/// The advertised addresses. An address is `None` if its listen port is 0, because the port is then known only after
+/// binding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertise {
     /// The QUIC address.
@@ -221,7 +222,8 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
     let mut members = members(merged);
     let own_name = merged.parsed::<NodeName>("node.name");
     if let Some(own_name) = &own_name {
-        // A node that is not a founding member joins through its seeds, so all nodes can share one configuration.
+        // If this node is not in the list of founding members, ignore the list and join through the seeds. This lets
+        // founding and later nodes share one configuration.
         if merged.get("cluster.seeds").is_some() && members.iter().all(|(_, member)| member.name != *own_name) {
             members.clear();
         }
@@ -412,8 +414,8 @@ fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members:
     warn_if_port_differs(merged, *index);
 }
 
-/// Warns if the node listens on a different port than its member entry gives, which would make it unreachable. Setting
-/// `advertise.quic` explicitly, as behind a NAT, suppresses the warning.
+/// Warns if the node listens on a different port than the port in its member entry, because other nodes then cannot
+/// reach it. Setting `advertise.quic` explicitly, which a node behind a NAT needs to do, suppresses the warning.
 fn warn_if_port_differs(merged: &mut MergedSettings, index: usize) {
     let key = format!("members[{index}].quic");
     let advertised_port = merged.parsed::<HostPort>(&key).map(|address| address.port());

@@ -1,5 +1,5 @@
-//! Recovery from a read that is older than what its session has seen: each owner is read separately, and the responses
-//! are joined.
+//! Handles a stale read, whose result lacks a version that the session has already seen. Each owner is read separately,
+//! and the responses are merged (joined).
 //!
 //! A quorum read is not enough, because the owner with the missing version may be reachable only from this client.
 
@@ -31,7 +31,8 @@ pub(super) enum Reread {
 
 /// Reads from more replicas until the result covers `min_context` or no replica is left.
 ///
-/// If the read needs only one replica, a single response that covers `min_context` is returned without a join.
+/// If `r` requires only one replica, the first response that covers `min_context` by itself is returned as it is,
+/// without being merged with the other responses.
 pub(super) async fn reread(
     client: &Client,
     key: &Bytes,
@@ -76,8 +77,9 @@ pub(super) async fn reread(
         return Reread::Behind;
     }
 
-    // The responses do not prove that every owner was read: an owner that cannot read its storage forwards the read, and
-    // a fallback node may count towards R. A strict read of all replicas needs the owners themselves.
+    // The responses do not prove that every owner was read: an owner that cannot read its storage forwards the read,
+    // and a fallback node may count towards R. Before declaring the version lost, do a strict read of all replicas,
+    // which succeeds only if the owners themselves respond.
     let confirmation = Gets { strict: true, ..gets(Consistency::All) };
     let Ok(response) = read_from(client, key, None, confirmation, deadline).await else { return Reread::Behind };
     let joined = join(joined, response, last_wins);
@@ -113,9 +115,9 @@ async fn read_from(
 /// Joins two read results. A sibling that is in both results is kept. A sibling that is in only one result is kept
 /// unless the other result's context covers it, which means that it was overwritten.
 fn join(left: Found, right: Found, last_wins: bool) -> Found {
-    // A write that two nodes coordinated has two dots, and only the request ID shows that they are the same write. If
-    // result A contains all request IDs of result B, then B's siblings are duplicates or were superseded, so they are
-    // ignored.
+    // A retried write that two nodes coordinated has two dots, and only its request ID shows that both dots belong to
+    // the same write. If one result contains all request IDs of the other result, then the siblings of the other result
+    // are duplicates or were superseded, so they are ignored.
     let has_all_request_ids = |left: &Found, right: &Found| {
         let (left, right) = (&left.context.0.request_ids, &right.context.0.request_ids);
         !right.is_empty() && right.iter().all(|write| left.contains(write))

@@ -56,7 +56,7 @@ impl PollState {
         }
     }
 
-    /// Returns whether the process is idle, with no activity since `instant`.
+    /// Returns whether the process is currently idle and its last activity was before `instant`.
     pub(super) fn is_idle_since(&self, instant: Instant) -> bool {
         self.is_idle.load(Ordering::SeqCst) && self.last_activity().is_some_and(|at| at < instant)
     }
@@ -105,7 +105,8 @@ impl PollScheduler {
 
         let due = self.last_turn + self.spacing * self.state.slowdown();
         if now >= due {
-            // Catch up on missed turns, one per wakeup, with a backlog of at most one `interval`.
+            // If turns were missed, later wakeups make up for them, one turn per wakeup. Turns that were due more than
+            // one `interval` ago are dropped.
             self.last_turn = due.max(now.checked_sub(self.interval).unwrap_or(now));
             self.state.give_turn();
         }

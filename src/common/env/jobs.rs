@@ -5,7 +5,7 @@
 //! be safe to cancel at every await point. Use a plain task instead for work that must finish what it has accepted
 //! (such as the replica's loops), that serves a queue, or that is short-lived.
 //!
-//! A job counts as idle while it waits for a tick of its scope, for the background rate limiter, or in [`wait_idle`].
+//! A job counts as idle while it waits in `Env::tick`, `Env::idle_tick`, the background rate limiter or [`wait_idle`].
 //! Waiting for a disk or for another node counts as busy.
 
 use std::collections::BTreeMap;
@@ -142,8 +142,8 @@ impl<F: Future> Future for Part<F> {
     }
 }
 
-/// Wraps each future in a `Part`. With a closure instead of this type, the compiler cannot prove that futures which
-/// borrow are `Send`.
+/// An iterator that wraps each future in a `Part`. `Iterator::map` with a closure would be simpler, but the compiler
+/// then cannot prove that the stream is `Send` when the futures hold references.
 struct StartParts<I>(I);
 
 impl<F: Future, I: Iterator<Item = F>> Iterator for StartParts<I> {

@@ -192,7 +192,8 @@ impl Env {
         self.idle.record_activity();
     }
 
-    /// Returns whether the process is idle (has had no activity for a while), with no activity since `instant`.
+    /// Returns whether the process is idle and its last activity was before `instant`. A process becomes idle after a
+    /// period without activity.
     pub fn is_idle_since(&self, instant: Instant) -> bool {
         self.idle.is_idle_since(instant)
     }

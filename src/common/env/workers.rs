@@ -150,7 +150,7 @@ fn drain(state: &Mutex<State>) {
     }
 }
 
-/// Takes the oldest job. If there is none, records that the calling thread exits.
+/// Takes the oldest job. If the queue is empty, decrements the thread count, because the calling thread then exits.
 fn next_job(state: &Mutex<State>) -> Option<Job> {
     let mut state = state.lock();
     let job = state.queue.pop_first().map(|(_, job)| job);

@@ -1,8 +1,8 @@
 //! A token bucket that limits the extra requests, such as retries and hedges, that a client or coordinator may send.
 //! Operations and elapsed time earn tokens, and extra requests spend them.
 //!
-//! The current time is passed in as an argument. The caller decides what a token pays for and what happens when none is
-//! left.
+//! The current time is passed in as an argument. The caller decides which requests cost a token, and what happens when
+//! no token is left.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,7 +20,7 @@ pub(crate) struct BudgetConfig {
     pub(crate) burst: u64,
 }
 
-/// A lock-free token bucket. Concurrent use may lose earnings, but never creates extra tokens.
+/// A lock-free token bucket. Concurrent updates may lose some earned tokens, but never create extra tokens.
 #[derive(Debug)]
 pub(crate) struct Budget {
     config: BudgetConfig,

@@ -62,7 +62,8 @@ impl Gauge {
 pub struct GaugeGuard<'a>(&'a Gauge, usize);
 
 impl GaugeGuard<'_> {
-    /// Leaves the amount counted until [`Gauge::release`] is called, for holders that cannot borrow the gauge.
+    /// Consumes the guard without subtracting its amount. The caller must later call [`Gauge::release`]. This is for
+    /// callers that cannot store the guard because it borrows the gauge.
     pub fn keep(self) {
         std::mem::forget(self);
     }

@@ -16,7 +16,7 @@ const BUCKETS: usize = (OCTAVES + 1) << SUB_BUCKET_BITS;
 const SAMPLES_PER_REFRESH: u32 = 64;
 /// Number of recomputations after which all counts are halved, so that old samples decay.
 const REFRESHES_PER_DECAY: u32 = 32;
-/// Multiple of the percentile after which a response counts as late.
+/// A response counts as late when its latency exceeds the tracked percentile by this factor.
 const HEDGE_FACTOR: f64 = 1.5;
 
 /// Converts a duration to whole microseconds, saturating on overflow.
