@@ -185,9 +185,9 @@ mod tests {
     fn join_drops_superseded_siblings() {
         let old = || found(&[(1, 1)], &[], &[1]);
         assert_eq!(values(old(), found(&[(2, 1)], &[(1, 1)], &[1, 2]), false), ["2:1"]);
-        assert_eq!(values(old(), found(&[], &[(1, 1), (2, 1)], &[1, 2]), false), [""; 0], "it was deleted");
+        assert_eq!(values(old(), found(&[], &[(1, 1), (2, 1)], &[1, 2]), false), [""; 0], "the key was deleted");
         assert_eq!(values(old(), found(&[(2, 1)], &[], &[2]), false), ["1:1", "2:1"]);
-        assert_eq!(values(old(), found(&[(2, 2)], &[], &[2]), true), ["2:2"], "the last one wins");
+        assert_eq!(values(old(), found(&[(2, 2)], &[], &[2]), true), ["2:2"], "the latest write wins");
         assert_eq!(values(old(), old(), false), ["1:1"]);
         assert_eq!(values(old(), found(&[], &[], &[]), false), ["1:1"]);
     }
