@@ -186,7 +186,8 @@ const NAMESPACE: Kind = Kind::Text(validate::<Namespace, _>, "namespace");
 
 use DefaultValue::{Absent, Required, Value};
 
-/// Returns the settings in `client.toml`. The arguments are the types that differ between [`CLIENT`] and [`LIBRARY`].
+/// Returns the settings in `client.toml`. The arguments are the types of the settings that [`CLIENT`] and [`LIBRARY`]
+/// validate differently: the node list, the file paths and the timeout.
 #[rustfmt::skip]
 const fn client_settings(nodes: Kind, path: Kind, timeout: Kind) -> [Setting; 10] {
     [
@@ -211,9 +212,10 @@ pub static CLIENT: SettingsTable = SettingsTable {
     env_prefix: CLIENT_ENV_PREFIX,
 };
 
-/// The settings of a client, as the client library validates them. The library is more lenient: a program may add nodes to an
-/// empty list, and a long timeout is capped instead of rejected. Paths are plain text here and are resolved by the
-/// library, which also supports a directory whose name is not UTF-8.
+/// The settings of a client, as the client library validates them. The library is more lenient than the command line.
+/// It accepts an empty node list, because a program may add nodes later, and it caps a long timeout instead of
+/// rejecting it. Paths are plain text in this table, because the library resolves them itself. That also works in a
+/// directory whose name is not UTF-8.
 pub static LIBRARY: SettingsTable = SettingsTable {
     title: "client",
     settings: &client_settings(Kind::Strings, Kind::Text(any_text, "path"), Kind::Millis(0, u64::MAX)),

@@ -121,7 +121,8 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, ValueError> {
         Kind::Path | Kind::Secret if text.is_empty() => {
             Err(ValueError::new("is empty", "set a value, or remove the key"))
         }
-        // A lossy conversion replaced bytes that were not UTF-8, so the path would name a different file.
+        // Bytes that were not UTF-8 have been turned into replacement characters, so this path would name a different
+        // file than the user intended.
         Kind::Path if text.contains(char::REPLACEMENT_CHARACTER) => {
             Err(ValueError::new("is not UTF-8", "choose another path"))
         }

@@ -35,7 +35,8 @@ impl ThisProcess {
     }
 }
 
-/// Starts logging without ever blocking for long. If standard error is not being read, lines are dropped and counted.
+/// Starts logging in a mode that never blocks for long. If standard error is not being read, lines are dropped and
+/// counted.
 ///
 /// # Errors
 /// Fails if the filter is malformed or logging has already been started.
@@ -90,7 +91,7 @@ fn audit_directive() -> String {
 }
 
 fn parse_filters(filters: &str) -> Result<EnvFilter, ParseError> {
-    // Of two directives for one target, the later one applies.
+    // If two directives name the same target, the later directive wins. The audit directive therefore comes last.
     EnvFilter::builder().parse(format!("{},{}", with_moved_targets(filters), audit_directive()))
 }
 

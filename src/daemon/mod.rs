@@ -44,14 +44,14 @@ use crate::storage::lock::Lock;
 use crate::storage::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
 
-/// Maximum lead of another node's timestamp over the local wall clock. A timestamp that is further ahead does not
-/// advance the local hybrid logical clock.
+/// The maximum time by which another node's timestamp may be ahead of the local wall clock. A timestamp that is further
+/// ahead does not advance the local hybrid logical clock.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 
 /// The time allowed for closing the storage engine, in addition to `timeouts.shutdown_ms`.
 const STORAGE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The file in the data directory whose lock a running node holds.
+/// The name of the lock file in the data directory. A node holds the lock for as long as it runs.
 pub(crate) const LOCK: &str = "lock";
 
 /// The file in the data directory that stores the hash trees between runs.
@@ -77,8 +77,9 @@ pub(crate) fn raise_open_file_limit() {
 
 /// Runs the node until it is told to shut down.
 ///
-/// If the configuration has transient problems, such as a missing certificate file, `pending_inputs` holds its sources.
-/// The configuration is then reloaded until the problems clear.
+/// If the configuration has transient problems, such as a missing certificate file, `pending_inputs` holds the file
+/// path, environment variables and flags that it was loaded from. The configuration is then reloaded from these inputs
+/// until the problems clear.
 pub(crate) async fn serve(
     env: &Env,
     config: &NodeConfig,
@@ -136,7 +137,8 @@ struct Started {
     reloader: Reloader,
     /// The task group of the Redis listener and its connections.
     redis_tasks: Env,
-    /// The lock on the data directory. Two processes that shared a node's name and keys would be mistaken for one node.
+    /// The lock on the data directory. It keeps a second process from using this node's name and keys, in which case
+    /// the cluster would mistake the two processes for one node.
     lock: Lock,
 }
 
@@ -178,7 +180,8 @@ async fn start(
     let redis_tasks = env.child();
     match redis {
         Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
-        // Even without its own listener, this node executes Redis commands that other nodes forward to a key's owner.
+        // A node without a Redis listener still needs an interpreter, because other nodes forward Redis commands to the
+        // owners of a key.
         None => node.local().set_interpreter(crate::resp::CommandInterpreter::new(redis::script_limits(config))),
     }
     // Scripts that were written for earlier releases wait for the words "node serves".
@@ -244,7 +247,8 @@ fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
     Ok(Endpoint::bind(bind, env)?)
 }
 
-/// Warns about each namespace whose settings in the configuration are ignored because the catalog has different ones.
+/// Warns about each namespace whose configured settings are ignored because the catalog holds different settings for
+/// it.
 fn warn_about_ignored_namespaces(config: &NodeConfig, view: &ClusterView) {
     // A node without a member list takes all namespaces from the cluster.
     if config.members.is_empty() {

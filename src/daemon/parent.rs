@@ -1,5 +1,5 @@
-//! Detects the exit of the parent process. The parent holds the write end of a pipe on standard input, and the kernel
-//! closes that end however the parent exits.
+//! Detects the exit of the parent process. This process's standard input is a pipe whose write end the parent holds.
+//! The kernel closes that end when the parent exits, even if the parent crashes or is killed.
 
 use std::fs::File;
 use std::os::fd::AsFd;

@@ -66,8 +66,9 @@ pub(super) fn gossip(config: &NodeConfig, endpoint: &Endpoint, admin: SocketAddr
     })
 }
 
-/// Returns the admin address to advertise for a node that is reached at `quic`. Returns `None` if the admin listener is
-/// on loopback but peers may be on other hosts.
+/// Returns the admin address to advertise, given the admin listener's address and the node's advertised QUIC address.
+/// Returns `None` if the admin listener is on loopback but the QUIC address is not, because peers on other hosts could
+/// not reach the listener.
 fn advertised_admin_address(admin: SocketAddr, quic: &HostPort) -> Option<String> {
     let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     match admin.ip() {
@@ -155,7 +156,8 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
     })
 }
 
-/// Reads the Redis password and certificates from their files. Called again later, so that they can be rotated.
+/// Reads the Redis password and certificates from their files. The storage engine calls this again while it runs, so
+/// that the files can be rotated without a restart.
 fn redis_secrets(redis: &config::redis::RedisConfig) -> io::Result<(Option<String>, RedisTls)> {
     let read = |path: &Path| {
         let text = text::read_file(path, limits::PEM_FILE_MAX);

@@ -8,7 +8,7 @@ use crate::config::value::HostPort;
 use crate::resp::{Mode, Redis, ScriptLimits, Settings, TransactionMode, Users};
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
-/// nothing can fail after the node has joined the cluster.
+/// neither step can fail after the node has joined the cluster.
 pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, Settings)>> {
     let Some(listener_config) = &config.redis else { return Ok(None) };
     let listener = Redis::bind(listener_config.address, listener_config.tls).await?;
@@ -45,7 +45,8 @@ pub(super) fn script_limits(config: &NodeConfig) -> ScriptLimits {
 
 /// Returns the address to announce for a listener, given the node's advertised QUIC address.
 fn derived_address(listener: SocketAddr, quic: Option<&HostPort>) -> HostPort {
-    // A host name is preferred to the IP address of a public listener, because the node's certificate lists the name.
+    // Unless the listener is on loopback, prefer the advertised host name to the listener's IP address, because the
+    // node's certificate lists the host name.
     let is_name = |quic: &HostPort| quic.host().parse::<IpAddr>().is_err();
     match quic {
         Some(quic) if listener.ip().is_unspecified() || (is_name(quic) && !listener.ip().is_loopback()) => {

@@ -28,7 +28,7 @@ pub(super) fn load_material(files: &TlsFiles, crl: Option<&Path>) -> Result<TlsM
     crl.into_iter().try_fold(TlsMaterial::load(files)?, TlsMaterial::with_crl_file)
 }
 
-/// Watches the files that decide who may access a node.
+/// Watches and reloads the files that control access to a node: its certificates, CRLs and Redis users.
 pub(crate) struct Reloader {
     tls: TlsFiles,
     crl: Option<PathBuf>,

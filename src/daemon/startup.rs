@@ -83,8 +83,8 @@ impl Startup {
         if let Some(admin_state) = &self.admin_state {
             admin_state.set_waiting_for(Some(reason.to_owned()));
         }
-        // Report `Ready` anyway, so that `systemctl start` or a package upgrade does not block until other nodes are
-        // up.
+        // Tell systemd that the service is `Ready` even though the node is still waiting. Otherwise, `systemctl start`
+        // or a package upgrade would block until other nodes are up.
         notify_systemd(&[NotifyState::Ready, NotifyState::Status(&waiting_status(reason))]);
         self.wait_reason = Some(reason.to_owned());
     }
@@ -110,7 +110,8 @@ fn is_transient(error: &anyhow::Error) -> bool {
         )
     };
     match error.downcast_ref::<OpenError>() {
-        // This includes a rejected password, which may be in the middle of a rotation.
+        // A rejected password is also reported as `Unreachable`. It is retried because a password rotation may be in
+        // progress.
         Some(OpenError::Unreachable { .. }) => return true,
         Some(OpenError::File { error, .. }) => return is_transient_io(error),
         _ => {}

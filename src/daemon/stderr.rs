@@ -1,5 +1,6 @@
-//! A writer for standard error and for the output of `dev` that drops lines instead of blocking. The process must keep
-//! running when the reader stalls, as with a pager, a terminal paused by Ctrl-S, or a stuck log shipper.
+//! A writer that drops lines instead of blocking. It is used for standard error and for the output of `dynamomini dev`.
+//! The process must keep running when the reader stalls, as with a pager, a terminal paused by Ctrl-S, or a stuck log
+//! shipper.
 
 use std::io;
 use std::io::Write;
@@ -9,12 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
-/// The time to wait for a reader that has kept up so far, so that a brief delay loses no lines.
+/// The time that a write waits for the output to become writable, so that a brief delay loses no lines. Writes do not
+/// wait if the reader is already known to be stalled.
 const WRITE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// `PIPE_BUF`: the number of bytes that a writable pipe accepts without blocking.
 const CHUNK: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 
-/// The state of one reader, shared by everything that writes to it.
+/// The state of the program that reads an output stream. All writers to that stream share this state.
 #[derive(Debug)]
 pub(crate) struct ReaderState {
     /// Whether the last poll timed out.
@@ -37,8 +39,9 @@ impl<W: Write + AsFd> LossyWriter<'_, W> {
     fn is_writable(&self) -> bool {
         let timeout = if self.0.stalled.load(Ordering::Relaxed) { Timespec::default() } else { WRITE_TIMEOUT };
         let mut fds = [PollFd::new(&self.1, PollFlags::OUT)];
-        // Retry after a signal: treating it as "writable" would block a process that is trying to shut down. If polling
-        // fails, attempt the write, which reports the actual error.
+        // Poll again if a signal interrupts the poll. Treating the interruption as "writable" could block a process
+        // that is trying to shut down. If polling fails for another reason, attempt the write, which reports the actual
+        // error.
         let writable = retry_on_intr(|| poll(&mut fds, Some(&timeout))).map_or(true, |ready| ready > 0);
         self.0.stalled.store(!writable, Ordering::Relaxed);
         writable

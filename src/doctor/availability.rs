@@ -10,7 +10,8 @@ use crate::model::types::{Namespace, NodeId, NodeName};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 
-/// The state of the partitions of all namespaces with one replication factor. Each partition counts once.
+/// The availability of the partitions in all namespaces that have the same replication factor. Each partition is
+/// counted once, not once per namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Availability {
     pub namespaces: Vec<Namespace>,
@@ -18,9 +19,9 @@ pub struct Availability {
     pub replicas: u8,
     /// The partitions whose replicas are all available.
     pub all_replicas: u32,
-    /// The partitions that lack a replica, but have a majority of their replicas.
+    /// The number of partitions in which a majority of the replicas is available, but not all of them.
     pub quorum: u32,
-    /// The partitions that have a replica, but no majority.
+    /// The number of partitions in which at least one replica is available, but not a majority.
     pub minority: u32,
     /// The partitions without any available replica.
     pub no_replica: u32,

@@ -14,8 +14,9 @@ const CRITICAL_S: i64 = 2 * 86_400;
 
 /// Returns the time by which a certificate should have been renewed. All times are in seconds since the Unix epoch.
 ///
-/// This is two weeks before expiry, or the start of the last quarter of the validity period if that is later. Some
-/// certificates are only valid for hours, and automatic renewal happens when about a third of the period is left.
+/// The deadline is two weeks before expiry, or the start of the last quarter of the validity period, whichever is
+/// later. The second rule is for short-lived certificates, some of which are valid for only hours. Automatic renewal
+/// replaces a certificate when about a third of its validity period is left, which is before the deadline.
 pub fn renewal_deadline(not_before_s: i64, not_after_s: i64) -> i64 {
     let validity_s = not_after_s.saturating_sub(not_before_s);
     not_after_s.saturating_sub((validity_s / 4).clamp(0, EXPIRES_SOON_S))
@@ -29,7 +30,8 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
         let now_s = i64::try_from(query.at_ms).unwrap_or(i64::MAX).saturating_add(median_offset) / 1_000;
         for certificate in &report.certificates {
             let remaining_s = certificate.not_after_s.saturating_sub(now_s);
-            // The node selected these certificates by its own clock, so check them against the corrected time.
+            // The node used its own clock, which may be wrong, to decide which certificates to report. Check their
+            // expiry again with the corrected time.
             if remaining_s < EXPIRES_SOON_S {
                 expiring.entry(certificate).or_insert((Vec::new(), remaining_s)).0.push(&query.node);
             }

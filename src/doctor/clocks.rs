@@ -1,4 +1,4 @@
-//! Detects clock skew, and identifies the wrong clock if enough other nodes agree.
+//! Detects clock skew. If enough nodes agree on the time, also identifies the node whose clock is wrong.
 
 use crate::doctor::format::{duration, names};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
@@ -6,7 +6,8 @@ use crate::model::types::NodeName;
 
 /// Clock skew above this is reported.
 const SKEW_WARNING_MS: i64 = 1_000;
-/// Beyond this skew, other nodes no longer advance their clocks to a node's timestamps.
+/// If a node's clock is ahead by more than this, other nodes no longer advance their hybrid logical clocks to its
+/// timestamps.
 const SKEW_CRITICAL_MS: i64 = 60_000;
 
 /// Describes a clock's offset from the other clocks, if it is large enough to report.

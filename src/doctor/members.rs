@@ -6,7 +6,7 @@ use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
 
-/// The number of times in the last 30 minutes that a peer must lose contact with a member for it to count as flapping.
+/// A member counts as flapping if one peer has lost contact with it at least this many times in the last 30 minutes.
 const FLAP_THRESHOLD: u32 = 3;
 /// The time a peer must be unreachable before it is reported. Reconnecting after a restart takes a moment.
 pub(super) const UNREACHABLE_MS: u64 = 10_000;
@@ -54,7 +54,8 @@ impl<'a> Observations<'a> {
     }
 }
 
-/// Finds members that are down, that no peer can reach, or that only the caller failed to query.
+/// Finds members that are down, members that no peer can reach, and members whose only problem is that the caller could
+/// not get their health report.
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     queries.iter().filter_map(|query| diagnose_member(query, queries)).collect()
 }
@@ -64,7 +65,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     let observations = Observations::new(&query.node, queries);
     let down_or_left = observations.down_or_left();
     let connect_failures = observations.connect_failures();
-    // Require a strict majority: if only half of the others see a failure, they may be the partitioned side.
+    // Require a strict majority. If only half of the other members consider this member down, those observers may
+    // themselves be cut off by a network partition.
     if query.report.is_err() && 2 * down_or_left.len() > observations.others {
         return Some(down(node, query.process, &down_or_left, &connect_failures));
     }

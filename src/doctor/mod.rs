@@ -1,7 +1,7 @@
 //! Diagnoses a cluster from its nodes' health reports, producing findings with evidence and a remedy, worst first.
 //!
-//! This module does no I/O. The command line and the nodes pass in the reports that they collected, so they all apply
-//! the same rules.
+//! This module does no I/O. Its callers, the command line and the nodes, collect the reports and pass them in. All
+//! callers therefore apply the same rules.
 
 mod availability;
 mod certificates;

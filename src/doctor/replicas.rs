@@ -17,7 +17,8 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     findings
 }
 
-/// Returns one finding for all nodes, because garbage collection stops for the whole cluster at once.
+/// Reports tombstones that cannot be collected. A single finding covers all nodes, because garbage collection stops for
+/// the whole cluster at once.
 fn blocked_tombstones(queries: &[QueryResult]) -> Option<Finding> {
     let blocked: Vec<&NodeReport> =
         responders(queries).map(|(_, report)| report).filter(|report| report.gc.blocked.is_some()).collect();

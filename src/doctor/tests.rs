@@ -89,7 +89,7 @@ fn unreached(node: &str, state: MemberState) -> PeerReport {
     PeerReport { state, connect_failure: Some(unreached), ..observation(node) }
 }
 
-/// Makes the peer unreachable for only the last two seconds.
+/// Shortens the peer's connection failure to the last two seconds.
 fn recently(mut peer: PeerReport) -> PeerReport {
     peer.connect_failure.iter_mut().for_each(|unreached| unreached.duration_ms = 2_000);
     peer
@@ -136,7 +136,7 @@ fn remedy_depends_on_the_state_of_the_process() {
         assert_finding(&only(found), Kind::MemberDown, Severity::Critical, &["n3"], &fragments);
     }
 
-    // Only the caller reaches the node. Just after a restart, that is normal.
+    // The caller can query n3, but the other members consider it down. This is reported, unless n3 has just restarted.
     assert_finding(&only(finding(&|_| {})), Kind::MemberDown, Severity::Critical, &["n3"], &["cut off"]);
     assert_eq!(finding(&|query| report(query).uptime_s = 1), []);
 }
@@ -154,7 +154,8 @@ fn revoked_member_needs_a_new_certificate() {
     assert_finding(&only(found), Kind::MemberDown, Severity::Critical, &["n3"], &["new key", "cluster remove n3"]);
 }
 
-/// Diagnoses five nodes with about 60% of the partitions each, of which the first `down` are down.
+/// Diagnoses a five-node cluster in which the first `down` nodes are down. With three replicas, each node owns about
+/// 60% of the partitions.
 fn diagnose_outage(down: usize) -> Diagnosis {
     let nodes = ["n1", "n2", "n3", "n4", "n5"];
     let member = |node| MemberInfo { name: name(node), quic: String::new(), zone: "z".parse().unwrap(), weight: 100 };

@@ -156,7 +156,8 @@ fn check_namespace(name: &str) -> Result<(), Invalid> {
     Namespace::new(name).map(drop)
 }
 
-/// Validates a log filter. A bare word must be a level, because a misspelled level would be parsed as a target.
+/// Validates a log filter. Each comma-separated part without `=` must be a log level. Without this rule, `tracing`
+/// would accept a misspelled level as the name of a module.
 ///
 /// # Errors
 /// Returns a message that lists the accepted formats.

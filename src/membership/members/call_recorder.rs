@@ -1,5 +1,5 @@
-//! Records the peer calls made for a request, and their timing, if the caller requested an explanation. While no
-//! request is being explained, a peer call costs only one atomic load here.
+//! Records the calls to peers that a request makes, and their timing, if the client asked to have the request explained
+//! (traced step by step). While no request is being explained, the recorder adds only one atomic load to each call.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const CACHE_FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial and maximum backoff between rounds of attempts.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// A failure to reach any seed is reported only once the retry backoff has grown to this length.
+/// A failure to reach the seeds is not reported until the retry backoff has grown to this length.
 const REPORT_AFTER_BACKOFF: Duration = Duration::from_millis(800);
 
 /// A failure to obtain the cluster description.

@@ -14,11 +14,11 @@ use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
 
 pub(crate) enum DriverCommand {
-    /// Answer a peer's stream ping.
+    /// Answer a ping that a peer sent over a QUIC stream instead of in a datagram.
     HandlePing(Bytes, oneshot::Sender<Option<Vec<u8>>>),
     /// Answer a peer's sync request.
     HandleSync(NodeId, Bytes, oneshot::Sender<Option<Vec<u8>>>),
-    /// Deliver the outcome of a stream ping.
+    /// Deliver the response to a ping that this node sent over a QUIC stream, or `None` if the ping failed.
     Pong(u32, Option<Bytes>),
     /// Deliver the outcome of a sync request.
     Synced(NodeId, Option<Bytes>),

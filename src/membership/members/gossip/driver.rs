@@ -36,12 +36,14 @@ use crate::wire::rpc::{Reply, Request};
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a sync request.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to wait for a port-unreachable error. It roughly matches the remaining time of a probe that checks the port.
+/// Time to wait for a port-unreachable error when checking whether a member's gossip port is closed. The check starts
+/// partway through a probe of the member, and this is roughly the time that the probe has left.
 const PORT_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Maximum age of a deferred message that is processed again when a certificate arrives.
+/// Messages that reference an unknown certificate are deferred until a certificate arrives. Deferred messages that are
+/// older than this are discarded instead of being processed again.
 const DEFERRED_MAX_AGE: Duration = Duration::from_secs(3);
-/// Time to wait at startup for the check of whether the local store was rolled back, which needs responses from peers.
-/// If the check takes longer, its result is published in a later version of the member record.
+/// Time to wait at startup for the storage check, which asks peers whether the local store was rolled back. If the
+/// check takes longer, its result is published in a later version of the member record.
 const STORAGE_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Initial and maximum backoff for resolving the advertised gossip address.
 const RESOLVE_MIN: Duration = Duration::from_millis(100);
@@ -72,7 +74,8 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>, p
     }
 }
 
-/// Returns whether no other process is using the node's name. If one is, signals the local node to exit.
+/// Returns `true` if this process may use the node's name. If an older process is already using the name, signals the
+/// local node to exit and returns `false`.
 async fn claim_name(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
     let Some(other) = name_conflict::find(local_state, gossip, quic).await else {
         gossip.name_checked.cancel();
@@ -171,7 +174,8 @@ impl Driver {
         let mut consecutive_datagrams = 0;
 
         loop {
-            // To save wakeups, housekeeping waits for the next probe, which usually comes before this deadline.
+            // To save wakeups, housekeeping normally runs when the next probe wakes this loop. `overdue` is the
+            // deadline at which housekeeping runs if nothing has woken the loop earlier.
             let overdue = self.last_housekeeping.map_or_else(Instant::now, |at| at + self.poll_scheduler.interval())
                 + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
@@ -247,7 +251,8 @@ impl Driver {
             }
         };
 
-        // A member whose certificate has expired or is listed in a CRL still has the gossip key.
+        // A member whose certificate has expired or is listed in a CRL still has the gossip key, so successful
+        // decryption does not prove that the sender is trusted.
         if self.swim.member(opened.sender).is_some_and(|member| self.gossip.signer.is_distrusted(&member.record)) {
             self.gossip.traffic.distrusted.increment();
             return;
@@ -500,8 +505,8 @@ impl Driver {
         self.swim.member(node).map_or_else(|| node.to_string(), |member| member.record.name.to_string())
     }
 
-    /// Logs a membership change. Operators search their logs for these lines, so the format of earlier releases is
-    /// kept, in which a dead member is called `failed`.
+    /// Logs a membership change. These lines keep the format of earlier releases, because operators search their logs
+    /// for them. In that format, a dead member is called `failed`.
     fn log_event(&self, node: NodeId, state: &str) {
         tracing::info!("member {} {state}", self.name_of(node));
     }

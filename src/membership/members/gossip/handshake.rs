@@ -38,15 +38,15 @@ const IDLE_POLLS: u32 = 40;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between periodic handshakes, which go to one member at a time. Also the interval between seed visits.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a seed address is skipped when the member that last responded there is connected at a different address.
-/// The seed address is then contacted again, because another node may have taken it over.
+/// A seed address is skipped for this long if the member that last responded there is still connected, but through a
+/// different address. After this time the seed address is contacted again, because another node may have taken it over.
 ///
 /// This is also the retry interval for an unreachable seed while other members are connected.
 const SEED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Initial and maximum backoff for reaching a seed.
 const SEED_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// Number of initial handshakes, completed or in flight, that request all certificates. Later handshakes request only
-/// the missing ones.
+/// The first handshakes after startup request all certificates that the peer knows. This is the number of such
+/// handshakes, including those still in flight. Later handshakes request only the missing certificates.
 const FULL_HANDSHAKES: u64 = 3;
 
 impl Gossip {
@@ -184,8 +184,8 @@ impl Gossip {
         }
     }
 
-    /// Schedules a handshake with a member that sent records with unknown certificates, since it has those
-    /// certificates.
+    /// Schedules a handshake to fetch missing certificates from `node`. Call this when `node` has sent records whose
+    /// certificates are unknown here, because the sender of a record has its certificate.
     pub(crate) fn request_certificates_from(&self, node: NodeId) {
         if let Some(handshake) = self.handshakes.lock().get_mut(&node) {
             handshake.needs_certificates = true;
@@ -271,7 +271,8 @@ pub(crate) async fn run(gossip: Arc<Gossip>) {
             gossip.env.clone().spawn("gossip/hello", async move {
                 let responded = gossip.handshake_with(node, want_all).await;
                 in_flight.lock().remove(&node);
-                // A periodic handshake is no sign that more work is pending, so it does not wake the loop.
+                // Wake the loop to check for more work, except after a periodic handshake, which does not suggest that
+                // other handshakes are pending.
                 if responded && periodic != Some(node) {
                     gossip.handshake_due.notify_one();
                 }
@@ -325,7 +326,8 @@ pub(crate) async fn contact_seed(gossip: Arc<Gossip>, seed: String) {
     }
 }
 
-/// Resolves a seed and performs a handshake at each of its addresses. Returns whether the seed leads to the cluster.
+/// Resolves a seed and performs a handshake at each of its addresses. Returns whether a cluster member is known to
+/// respond at any of them.
 ///
 /// Addresses of members that are still connected are skipped, because those members get handshakes over their existing
 /// connections. Opening a new connection each time would account for most of an idle node's traffic.

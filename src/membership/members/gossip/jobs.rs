@@ -16,6 +16,7 @@ pub(crate) fn start(local_state: Arc<dyn LocalState>, gossip: &Arc<Gossip>, prep
     gossip.env.job("greet", handshake::run(gossip.clone()));
     gossip.env.job("first_key", upkeep::generate_first_key(gossip.clone(), no_seeds));
     gossip.env.job("upkeep", upkeep::run(local_state.clone(), gossip.clone()));
-    // The driver is a task, not a job that is cancelled at shutdown, because it must save its state before it exits.
+    // Jobs are cancelled at shutdown. The driver is spawned as a task instead, because it must save its state before it
+    // exits.
     gossip.env.spawn("gossip/driver", driver::run(local_state, gossip.clone(), prepared));
 }

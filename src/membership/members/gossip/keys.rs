@@ -99,7 +99,8 @@ impl KeyringStore {
         self.lock().digest
     }
 
-    /// Applies `change` to the keyring, unless it fails. Returns its result and whether the keyring changed.
+    /// Applies `change` to the keyring. Returns the result of `change` and whether the keyring changed. If `change`
+    /// fails, the keyring is left as it was.
     pub(crate) fn change<T>(
         &self,
         change: impl FnOnce(&mut Keyring) -> Result<T, KeyringError>,

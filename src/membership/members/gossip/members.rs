@@ -12,7 +12,8 @@ use crate::model::hash::ClusterHash;
 use crate::storage::StateFile;
 use crate::wire::blob::Blob;
 
-/// Maximum age of a snapshot whose live members are assumed to be still alive at startup.
+/// If the membership file is younger than this at startup, the members that it lists as alive are assumed to be still
+/// alive.
 const FRESH_MS: u64 = 30_000;
 
 /// The contents of the membership file.

@@ -69,7 +69,8 @@ const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Time allowed after a pause for draining the input that queued up during it.
 const PAUSE_DRAIN_TIME: Duration = Duration::from_secs(5);
 
-/// Clock offsets up to this size are ignored, because compensating for them costs a read before each overwrite.
+/// A member's clock may be ahead by up to this much without setting `clock_behind`. Small offsets are ignored because,
+/// while the flag is set, each overwrite needs an extra read.
 const CLOCK_TOLERANCE_MS: i64 = 100;
 /// How long `clock_behind` stays set after a member with a fast clock was last connected. By then, the writes that
 /// carry the member's timestamps have been replicated.
@@ -162,10 +163,10 @@ pub(crate) struct Gossip {
     /// Limits the number of concurrent stream requests and port checks.
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) started: Instant,
-    /// Set briefly after the process was paused. Queued requests have waited as long as the pause, and their senders
-    /// may have retried them on another node.
+    /// Set for a short time after the process resumes from a pause. Requests that queued up during the pause may be
+    /// stale, and their senders may already have retried them on another node.
     pub(crate) recently_paused: ExpiringFlag,
-    /// Counts the pauses that were long enough to miss a change of the catalog.
+    /// Counts the process pauses that were so long that this node may have missed a change to the catalog.
     pub(crate) pauses: Arc<PauseDetector>,
     /// Set while some member's clock is ahead. Earlier writes may then have later timestamps than new local writes.
     pub(crate) clock_behind: ExpiringFlag,
@@ -252,8 +253,9 @@ impl Gossip {
         self.name_checked.is_cancelled() && !self.lost_name_conflict.is_cancelled()
     }
 
-    /// Switches to the gossip keys of a revocation epoch. Call this only after the connections to all nodes that were
-    /// revoked up to that epoch have been closed, because any connected node can request the keys.
+    /// Switches to the key epoch `epoch`, discarding the gossip keys of any other epoch. Revoking a node starts a new
+    /// key epoch. Any connected node can request the keys, so call this only after closing the connections to all nodes
+    /// that were revoked up to that epoch.
     pub(crate) fn set_key_epoch(&self, epoch: u64) {
         if self.keys.set_epoch(epoch) {
             tracing::info!(epoch, "discarded the gossip keys because a node was revoked; will obtain a new key");
@@ -304,7 +306,8 @@ impl Gossip {
     /// because it has not started, is overloaded or is shutting down.
     pub(crate) async fn call<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> DriverCommand) -> Option<T> {
         let response = async {
-            // The queue is not read until the driver has started, so commands that have timed out would fill it.
+            // Wait for the driver to start before queuing the command. Nothing reads the queue until then, so it would
+            // fill up with commands whose callers have already timed out.
             self.running.cancelled().await;
             let (reply, response) = oneshot::channel();
             self.send_command(command(reply)).await;

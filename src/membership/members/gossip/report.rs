@@ -19,7 +19,8 @@ pub(crate) struct PeerSummary {
     pub(crate) state: MemberState,
     /// Milliseconds since the peer entered `state`.
     pub(crate) since_ms: u64,
-    /// Number of consecutive probes that were answered only through a relay or a stream.
+    /// Number of consecutive probes that the peer answered only through another member or over a QUIC stream, and not
+    /// with a direct datagram.
     pub(crate) indirect_acks: u32,
     /// Milliseconds since the peer's last datagram or state change, whichever is later.
     pub(crate) silent_ms: u64,

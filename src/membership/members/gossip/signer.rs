@@ -254,7 +254,8 @@ impl swim::Signer for CertificateSigner {
         let Some(cached) = cache.verified.get(&fingerprint) else {
             self.unknown.increment();
             if cache.missing.len() >= limits::CREDENTIALS_WANTED_MAX {
-                // Bogus fingerprints are never resolved. Clear the full set, so that they cannot crowd out real ones.
+                // No peer can supply a certificate for a bogus fingerprint, so it would stay in the set forever. Clear
+                // the set when it is full, so that bogus fingerprints cannot crowd out real ones.
                 cache.missing.clear();
             }
             cache.missing.insert(fingerprint);
