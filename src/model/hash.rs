@@ -90,8 +90,9 @@ impl ClusterHash {
         self.parts(Domain::TreeKey, &[namespaced_key])
     }
 
-    /// Returns the value that a record adds to its leaf, given its key's [`ClusterHash::tree_key`] and its digest. The
-    /// sums for two different sets of records collide with probability 2^-128.
+    /// Returns the value that a record adds to the sum in its hash tree leaf. The arguments are the
+    /// [`ClusterHash::tree_key`] of the record's key and the record's digest. The sums for two different sets of
+    /// records collide with probability 2^-128.
     pub fn tree_item(&self, tree_key: u64, digest: u64) -> u128 {
         let mut hasher = SipHasher13x128::new_with_keys(self.key.0 ^ (Domain::TreeItem as u64), self.key.1);
         write_number(&mut hasher, tree_key);

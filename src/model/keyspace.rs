@@ -1,9 +1,9 @@
 //! The prefix under which a namespace stores its keys.
 //!
 //! A namespace can be dropped and created again while a replica that is down still holds its old records. Each
-//! incarnation therefore stores its keys under a prefix of its own, so that the old records are unreachable from the
-//! new namespace no matter when they are deleted. Placement depends only on the namespace's name, so clients do not
-//! know about keyspaces.
+//! incarnation of a namespace therefore stores its keys under its own prefix, called a keyspace. The new namespace
+//! never sees the old records, even if they have not been deleted yet. Placement depends only on the namespace's name,
+//! so clients do not know about keyspaces.
 
 use std::borrow::Borrow;
 use std::fmt;

@@ -14,7 +14,7 @@ pub struct RateLimits {
     pub namespaces: RateTable,
 }
 
-/// The limits of either all clients or all namespaces, keyed by their names.
+/// The rate limits by name. A node has one table for clients and one for namespaces.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RateTable {
     /// Requests per second.

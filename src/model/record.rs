@@ -39,8 +39,9 @@ pub enum RecordError {
     Malformed,
 }
 
-/// Joins the namespace and the key with a zero byte. Backups identify records by this namespaced key. A namespace from
-/// a configuration file also stores its records under it (see [`Keyspace`](keyspace::Keyspace)).
+/// Joins the namespace and the key with a zero byte. Backups identify records by this namespaced key. For a namespace
+/// that is defined in a configuration file, it is also the key under which the record is stored (see
+/// [`Keyspace`](keyspace::Keyspace)).
 pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
     keyspace::prefixed_key(namespace.as_str(), key)
 }
@@ -88,7 +89,8 @@ struct Header {
 
 #[derive(Serialize, Deserialize)]
 struct VersionHeader<Requests> {
-    /// The index of the dot's actor in the context, which covers every dot.
+    /// The index of the dot's actor in the record's context. The context covers every dot, so it always lists the
+    /// actor.
     actor: u32,
     counter: u64,
     stamp: Stamp,
@@ -207,7 +209,7 @@ pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) ->
     let (_, header_end) = read_lifetime(record).filter(|(lifetime, _)| lifetime.value_bytes > 0)?;
     let mut bytes = Vec::with_capacity(STRIPPED_PREFIX_LEN + header_end - PREFIX_LEN);
     bytes.resize(PREFIX_LEN, 0);
-    // The original's checksum is its digest, and its header follows directly.
+    // Copy the original's checksum, which becomes the digest of the stripped record, and the header that follows it.
     bytes.extend_from_slice(&record[1..header_end]);
     Some(seal(hash, namespaced_key, FORMAT_STRIPPED, bytes))
 }
@@ -218,8 +220,8 @@ pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) ->
 pub(crate) struct Lifetime {
     /// The time from which the record has no value that a reader could see.
     pub(crate) live_until: u64,
-    /// The earliest time at which all versions have been written and none is live, because each is a delete or has
-    /// expired. Stripping the record does not change this time.
+    /// The time from which the record is dead: the timestamp of every version has passed, and every version is a delete
+    /// or has expired. Stripping the record does not change this time.
     pub(crate) dead_at: u64,
     /// Whether any version is an explicit delete.
     pub(crate) has_delete: bool,
@@ -315,7 +317,8 @@ fn read_u64(record: &[u8], offset: usize) -> Option<u64> {
 
 /// Returns the ballot of a verified record without decoding its versions.
 pub fn ballot(record: &[u8]) -> Ballot {
-    // The header starts with the context, and the register's actor sorts first.
+    // The ballot is the context's count for `Actor::REGISTER`. The header starts with the context, and that actor sorts
+    // first, so only the first entry has to be read.
     let first_entry = |body: &[u8]| {
         let (entries, rest) = postcard::take_from_bytes::<usize>(body).ok()?;
         (entries > 0).then(|| postcard::from_bytes::<(Actor, u64)>(rest).ok())?
@@ -391,7 +394,7 @@ mod tests {
 
     const PINNED: &str = "016170b5b07560b71e020109010209010200018080a41f05010001010001018080a81f05020102000076";
 
-    /// Returns a record with a value that expires at 2000, and a delete.
+    /// Returns a record with two versions: a delete, and a value that expires at time 2000.
     fn expiring() -> Bytes {
         let state = siblings(&[None, Some(vec![7; 100])]);
         let expire = |version: &Version| Version { expires_at: Some(2_000), ..version.clone() };

@@ -160,7 +160,7 @@ fn warns_about_port_mismatch() {
     };
     assert!(warnings("h:7600", "")[0].contains("on port 7600, but listen.quic uses port 7400"));
     assert_eq!(warnings("h:7400", ""), [""; 0]);
-    assert_eq!(warnings("h:7600", "[advertise]\nquic = \"h:7600\"\n"), ["advertise.quic may use a different port, as it does behind a NAT"; 0], "a NAT");
+    assert_eq!(warnings("h:7600", "[advertise]\nquic = \"h:7600\"\n"), [""; 0], "the port may differ behind a NAT");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::common::env::millis;
 
-/// The delay of a wakeup that counts as a pause.
+/// A wakeup that is late by more than this counts as a pause.
 const TOLERANCE: Duration = Duration::from_secs(1);
 /// The number of low bits of the state that hold the deadline.
 const DEADLINE_BITS: u32 = 48;

@@ -41,7 +41,7 @@ pub(crate) struct MemberHealth {
     /// The member's liveness status.
     pub(crate) liveness: Liveness,
     pub(crate) storage: StorageHealth,
-    /// The run of the member's process that this information describes.
+    /// The ID of the member's process that this information describes. The ID changes on every restart.
     pub(crate) process_id: u64,
 }
 
@@ -83,8 +83,8 @@ impl PeerState {
             && !self.peer.as_ref().is_some_and(|peer| peer.avoided.is_set())
     }
 
-    /// Returns whether the member is considered down: by gossip or, if gossip does not know it, by its connection
-    /// state.
+    /// Returns whether gossip considers the member down. If gossip does not know the member, returns whether it is
+    /// disconnected.
     pub(crate) fn is_down(&self) -> bool {
         self.health.map_or_else(|| !self.is_connected(), |health| !health.is_reachable())
     }
@@ -129,7 +129,7 @@ impl PeerState {
         self.protocol() == Some(FIRST_PROTOCOL)
     }
 
-    /// Checks whether the member is connected with a release that does not take part in consensus.
+    /// Checks whether the member is connected and runs a release that is too old to take part in consensus.
     pub(crate) fn predates_consensus(&self) -> bool {
         self.protocol().is_some_and(|protocol| protocol < consensus::PROTOCOL)
     }

@@ -104,7 +104,7 @@ pub(crate) struct Peers {
     settings: LinkSettings,
     env: Env,
     table: RwLock<PeerTable>,
-    /// The peer calls of requests that are being explained.
+    /// Records the peer calls of each request for which the client asked for an explanation (a step-by-step trace).
     call_recorder: CallRecorder,
     /// Notified when a peer rejects a request because the local layout is outdated.
     pub(crate) outdated: Notify,
@@ -377,7 +377,7 @@ impl Peers {
         }
     }
 
-    /// Queries which of the given versions an owner has dropped. The response has one entry per key.
+    /// Asks an owner which of the versions in `request` it has dropped. The response has one entry per key.
     pub(crate) async fn dropped(
         &self,
         node: NodeId,
@@ -432,16 +432,16 @@ impl Peers {
         })?;
         match reply {
             Reply::Error(ServeError::OldLayout(_)) => self.outdated.notify_one(),
-            // The peer denied access to this node, not to the client. Report unavailability, because another node may
-            // be able to serve the client.
+            // `Forbidden` here means that the peer denied access to this node, not to the client. Convert it to
+            // `Unavailable`, because another node may be able to serve the client.
             Reply::Error(ServeError::Forbidden(reason)) => return Ok(Reply::Error(ServeError::Unavailable(reason))),
             _ => {}
         }
         Ok(reply)
     }
 
-    /// Sends a background request that does not delay other requests. A timeout does not count against the peer.
-    /// Returns the reply, and the sizes of the request and the reply.
+    /// Sends a background request in a way that does not delay other requests. Unlike in `request`, a timeout does not
+    /// cause the peer to be deprioritized. Returns the reply, and the sizes of the request and the reply.
     pub(crate) async fn request_in_bulk(
         &self,
         node: NodeId,

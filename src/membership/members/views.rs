@@ -27,15 +27,16 @@ pub(crate) struct Views {
     /// The catalog listeners. The lock also serializes updates: it is held while a view is computed and published.
     changing: Mutex<Vec<CatalogListener>>,
     changed: Notify,
-    /// For each namespace that was dropped and then created again, the time at which this node learned of the new one.
+    /// For each namespace that was dropped and then created again, the time at which this node learned that it had been
+    /// created again.
     recreated: RwLock<BTreeMap<Namespace, Instant>>,
     peers: Arc<Peers>,
     listener: ViewListener,
 }
 
 impl Views {
-    /// Creates the holder with an initial view. The caller is responsible for passing that view to `peers` and
-    /// `listener`.
+    /// Creates a `Views` whose current view is `first`. This function does not pass `first` to `peers` or `listener`,
+    /// so the caller must do that.
     pub(crate) fn new(
         first: ClusterView,
         peers: Arc<Peers>,
@@ -63,8 +64,8 @@ impl Views {
         self.latest.read().catalog().clone()
     }
 
-    /// Calls `listener` with the current catalog, and then with each new catalog before this node confirms that catalog
-    /// or serves a request under it. The listener must not block or change the view.
+    /// Calls `listener` now with the current catalog, and later with each new catalog. The listener sees a new catalog
+    /// before this node acknowledges it or uses it to serve a request. The listener must not block or change the view.
     pub(crate) fn on_catalog(&self, listener: impl Fn(&Arc<Catalog>) + Send + Sync + 'static) {
         let mut listeners = self.changing.lock();
         listener(&self.catalog());
@@ -141,7 +142,8 @@ impl Views {
         self.recreated.read().get(namespace).is_some_and(|learned| *learned > time)
     }
 
-    /// Switches to a layout and a catalog in one step, each only if it is newer than the current one.
+    /// Switches to `layout` and `catalog` in one step. A layout or catalog that is not newer than the current one is
+    /// ignored. Returns whether the view was replaced.
     pub(crate) fn adopt(&self, layout: Option<Layout>, catalog: Arc<Catalog>) -> Result<bool, ViewError> {
         self.publish(|current| {
             let is_new_catalog = catalog.version > current.catalog().version;

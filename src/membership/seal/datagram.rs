@@ -31,8 +31,9 @@ static ALGORITHM: &aead::Algorithm = &aead::CHACHA20_POLY1305;
 pub struct ProcessId(pub u64);
 
 impl ProcessId {
-    /// Returns the ID for a process that starts at wall time `wall_ms`. The ID is always greater than `last`. The
-    /// random bits separate two runs even if `last` was lost with the disk and the clock has moved backwards.
+    /// Returns the ID for a process that starts at wall time `wall_ms`. The ID is always greater than `last`, the ID of
+    /// the previous run. The `random` bits make it unlikely that two runs get the same ID, even if `last` was lost with
+    /// the disk and the clock has moved backwards.
     pub fn after(last: Option<Self>, wall_ms: u64, random: u16) -> Self {
         let now = (wall_ms << 16) | u64::from(random);
         Self(last.map_or(now, |last| now.max(last.0.saturating_add(1))))

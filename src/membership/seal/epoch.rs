@@ -1,9 +1,10 @@
 //! Ties the gossip keyring to the revocations that a node enforces, so that a revoked node never learns a new key.
 //!
-//! The *epoch* counts the node revocations in the cluster catalog. A node discards all keys when its epoch changes, and
-//! merges only keyrings of its own epoch. Keys of an epoch are therefore held only by nodes that have already
-//! disconnected every node that was revoked up to that epoch. A member that has missed a revocation can neither pass
-//! the new keys on to the revoked node, nor bring back keys that the revoked node knows.
+//! The *epoch* of a keyring is the number of node revocations in the cluster catalog. It is unrelated to storage
+//! epochs. A node discards all keys when its epoch changes, and merges only keyrings of its own epoch. A node therefore
+//! holds the keys of an epoch only after it has disconnected all nodes that were revoked up to that epoch. A member
+//! that has missed a revocation is still in an older epoch. It cannot obtain the new keys and pass them to the revoked
+//! node, and it cannot reintroduce the old keys, which the revoked node knows.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use crate::membership::seal::keyring::{Keyring, KeyringError};
 /// A keyring and the epoch that it belongs to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EpochKeyring {
-    /// The number of node revocations that every holder of these keys enforces.
+    /// The number of node revocations that a node must have applied before it may hold these keys.
     pub epoch: u64,
     /// The keys.
     pub ring: Arc<Keyring>,

@@ -12,9 +12,9 @@ use crate::model::types::NodeId;
 
 /// Delay before a new update is gossiped, so that simultaneous updates share a datagram.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// Burst limit for gossip rounds that run ahead of the regular interval.
+/// Maximum number of gossip rounds that may run early in a burst, without waiting for the regular interval.
 const BURST_ROUNDS: u32 = 10;
-/// Minimum free space, in bytes, at which another update is tried.
+/// A datagram with fewer free bytes than this counts as full, and no more updates are added to it.
 const UPDATE_SIZE_MIN: usize = 32;
 
 /// The broadcast queue: members with a pending update, and how many times each update has been sent.
@@ -23,7 +23,8 @@ pub(super) struct BroadcastQueue {
     sends: BTreeMap<NodeId, u32>,
     /// Time of the next gossip round.
     next: Option<Duration>,
-    /// Rate limiter for early rounds. Each one advances this time by half a gossip interval.
+    /// Rate limiter for gossip rounds that run early. Each early round advances this time by half a gossip interval. No
+    /// early round is allowed while this time is more than `BURST_ROUNDS` such steps in the future.
     rate_limit_clock: Duration,
 }
 
@@ -99,7 +100,8 @@ impl Swim {
         self.send_raw(address, bytes);
     }
 
-    /// Appends pending updates that fit, ordered by fewest transmissions and then by largest size.
+    /// Appends as many pending updates as fit. Updates that have been sent least often come first, and among those, the
+    /// largest come first.
     pub(super) fn piggyback(&mut self, now: Duration, writer: &mut Writer, to: NodeId) {
         if self.broadcasts.sends.is_empty() {
             return;
@@ -114,7 +116,8 @@ impl Swim {
             if writer.remaining() < UPDATE_SIZE_MIN {
                 return;
             }
-            // The header already tells the receiver its own state.
+            // Skip the update about the receiver, because the header already carries this member's view of the
+            // receiver.
             if node == to {
                 continue;
             }

@@ -15,15 +15,17 @@ use crate::membership::swim::record::{Envelope, RecordError, Signed};
 use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
-/// Maximum age, in tenths of a second, of a death claim that can apply to a reachable member. An older claim may come
-/// from accusers that were themselves cut off by a network partition.
+/// Maximum age of a death claim, in tenths of a second. An older claim does not mark a reachable member as dead,
+/// because its accusers may themselves have been cut off by a network partition.
 const DEATH_CLAIM_MAX_AGE: u32 = 100;
-/// Number of a suspect's predecessors in ID order that probe it immediately to confirm a suspicion.
+/// The number of members that probe a suspect immediately to confirm the suspicion. They are the members that directly
+/// precede the suspect in node ID order.
 const CONFIRMING_PREDECESSORS: usize = 3;
 /// Number of accusers that must have found the port closed for the short suspicion timeout to apply. Hosts rate-limit
 /// ICMP errors, so not every accuser receives one.
 const CLOSED_PORT_ACCUSERS: usize = 2;
-/// Time after a failed probe or relayed ping during which a peer's accusation triggers a new local probe.
+/// If the local member failed to reach a member within this time, in a probe or as a relay, it probes that member again
+/// as soon as a peer accuses it.
 const FAILED_PROBE_TTL: Duration = Duration::from_secs(3);
 
 impl Swim {
@@ -169,8 +171,9 @@ impl Swim {
         }
     }
 
-    /// Handles a newer record from a member that was dead, had left or was unverified. `refuted` means that the same
-    /// process refuted its death, which is the only case in which flap damping applies.
+    /// Handles a newer record from a member that was dead, had left or was unverified. `refuted` means that the member
+    /// was declared dead but had not restarted, and has now refuted the claim. Only in that case can it be put on
+    /// probation for flapping, during which it is still reported as dead.
     fn on_return(&mut self, now: Duration, node: NodeId, refuted: bool) {
         self.add_to_probe_list(node);
         let Some(member) = self.table.get_mut(node) else { return };
@@ -263,7 +266,8 @@ impl Swim {
 
     /// Returns the number of accusers needed to confirm a suspicion at the current cluster size.
     fn required_accusers(&self) -> usize {
-        // The list includes the suspect but not the local member, so its length is the number of observers.
+        // The observers are all members except the suspect. The reachable list includes the suspect but omits the local
+        // member, so it has the same length.
         self.config.required_accusers(self.table.reachable().len())
     }
 
@@ -377,7 +381,8 @@ impl Swim {
             self.counters.declared += 1;
             self.declare_dead(now, node, accusers);
         } else {
-            // Neither a death claim nor a refutation has arrived. Only accusers may declare a death, so probe.
+            // Neither a death claim nor a refutation has arrived. Only an accuser may declare the suspect dead, and the
+            // local member is not one, so it probes the suspect itself.
             let mut suspicion = suspicion.clone();
             suspicion.deadline = now + self.config.suspicion_max;
             self.timers.schedule(suspicion.deadline, Timer::Suspicion(node));

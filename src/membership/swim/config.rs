@@ -19,7 +19,8 @@ pub struct Config {
     pub relays: usize,
     /// Suspicion timeout once there are enough accusers.
     pub suspicion_min: Duration,
-    /// Suspicion timeout when no other member confirms the suspicion.
+    /// Suspicion timeout when no other member confirms the suspicion. A member whose own probe of the suspect has
+    /// failed is called an accuser.
     pub suspicion_max: Duration,
     /// Suspicion timeout when there are enough accusers and two of them found the port closed.
     pub suspicion_refused: Duration,
@@ -29,12 +30,13 @@ pub struct Config {
     pub gossip_interval: Duration,
     /// Number of members contacted in each gossip round.
     pub fanout: usize,
-    /// Retransmit multiplier: each update is sent this many times the base-10 logarithm of the cluster size.
+    /// Retransmit multiplier. The number of times that each update is sent is this value multiplied by the base-10
+    /// logarithm of the cluster size, rounded up.
     pub retransmit: u32,
     /// Minimum time between syncs initiated by one member.
     pub sync_interval: Duration,
-    /// Initial backoff before a dead member is retried. At full backoff, the cluster as a whole retries a dead member
-    /// up to about twice per interval.
+    /// Initial backoff before a dead member is pinged again. Once the backoff has reached its maximum, all members
+    /// together ping a dead member at most about twice per `retry_interval`.
     pub retry_interval: Duration,
     /// Maximum datagram size in bytes, before encryption.
     pub datagram_max: usize,

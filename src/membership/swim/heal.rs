@@ -1,4 +1,5 @@
-//! Discovery and partition healing: retries dead members, unverified restored members and seeds.
+//! Discovers members and recovers from network partitions. It periodically contacts dead members, seeds, and members
+//! that were restored from disk but have not responded yet (unverified members).
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -18,7 +19,7 @@ const RETRIES_PER_ROUND: usize = 4;
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Time for which a restored member may remain unverified before it is declared dead.
 const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of dead members that are retried early when another one returns.
+/// When a dead member turns out to be alive, up to this many other dead members are retried ahead of schedule.
 const EARLY_RETRIES_MAX: usize = 32;
 /// Maximum backoff between attempts to contact seeds while no peer is reachable.
 const ISOLATED_SEED_BACKOFF_MAX: Duration = Duration::from_secs(3);
@@ -36,8 +37,8 @@ pub(super) struct Seeds {
 }
 
 impl Swim {
-    /// Pings the dead and unverified members whose retry is due. At full backoff, the cluster as a whole retries each
-    /// of them up to about twice per retry interval.
+    /// Pings the dead and unverified members whose retry is due. Once the backoff has reached its maximum, all live
+    /// members together ping each such member at most about twice per retry interval.
     pub(super) fn retry_dead(&mut self, now: Duration) {
         if self.left || self.retries_due.is_none_or(|at| now < at) {
             return;
@@ -158,7 +159,8 @@ impl Swim {
         let interval = self.config.retry_interval / 2;
         self.seeds.wait =
             if alone { (self.seeds.wait * 2).clamp(interval, ISOLATED_SEED_BACKOFF_MAX) } else { SEED_RETRY_INTERVAL };
-        // If the last peer has become unreachable, the clamp above replaces the long interval with the short one.
+        // If all peers have become unreachable since the last attempt, the `clamp` above has cut the wait from
+        // `SEED_RETRY_INTERVAL` to `ISOLATED_SEED_BACKOFF_MAX`.
         let wait = self.rng.jitter(self.seeds.wait);
         self.seeds.next = now + wait;
         self.timers.schedule(self.seeds.next, Timer::Seeds);

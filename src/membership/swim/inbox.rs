@@ -18,7 +18,8 @@ use crate::model::types::NodeId;
 /// Minimum time between corrections sent to one member. A correction is a datagram that the member did not request,
 /// sent because its view or the local view is out of date.
 const CORRECTION_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of records that one reply carries, and also that it requests.
+/// Maximum number of member records that one reply carries. The same limit applies to the records that a reply
+/// requests.
 const RECORDS_PER_REPLY: usize = 8;
 
 /// The contents of a reply, collected while a datagram is processed.
@@ -26,13 +27,14 @@ const RECORDS_PER_REPLY: usize = 8;
 struct PendingReply {
     acks: Vec<u32>,
     nacks: Vec<u32>,
-    /// Members whose records the sender requested or has in a stale version.
+    /// Members whose records to send, because the sender requested them or has outdated versions of them.
     records: Vec<NodeId>,
     /// Members whose records to request from the sender.
     want: Vec<NodeId>,
     /// Whether to include the local record, ahead of any other records.
     send_local_record: bool,
-    /// Whether the reply is worth sending for its header alone, which carries the local view of the sender.
+    /// Whether to send the reply even if it has no messages. Its header tells the sender how the local member sees it,
+    /// which lets the sender correct that view.
     needs_correction: bool,
 }
 
@@ -186,8 +188,8 @@ impl Swim {
         }
     }
 
-    /// If an accusation names a record version other than the local one, makes the reply send or request the newer
-    /// record.
+    /// Compares the record version in an accusation with the version known locally. If the local record is newer, adds
+    /// it to the reply. If it is older, makes the reply request the newer record.
     fn reconcile_version(&mut self, node: NodeId, version: RecordVersion, reply: &mut PendingReply) {
         if node == self.me {
             reply.send_local_record |= version != self.own.record().version();

@@ -18,11 +18,11 @@ use crate::model::types::NodeId;
 const FLAP_WINDOW: Duration = Duration::from_secs(120);
 /// Number of deaths within the window at which a member is considered to be flapping.
 const FLAP_THRESHOLD: usize = 3;
-/// Initial time for which a flapping member is still reported as dead after it returns. Doubles with each further
-/// death.
+/// A flapping member that comes back is still reported as dead for a period called its probation. This is the initial
+/// length of the probation, which doubles with each further death.
 const PROBATION: Duration = Duration::from_secs(5);
-/// Maximum probation. It is long enough for a starved process to fail again, and short enough not to keep a recovered
-/// process out for long. A new process with the same name, as after a restart, gets no probation.
+/// Maximum probation. It is long enough for an overloaded process to fail again before it is reported as alive, and
+/// short enough that a recovered process is not excluded for long. A member that has restarted gets no probation.
 const PROBATION_MAX: Duration = Duration::from_secs(15);
 
 /// The state of an ongoing suspicion.
@@ -30,7 +30,8 @@ const PROBATION_MAX: Duration = Duration::from_secs(15);
 pub(super) struct Suspicion {
     pub(super) began: Duration,
     pub(super) accusers: Vec<Accuser>,
-    /// When this passes, the local member declares the suspect dead if it is an accuser, and otherwise probes it.
+    /// When this deadline passes, the local member declares the suspect dead if the local member is one of the
+    /// accusers. Otherwise it probes the suspect.
     pub(super) deadline: Duration,
 }
 
@@ -67,12 +68,14 @@ pub(super) struct Member {
     pub(super) failed_probe: Option<(Duration, bool)>,
     /// Sequence number and start time of a failed probe whose ack may still arrive.
     pub(super) timed_out_probe: Option<(u32, Duration)>,
-    /// Time of the last port-unreachable error that was not suppressed by the rate limit.
+    /// Time of the last port-unreachable error for the member's address. Errors that the local rate limit ignored do
+    /// not count.
     pub(super) port_closed_at: Option<Duration>,
     /// Number of consecutive stream pings answered although the gossip port was closed, which indicates that the member
     /// advertises the wrong address.
     pub(super) closed_port_acks: u32,
-    /// Time of the last unsolicited correction sent to the member, for rate limiting.
+    /// Time at which the member was last sent a correction, which is an unrequested datagram that updates its view.
+    /// Used for rate limiting.
     pub(super) last_correction: Option<Duration>,
     /// Time of the next retry while the member is dead. `retry_wait` is the current backoff.
     pub(super) retry_at: Duration,

@@ -40,10 +40,11 @@
 //!
 //! # Differences from the papers
 //!
-//! - *Only an accuser declares a member dead.* A suspicion received through gossip never expires into a death. The
-//!   three members that precede the suspect in ID order, and relays whose pings failed, probe the suspect immediately
-//!   to confirm it. Accusers keep probing until the suspicion ends, and withdraw their accusation after a single ack. A
-//!   death claim is accepted only if it lists enough accusers; otherwise it is treated as a suspicion.
+//! - *Only an accuser declares a member dead.* A suspicion received through gossip never expires into a death. To
+//!   confirm a suspicion, some members probe the suspect immediately: the three members that precede it in ID order,
+//!   and any relay that failed to ping it. Accusers keep probing until the suspicion ends, and withdraw their
+//!   accusation after a single ack. A death claim is accepted only if it lists enough accusers; otherwise it is
+//!   treated as a suspicion.
 //! - *Every datagram carries the sender's view of the receiver.* A member that is wrongly suspected, considered dead or
 //!   known by a stale record learns this from any datagram, and replies with its current record.
 //! - *Every datagram carries a digest of the sender's membership view.* Members sync over QUIC only when their digests
@@ -53,7 +54,7 @@
 //!   shuffled list.
 //! - *A closed port (ICMP port unreachable) counts as evidence.* It triggers a short probe over all paths at once. A
 //!   suspicion has a short timeout if it has enough accusers and two of them saw the closed port. A forged ICMP error
-//!   costs only one acknowledged ping.
+//!   does little harm: it triggers one probe, which the healthy member acknowledges.
 //! - *A paused process does not accuse others.* When deadlines are found to be long overdue, probes and suspicions are
 //!   extended by the length of the pause.
 //! - *Dead members are retried indefinitely*, up to about twice per second by the cluster as a whole. When one
@@ -66,8 +67,8 @@
 //! release build.
 //!
 //! The goal is that all members detect an unresponsive host within 5 s, at any cluster size. The first probe starts
-//! within 1.5 s (a protocol period is 1.3 s) and fails after 0.7 s. The suspicion lasts 1.8 s with three accusers,
-//! which confirm it within that time, and new updates are forwarded immediately. Only dissemination depends on the
+//! within 1.5 s (a protocol period is 1.3 s) and fails after 0.7 s. The suspicion then lasts 1.8 s, because it
+//! gathers three accusers within that time. New updates are forwarded immediately. Only dissemination depends on the
 //! cluster size: it takes 0.4 s longer with 1,000 members than with three. In simulation, the minimum suspicion timeout
 //! could be 1.4 s or less without false positives; the rest of the 5 s is a margin for scheduling delays.
 //!
@@ -174,7 +175,8 @@ pub struct Swim {
     seeds: Seeds,
     /// Time of the next scan for dead members to retry.
     retries_due: Option<Duration>,
-    /// Time of the last unsolicited correction sent to any unknown member, for rate limiting.
+    /// Time at which a correction (an unrequested datagram that updates the receiver's view) was last sent to any
+    /// unknown member. Used for rate limiting.
     last_unknown_correction: Option<Duration>,
     counters: Counters,
     effects: Vec<Effect>,
@@ -294,8 +296,9 @@ impl Swim {
         }
     }
 
-    /// Detects that this process was paused, from a deadline that is overdue by more than the ping timeout. Peers are
-    /// not to blame for responses missed during the pause, so every probe and suspicion is extended by its length.
+    /// Checks whether this process was paused, which is assumed if a timer is overdue by more than the ping timeout.
+    /// Responses that were missed during a pause say nothing about the peers, so every probe and suspicion is extended
+    /// by the length of the pause.
     fn detect_pause(&mut self, now: Duration) {
         let Some(due) = self.timers.next() else { return };
         let late = now.saturating_sub(due);

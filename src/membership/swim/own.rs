@@ -81,8 +81,8 @@ impl Swim {
     /// Processes a peer's view of the local member, and refutes it if necessary. Returns two flags: whether to send the
     /// local record to the peer, and whether to request the peer's copy of that record.
     ///
-    /// The copy is needed when the peer claims to know a higher incarnation. The claim itself is not signed, so only
-    /// the signed copy can prove it.
+    /// The peer's copy is needed when the peer claims to know a higher incarnation of the local member than the local
+    /// member has itself. That claim is not signed, so only the signed record can prove it.
     pub(super) fn on_belief(&mut self, now: Duration, belief: Belief) -> (bool, bool) {
         let incarnation = self.own.record().incarnation;
         match belief {

@@ -35,7 +35,8 @@ const WRONG_ADDRESS_ACKS: u32 = 3;
 const OVERDUE_TRIPS: u32 = 8;
 const OVERDUE_MIN: Duration = Duration::from_millis(30);
 
-/// Once in this many protocol periods, a member of the shuffled list is probed in addition to the successor.
+/// Every protocol period probes the local member's successor in node ID order. Once in this many periods, a second
+/// member is also probed, taken from a shuffled list of all members.
 const RANDOM_PROBE_PERIODS: u32 = 3;
 
 /// The next step of a probe.
@@ -164,7 +165,8 @@ impl Swim {
 
         self.counters.probes += 1;
         let seq = self.next_seq();
-        // The second ping and the port check are harmless if the port is open, so they can precede the ping timeout.
+        // The second ping and the port check do no harm to a healthy member, so they are sent as soon as the ack is
+        // overdue, without waiting for the ping timeout.
         let rtt = self.table.get(target).and_then(|member| member.rtt);
         let overdue = rtt.map_or(direct_timeout, |rtt| (OVERDUE_TRIPS * rtt).max(OVERDUE_MIN)).min(direct_timeout / 2);
         let probe = Probe {
@@ -348,8 +350,9 @@ impl Swim {
             member.indirect_acks = if from == probe.target { 0 } else { member.indirect_acks.saturating_add(1) };
         }
 
-        // After a second ping, it is unknown which ping the ack belongs to. The sample is still used if it is short
-        // enough, because otherwise a member whose latency has risen would be pinged twice indefinitely.
+        // After a second ping, it is unknown which ping the ack belongs to. The time since the first ping is still used
+        // as a round-trip sample if it is short enough. Without such samples, the estimate for a member whose latency
+        // has risen would never be updated, and every probe of that member would need two pings.
         let elapsed = now.saturating_sub(probe.started);
         let is_rtt_sample = probe.pings == 1 || probe.pings == 2 && elapsed < probe.direct_timeout / 2;
         if from != probe.target {
@@ -393,7 +396,8 @@ impl Swim {
 
         if !port_closed && let Some(member) = self.table.get_mut(node) {
             member.failed_probe = Some((now, false));
-            // Several probes can fail within one round trip, so keep the earlier one while its ack may still arrive.
+            // Several probes can time out before the first ack arrives. Keep the earlier timed-out probe for as long as
+            // its ack may still arrive, so that the ack can be used as a round-trip sample.
             let earlier = member.timed_out_probe.filter(|(_, started)| now < *started + self.config.ping_timeout_max());
             member.timed_out_probe = earlier.or(Some((seq, probe.started)));
         }
@@ -535,7 +539,8 @@ impl Swim {
         self.timers.schedule(due, Timer::Relay(relay_seq));
 
         self.send_parts(now, target, &[Part::Ping { seq: relay_seq, target }]);
-        // The requester reports a closed port only if it is corroborated, so the relay checks the port too.
+        // The requester mentions a closed port in its accusation only if another member has also seen it, so the relay
+        // checks the port too.
         self.effects.push(Effect::ProbePort { peer: target });
         true
     }

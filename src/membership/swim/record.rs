@@ -93,14 +93,16 @@ pub struct Record {
     pub cluster: u64,
     /// The member's name.
     pub name: NodeName,
-    /// Generated on every process start, with the start time in the high bits. If two live processes share a name and
-    /// both or neither are catching up, the one with the higher ID yields.
+    /// Generated on every process start, with the start time in the high bits. If two live processes share a name, the
+    /// process with the higher ID exits. The exception is when the store of exactly one process is catching up: then
+    /// that process exits.
     #[serde(with = "postcard::fixint::le")]
     pub process_id: u64,
     /// Incremented on every change to the record and on every refutation.
     pub incarnation: u64,
-    /// The ID of another process with the same name, whose incarnation this process had to exceed. Two processes that
-    /// name each other as rivals are running at the same time, which is a name conflict. Set by the state machine.
+    /// The ID of another process that has published a record under the same name, which this process has superseded
+    /// with a higher incarnation. If two processes name each other as rivals, they are running at the same time, which
+    /// is a name conflict. Set by the state machine.
     pub rival: Option<u64>,
     /// Whether the member has left voluntarily. Set by the state machine.
     pub left: bool,

@@ -251,5 +251,5 @@ fn eviction_emits_forgotten_event() {
         _ => None,
     });
     assert_eq!(forgotten.collect::<std::collections::BTreeSet<_>>(), missing);
-    assert_eq!(missing.len(), 6, "one live member and the departed members fill the table");
+    assert_eq!(missing.len(), 6, "the table also holds one live member, so six departed members must be evicted");
 }

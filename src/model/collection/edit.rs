@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes};
 
 use crate::model::collection::{CollectionError, EncodedValue, Member, Reader, ValueKind, start_encoding};
 
-/// Up to this many names, [`EncodedValue::find_all`] scans the collection once per name. With more names, it looks for
-/// all of them in a single scan.
+/// When it is given at most this many names, [`EncodedValue::find_all`] scans the collection once per name. With more
+/// names, it looks for all of them in a single scan.
 const SEPARATE_SCANS_MAX: usize = 4;
 
 /// The boundary before a member, or the end of a collection.
@@ -88,7 +88,8 @@ impl EncodedValue {
 
 /// A set of changes to a collection. All positions refer to the unchanged collection, and spans must not overlap.
 ///
-/// The caller keeps the members of a hash or set distinct, and those of a sorted set in order.
+/// The caller must ensure that the members of a hash or set stay distinct, and that the members of a sorted set stay in
+/// order.
 #[derive(Debug)]
 pub struct Edit<'a> {
     base: &'a EncodedValue,
@@ -180,7 +181,8 @@ mod tests {
         EncodedValue::new(&value.encode().unwrap()).unwrap()
     }
 
-    /// Generates byte strings on both sides of the length at which the length prefix grows.
+    /// Generates byte strings that are shorter and longer than 128 bytes, the length at which the length prefix needs a
+    /// second byte.
     fn element() -> impl Strategy<Value = Bytes> {
         prop::collection::vec(any::<u8>(), 0..140).prop_map(Bytes::from)
     }

@@ -325,7 +325,7 @@ impl fmt::Display for Consistency {
 pub enum Condition {
     /// The key has no value.
     IfAbsent,
-    /// The key has no write that the request's causal context does not cover.
+    /// The key is unchanged since the client read it: the request's causal context covers every write to the key.
     IfCurrent,
 }
 

@@ -144,13 +144,15 @@ impl Partitions {
         (0..self.0).map(Bucket)
     }
 
-    /// Iterates over the partitions within `bucket`. This count must be at least the bucket count `buckets`.
+    /// Iterates over the partitions within `bucket`. `buckets` is the store's number of buckets, and must not exceed
+    /// this partition count.
     pub fn within(self, bucket: Bucket, buckets: Self) -> impl Iterator<Item = PartitionId> {
         let extra_bits = self.bits().saturating_sub(buckets.bits());
         ((bucket.0 << extra_bits)..((bucket.0 + 1) << extra_bits)).map(move |number| self.nth(number))
     }
 
-    /// Returns the partition at this count that equals or contains `partition`, or `None` if `partition` is coarser.
+    /// Returns the partition that equals or contains `partition` when the hash space is divided into this many
+    /// partitions. Returns `None` if `partition` belongs to a smaller partition count, and so spans several partitions.
     pub fn containing(self, partition: PartitionId) -> Option<PartitionId> {
         let extra_bits = partition.bits().checked_sub(self.bits())?;
         Some(PartitionId(partition.0 >> extra_bits))

@@ -1,4 +1,4 @@
-//! Causal contexts, which record how many of each actor's writes have been seen.
+//! Causal contexts, which record how many writes of each actor have been seen. An actor is a node in one storage epoch.
 
 use serde::{Deserialize, Serialize};
 

@@ -17,7 +17,8 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// The actor of all writes that are ordered by consensus. Its counters are ballots, and it sorts first.
+    /// The reserved actor for all writes that are ordered by consensus. The counters of its dots are ballots. It sorts
+    /// before all other actors.
     pub const REGISTER: Self = Self { node: NodeId(0), epoch: Epoch(0) };
 }
 

@@ -42,7 +42,8 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Creates a clock that follows remote timestamps up to `drift_ms` ahead of the local wall clock.
+    /// Creates a clock that advances to the timestamps of other nodes, unless they are more than `drift_ms` ahead of
+    /// the local wall clock.
     pub fn new(drift_ms: u64) -> Self {
         Self { last: Stamp::default(), drift_ms }
     }

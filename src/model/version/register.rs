@@ -9,7 +9,8 @@
 //! - `supersedes` lists request IDs, oldest first. It starts with recent requests that were applied before the
 //!   proposal, and ends with the proposal's *own* requests, which are the requests that the proposal applies.
 //! - `request` is not a real request ID: it holds the number of own requests and the ballot. It is therefore unique
-//!   to the proposal, and an older release never mistakes a value that is proposed again for a delayed duplicate.
+//!   to the proposal. If the same value is proposed again under a higher ballot, a release without consensus does not
+//!   mistake the new proposal for a delayed duplicate of the earlier one.
 
 use std::fmt;
 
@@ -25,8 +26,8 @@ use crate::model::version::siblings::{Siblings, Version};
 
 /// A Paxos ballot. Zero means "no proposal".
 ///
-/// Ballots carry no node ID. An owner promises each ballot of a key at most once, so of two proposers that pick the same
-/// ballot at most one gets a majority.
+/// Unlike in classic Paxos, ballots carry no node ID, so two proposers may pick the same ballot. This is safe because
+/// an owner promises each ballot of a key at most once, so at most one of those proposers gets a majority.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Ballot(pub u64);
@@ -65,11 +66,11 @@ pub struct NewValue {
     pub value: Option<Bytes>,
     /// The expiry, in milliseconds since the Unix epoch.
     pub expires_at: Option<u64>,
-    /// The IDs of the requests that the proposal applies, at most [`limits::PROPOSAL_REQUESTS_MAX`]. The last ID
-    /// identifies the value.
+    /// The IDs of the requests that the proposal applies, at most [`limits::PROPOSAL_REQUESTS_MAX`]. The last ID is
+    /// treated as the request that wrote the value.
     pub requests: Vec<RequestId>,
-    /// The versions that the writers have read. The proposal replaces these versions as well as all versions of the
-    /// record that it is based on.
+    /// A context that covers the versions that the clients of these requests have read. The proposal replaces these
+    /// versions, and also all versions of the record that the proposal is based on.
     pub seen: Context,
 }
 
@@ -79,18 +80,20 @@ impl Siblings {
         Ballot::of(self.context())
     }
 
-    /// Returns the proposal, unless there is none or a `put` has replaced it.
+    /// Returns the version that was written through consensus. Returns `None` if the key has never had a proposal, or
+    /// if an ordinary `put` has replaced the proposal.
     pub fn proposal(&self) -> Option<&Version> {
         self.versions().first().filter(|version| version.is_proposal())
     }
 
-    /// Checks whether a request counts as applied once consensus chooses this record.
+    /// Checks whether `request` will have been applied if consensus chooses this record. That is the case if it was
+    /// applied earlier, or if the record's proposal applies it.
     pub fn applies(&self, request: RequestId) -> bool {
         self.has_applied(request) || self.proposal().is_some_and(|proposal| proposal.own_requests().contains(&request))
     }
 
-    /// Returns the record that replaces all versions of this one with a new value. `ballot` must exceed
-    /// [`Self::ballot`].
+    /// Returns a new record with a single version: a proposal of `new` that replaces all versions of this record.
+    /// `ballot` must exceed [`Self::ballot`].
     #[must_use]
     pub fn propose(&self, ballot: Ballot, new: NewValue, wall_ms: u64) -> Self {
         let NewValue { value, expires_at, requests, mut seen } = new;
@@ -98,9 +101,9 @@ impl Siblings {
         seen.merge(self.context());
         seen.add(ballot.dot());
 
-        // The list is trimmed from the front, so put the own requests of this record's proposal after all older
-        // requests. That way, at least one later proposal lists each request as applied, which is how the owners learn
-        // that the request was applied.
+        // Build the new proposal's list of request IDs. The list is trimmed from the front, so the requests that the
+        // previous proposal applied go after all older requests. This guarantees that each request is listed by at
+        // least one later proposal, which is how the owners learn that the request was applied.
         let mut supersedes = Vec::with_capacity(limits::SUPERSEDED_MAX + requests.len());
         for version in self.versions().iter().rev() {
             supersedes.extend_from_slice(&version.supersedes);
@@ -127,9 +130,9 @@ impl Siblings {
         Self::assemble(context, versions)
     }
 
-    /// Returns the recently applied request IDs that this record's proposal lists, but that were dropped from the
-    /// bounded list of the next proposal, `successor`. The result is empty unless both proposals apply several
-    /// requests.
+    /// Returns the IDs of recently applied requests that did not fit into the next proposal. These IDs are listed in
+    /// this record's proposal, but not in the proposal of `successor`, whose list has a limited size. The result is
+    /// empty unless both proposals apply several requests.
     pub fn displaced_by(&self, successor: &Self) -> Vec<RequestId> {
         let Some((proposal, next)) = self.proposal().zip(successor.proposal()) else { return Vec::new() };
         let recent = proposal.own_requests().len() + limits::PROPOSAL_REQUESTS_MAX;
@@ -161,8 +164,9 @@ impl Siblings {
 
         let mut versions = self.versions().to_vec();
         if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
-            // The version keeps the proposal's unique request ID, so a value that was proposed again does not count as
-            // a duplicate of its earlier import.
+            // The version keeps the proposal's `request` field, which includes the ballot. If the other cluster
+            // proposes the same value again under a higher ballot, importing that proposal is therefore not mistaken
+            // for a duplicate of this import.
             proposal.dot = dot;
             proposal.supersedes.clear();
         }

@@ -5,15 +5,16 @@
 //! other duplicate can arrive at any time, from a paused or partitioned node, and a version vector cannot tell that it
 //! is obsolete too.
 //!
-//! Each version therefore lists the request IDs that it superseded, including those that its predecessors listed. The
-//! list is bounded, and a hot key fills it within milliseconds. But only a retried request can have a duplicate, so
-//! retried IDs carry a flag ([`RequestId::sent_twice`]) and are evicted last. A flagged ID survives any number of
-//! ordinary writes. If newer flagged IDs evict it from the list, the replica stores the ID outside the record, as a
-//! *retry marker*.
+//! Each version therefore lists the IDs of the requests that it superseded, including the IDs that the superseded
+//! versions listed. The list has a limited size, and a hot key fills it within milliseconds. But only a retried request
+//! can have a duplicate, so the IDs of retried requests carry a flag ([`RequestId::sent_twice`]) and are evicted last.
+//! A flagged ID survives any number of ordinary writes. If newer flagged IDs evict it from the list, the replica stores
+//! the ID outside the record, as a *retry marker*.
 //!
-//! A coordinator sets the flag in the version when it receives a retry, and the client sets it in the context for its
-//! next write. A reader can then hide a duplicate immediately. If no record lists the ID, the deduplication state of
-//! the replicas catches the duplicate.
+//! The flag is set in two places. A coordinator that receives a retry sets it in the version that it creates. The
+//! client that retried sets it in the context that it sends with its next write. As long as a record lists the ID, a
+//! read of that record hides the duplicate immediately. If no record lists the ID any more, the replicas detect the
+//! duplicate from the request IDs that they remember outside the records.
 
 use crate::common::limits;
 use crate::model::version::dot::RequestId;
@@ -34,8 +35,8 @@ pub(super) fn add(ids: &mut Vec<RequestId>, id: RequestId) {
 /// Evicts IDs until the list is within the limit: the oldest unflagged ID if there is one, otherwise the oldest ID.
 pub fn trim(ids: &mut Vec<RequestId>) {
     while ids.len() > limits::SUPERSEDED_MAX {
-        // Never evict the last ID. When a client writes again without reading first, this ID is its only way to
-        // identify the previous write that it replaces.
+        // Never evict the last ID. It may belong to the client's previous write, and a client that writes again without
+        // reading first has no other way to identify the write that it replaces.
         let earlier = &ids[..ids.len() - 1];
         ids.remove(earlier.iter().position(|listed| !listed.is_sent_twice()).unwrap_or(0));
     }

@@ -23,9 +23,10 @@ pub struct Version {
     pub expires_at: Option<u64>,
     /// The value; `None` is a tombstone.
     pub value: Option<Bytes>,
-    /// The requests that this version superseded, oldest first and at most [`limits::SUPERSEDED_MAX`]. They identify
-    /// delayed duplicates (see [`request_ids`]). If the coordinator knew that this version's own request was a retry,
-    /// the list also has that ID, with the retry flag.
+    /// The IDs of the requests that this version superseded, oldest first and at most [`limits::SUPERSEDED_MAX`]. They
+    /// are used to recognize delayed duplicates of those requests (see [`request_ids`]). If the coordinator knew that
+    /// the request that wrote this version was a retry, the list also contains that request's ID, with the retry flag
+    /// set.
     pub supersedes: Vec<RequestId>,
 }
 
@@ -40,7 +41,8 @@ impl Version {
         self.dot.actor == Actor::REGISTER
     }
 
-    /// Returns the requests that a proposal applies. An ordinary version has none.
+    /// Returns the IDs of the requests that this version applies, if it is a consensus proposal. For any other version,
+    /// the result is empty.
     pub fn own_requests(&self) -> &[RequestId] {
         let count = if self.is_proposal() { usize::try_from(self.request.client).unwrap_or(usize::MAX) } else { 0 };
         &self.supersedes[self.supersedes.len().saturating_sub(count)..]
@@ -51,7 +53,8 @@ impl Version {
         &self.supersedes[..self.supersedes.len() - self.own_requests().len()]
     }
 
-    /// Returns the request that wrote the value. It stays the same when the value is proposed again.
+    /// Returns the ID of the request that wrote the value. Unlike the `request` field, it does not change when
+    /// consensus proposes the value again under a higher ballot.
     pub fn origin(&self) -> RequestId {
         self.own_requests().last().copied().unwrap_or(self.request)
     }
@@ -61,8 +64,9 @@ impl Version {
         (self.stamp, self.dot)
     }
 
-    /// Checks whether this version lists a request as superseded. A proposal's own requests do not count, because the
-    /// proposal may still lose and must not remove an acknowledged duplicate.
+    /// Checks whether this version lists `request` as superseded. The requests that a consensus proposal itself applies
+    /// do not count. The proposal may still lose to a competing proposal, so it must not remove another version of the
+    /// same request, which may already have been acknowledged to the client.
     fn supersedes_request(&self, request: RequestId) -> bool {
         self.request != request && request_ids::contains(self.earlier_requests(), request)
     }
@@ -158,8 +162,9 @@ impl Siblings {
         self.versions.is_empty() && self.context.is_empty()
     }
 
-    /// Returns the values that a reader sees: those that are neither deleted nor expired. If a request has several
-    /// duplicate versions, only one is returned. If any of the duplicates has been superseded, none is returned.
+    /// Returns the values that a reader sees: those that are neither deleted nor expired. A retried request may have
+    /// produced several versions, called duplicates. Only one of them is returned, and none is returned if any of them
+    /// has been superseded.
     pub fn live(&self, wall_ms: u64) -> impl Iterator<Item = &Version> {
         self.current().filter(move |version| version.is_live(wall_ms))
     }
@@ -188,8 +193,9 @@ impl Siblings {
         self.versions.iter().any(|other| other.dot != version.dot && other.supersedes_request(version.origin()))
     }
 
-    /// Returns the versions, including tombstones, that a writer has not seen. `after` lists the requests that the
-    /// writer has made or read. Seeing one duplicate counts as seeing all of them.
+    /// Returns the versions, including tombstones, that a writer has not seen. `seen` is the writer's causal context,
+    /// and `after` lists the requests that the writer has sent or whose values it has read. If a retried request has
+    /// several versions and the writer has seen one of them, all of them count as seen.
     pub fn unseen<'a>(&'a self, seen: &'a Context, after: &[RequestId]) -> impl Iterator<Item = &'a Version> {
         let known: BTreeSet<RequestId> = self
             .versions
@@ -257,8 +263,8 @@ impl Siblings {
     }
 
     /// Adds a write. The write supersedes exactly the versions that the writer's context `seen` covers, and becomes a
-    /// sibling of all other versions. The counter of its dot is greater than `floor`, which is the highest counter that
-    /// the actor may have used in a record that has since been dropped.
+    /// sibling of all other versions. The counter of the new dot is greater than `floor`. `floor` is the highest
+    /// counter that the actor may have used in a record that has since been dropped, so no dot is issued twice.
     pub fn put(&mut self, seen: &Context, new: NewVersion, actor: Actor, floor: u64) -> PutOutcome {
         let NewVersion { request: id, expires_at, value, .. } = new;
         let request = id.plain();
@@ -314,7 +320,7 @@ impl Siblings {
             && (other.has_lower_ballot_than(self) || self.versions.iter().all(survives))
     }
 
-    /// Checks whether this record holds a proposal with a lower ballot than the other record.
+    /// Checks whether this record holds a consensus proposal whose ballot is lower than the ballot of `other`.
     fn has_lower_ballot_than(&self, other: &Self) -> bool {
         self.proposal().is_some() && self.ballot() < other.ballot()
     }
@@ -322,8 +328,8 @@ impl Siblings {
     /// Merges the state of another replica. The operation is commutative, associative and idempotent. A version
     /// survives if both sides have it, or if the side that lacks it has not seen it.
     ///
-    /// The exception is a side whose proposal has the lower ballot. That proposal may never have been chosen, so it must
-    /// not remove the versions that the higher ballot has kept.
+    /// There is one exception. If one side holds a consensus proposal with a lower ballot than the other side's, it
+    /// removes none of the other side's versions, because consensus may never have chosen that proposal.
     pub fn merge(&mut self, other: &Self) {
         let (mine, theirs) = (&self.versions, &other.versions);
         let has = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
@@ -340,8 +346,10 @@ impl Siblings {
         self.context.merge(&other.context);
     }
 
-    /// Returns a context that covers the versions in this state that are older than the overwrite `write` but absent
-    /// from it. Returns `None` if there are no such versions, or if the overwrite has itself been superseded.
+    /// Finds the versions that an overwrite should have replaced but did not see. `write` is the state that the
+    /// overwrite produced. The returned context covers the versions in `self` that are older than the overwrite and
+    /// absent from `write`. Returns `None` if there are no such versions, or if the overwrite has itself been
+    /// superseded.
     ///
     /// When two overwrites are concurrent, only the later overwrite replaces the earlier one. If each replaced the
     /// other, no value would remain. If a retry produced duplicates of the overwrite, the time of the earliest
@@ -360,7 +368,8 @@ impl Siblings {
         (!unseen.is_empty()).then_some(unseen)
     }
 
-    /// Returns the time order of the earliest duplicate of a write.
+    /// Returns the timestamp and dot of the earliest version that `request` produced. A retried request may have
+    /// produced several.
     fn first_applied(&self, request: RequestId) -> Option<(Stamp, Dot)> {
         self.versions.iter().filter(|version| version.request == request).map(Version::time_order).min()
     }
@@ -394,17 +403,19 @@ impl Siblings {
         self.versions.len() < before
     }
 
-    /// Returns the requests that are known to have been superseded between `before` and this state.
+    /// Returns the IDs of the requests that are known to have been superseded since the earlier state `before`.
     pub fn replaced_since(&self, before: Option<&Self>) -> Vec<RequestId> {
         let old = before.map_or(&[][..], |before| &before.versions);
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-        // A removed version does not count if this state still holds a duplicate of it. That happens when an overwrite
-        // replaces its own duplicate, and the request is then still current.
+        // The request of a removed version has not been superseded if this state still holds another version of the
+        // same request. That happens when a retried overwrite replaces the version from its own earlier attempt.
         let removed = old.iter().filter(|version| !is_in(&self.versions, version.dot) && !self.holds(version.request));
-        // A proposal that is gone may have lost to a competitor. Only a later proposal can tell that it was applied.
+        // A consensus proposal that is gone may have lost to a competing proposal instead of being superseded. Its
+        // requests count as applied only when a later proposal lists them.
         let removed = removed.filter(|version| !version.is_proposal());
         let mut replaced: Vec<RequestId> = removed.map(|version| version.request).collect();
-        // If a `put` has replaced the proposal, no later proposal lists its requests.
+        // If an ordinary `put` has replaced the proposal, no later proposal will list the proposal's requests, so add
+        // them here.
         let is_replaced_by_put = |before: &&Self| self.proposal().is_none() && before.ballot() == self.ballot();
         replaced
             .extend(before.filter(is_replaced_by_put).and_then(Self::proposal).map_or(&[][..], Version::own_requests));
@@ -421,8 +432,8 @@ impl Siblings {
         replaced
     }
 
-    /// Returns the IDs of retried requests that `before` listed, but that were evicted from the bounded lists of this
-    /// state.
+    /// Returns the IDs of retried requests that are listed in the earlier state `before`, but no longer in this state.
+    /// They were evicted because each version's list of request IDs has a limited size.
     pub fn retries_evicted_since(&self, before: &Self) -> Vec<RequestId> {
         let listed =
             before.versions.iter().flat_map(|version| version.supersedes.iter().copied().chain([version.flagged_id()]));
@@ -445,8 +456,9 @@ impl Siblings {
     }
 }
 
-/// Returns a context that covers the selected versions and no others. A dot implies all earlier dots of its actor, so a
-/// selected version is left out if an unselected one precedes it.
+/// Returns a context that covers selected versions and no unselected ones. A context that covers a dot also covers all
+/// earlier dots of the same actor. A selected version is therefore left out if an unselected version of the same actor
+/// has a lower counter.
 fn cover<'a>(versions: impl Iterator<Item = &'a Version>, selected: impl Fn(&Version) -> bool) -> Context {
     let (selected, others): (Vec<&Version>, Vec<&Version>) = versions.partition(|version| selected(version));
     let excludes_others = |dot: Dot| {
@@ -457,9 +469,11 @@ fn cover<'a>(versions: impl Iterator<Item = &'a Version>, selected: impl Fn(&Ver
     context
 }
 
-/// Returns the distinct request IDs of these versions. The superseded IDs come first, so they are evicted first.
+/// Returns the distinct request IDs that these versions list as superseded, followed by the IDs of the requests that
+/// wrote these versions. Trimming the list therefore evicts the superseded IDs first.
 fn request_ids_of(versions: &[&Version]) -> Vec<RequestId> {
-    // A proposal is represented by its origin alone, so that a context identifies exactly the value that was read.
+    // For a consensus proposal, list only the request that wrote its value, so that a reader's context identifies
+    // exactly the value that was read.
     let ordinary = versions.iter().filter(|version| !version.is_proposal());
     let before = ordinary.flat_map(|version| version.supersedes.iter().copied());
     let mut writes = Vec::with_capacity(limits::SUPERSEDED_MAX + 1);

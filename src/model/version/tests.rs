@@ -137,7 +137,7 @@ fn superseding_one_duplicate_hides_the_other() {
     let before = a.clone();
     assert!(
         matches!(a.put(&Context::new(), write(1, "old"), actor(1), 0), PutOutcome::Repeated(_)),
-        "a retry of the old write"
+        "a retry of the superseded write must not add a version"
     );
     assert_eq!(a, before);
 }
@@ -164,7 +164,8 @@ fn delayed_duplicate_is_detected_after_many_writes() {
     );
 }
 
-/// The retry was coordinated before the first attempt, and has the earlier expiry.
+/// One request is coordinated three times, each time with a different expiry. The earliest expiry applies, although it
+/// does not belong to the version with the lowest dot.
 #[test]
 fn earliest_expiry_of_duplicates_wins() {
     let mut state = Siblings::new();

@@ -3,10 +3,9 @@
 //! 1. Ask a peer for the last known address of the member with this name. If that is this process's own address, there
 //!    is no conflict.
 //! 2. Connect to that address. If the process there has a longer uptime, it is the legitimate member, regardless of
-//! //!    wall clocks. The local process then exits before announcing itself, so the legitimate member is not
-//! disturbed.
+//!    wall clocks. The local process then exits before announcing itself, so the legitimate member is not disturbed.
 //! 3. If nothing responds, the other process may still be running, but be unreachable from this host. Poll the peers
-//! //!    until they stop reporting it as alive. If they still report it as alive after a timeout, there is a conflict.
+//!    until they stop reporting it as alive. If they still report it as alive after a timeout, there is a conflict.
 //!
 //! Two processes that start during a network partition detect the conflict later, from each other's records. See
 //! [`crate::membership::swim`].

@@ -23,12 +23,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RECOVERY_DELAY: Duration = Duration::from_secs(3);
 /// Minimum change in the clock offset that is published.
 const CLOCK_STEP_MS: i32 = 100;
-/// Time for which the first founding member waits to receive a key before it generates one.
+/// Time that the first member in the member list waits to receive a gossip key from a peer before it generates a key
+/// itself.
 const FIRST_KEY_DELAY: Duration = Duration::from_millis(400);
-/// Additional delay for each subsequent founding member.
+/// Additional wait for each later position in the member list.
 const KEY_DELAY_PER_RANK: Duration = Duration::from_millis(600);
-/// Maximum rank of a member. The rank is the member's position in the order in which members generate a key, and
-/// multiplies `KEY_DELAY_PER_RANK`. Nodes that are not founding members use this rank.
+/// The maximum rank. A member's rank is its position in the order in which members may generate a key, and its
+/// additional wait is its rank times `KEY_DELAY_PER_RANK`. A node that is not in the member list gets the maximum rank.
 const KEY_RANKS: usize = 30;
 
 /// Generates a gossip key whenever the keyring is empty. That is the case in a new cluster and after a node was
@@ -61,7 +62,8 @@ pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
             gossip.send_command(DriverCommand::KeysChanged).await;
         }
 
-        // Keep checking, because concurrent removals on two nodes can remove the last two keys.
+        // Keep checking, because the keyring can become empty again: two nodes may each remove one of the last two keys
+        // at the same time.
         is_replacement = tokio::select! {
             biased;
             () = wait_idle(gossip.keys_discarded.notified()) => true,

@@ -35,9 +35,11 @@ pub(crate) struct Warnings {
 }
 
 impl Warnings {
-    /// Checks a peer's clock offset and protocol version. Also schedules its settings for [`Warnings::check_settings`],
-    /// and its certificate, which is valid from `not_before_s`, for [`Warnings::check_renewals`]. Returns the number of
-    /// new warnings.
+    /// Checks a peer's clock offset and protocol version, and returns the number of new warnings.
+    ///
+    /// Also schedules two later checks of the peer: [`Warnings::check_settings`] for its settings, and
+    /// [`Warnings::check_renewals`] for its certificate. `not_before_s` is the start of that certificate's validity
+    /// period.
     pub(crate) fn check_record(
         &mut self,
         now: Duration,
