@@ -139,7 +139,8 @@ impl RejectionLog {
 
     fn record(&self, address: SocketAddr, kind: HandshakeFailure, reason: &str) {
         self.counters.record_handshake_failure(kind);
-        // These failures come from a path that broke or has just recovered. They are not rejections.
+        // These failures mean that the network failed during the handshake. The peer was not rejected, so no warning is
+        // logged.
         if matches!(kind, HandshakeFailure::Timeout | HandshakeFailure::Other) {
             tracing::debug!(%address, kind = kind.label(), reason, "handshake did not complete");
             return;

@@ -12,8 +12,8 @@ use crate::net::lane::{WriteFailed, write_chunk};
 /// Lower than the priority of lanes, which use the default of 0.
 const PRIORITY: i32 = -1;
 
-/// Reserves a share of the connection's send window. Large frames must not fill the window, or they would block the
-/// lanes.
+/// Reserves part of the connection's send window for a large frame. This keeps large frames from filling the whole
+/// window, which would block the lanes.
 pub(crate) async fn acquire(window: &Semaphore, bytes: usize) -> Option<SemaphorePermit<'_>> {
     let permits = u32::try_from(bytes.min(limits::FRAME_MAX)).unwrap_or(u32::MAX);
     // The semaphore is never closed, so this cannot fail.

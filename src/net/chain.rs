@@ -18,7 +18,7 @@ pub struct ChainLink {
 }
 
 /// Returns the certificates that a process presents, leaf first, followed by the CA certificate that signed the last
-/// one.
+/// presented certificate.
 ///
 /// Other certificates in the CA file, which may be expired or not yet valid, are ignored. Certificates that cannot be
 /// parsed are skipped, since no peer would accept them.

@@ -20,26 +20,28 @@ use quinn_proto::RttEstimator;
 use crate::common::limits;
 use crate::net::policer::Policer;
 
-/// The path is queueing if the RTT exceeds its minimum by more than `1 / QUEUE_DIVISOR` of the minimum plus
-/// `QUEUE_SLACK`.
+/// The path is considered to be queueing packets if `rtt > min + min / QUEUE_DIVISOR + QUEUE_SLACK`, where `min` is the
+/// minimum smoothed RTT.
 const QUEUE_DIVISOR: u32 = 4;
 /// Allowance for processing and scheduling delays, which increase the RTT without a queue.
 const QUEUE_SLACK: Duration = Duration::from_millis(5);
-/// RTT at or above which a path is far. On shorter paths Cubic sees every loss, because it recovers too quickly for the
-/// loss to matter.
+/// A path whose RTT is at least this long counts as far. On shorter paths every loss is reported to Cubic, because
+/// there Cubic regains its window so quickly that a loss costs little throughput.
 const FAR_RTT: Duration = Duration::from_millis(5);
 /// The length of one RTT measurement period. Paths change, so the minimum RTT is taken over only the current and the
 /// previous period.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Highest loss rate, in bytes per thousand, that is tolerated when there is no sign of queueing.
 const LOST_MAX: u64 = 100;
-/// Window for the loss rate, in bytes. Both counts are halved when their sum exceeds it.
+/// The approximate number of recent bytes over which the loss rate is measured. When the counts of acknowledged and
+/// lost bytes add up to more than this, both are halved.
 const LOSS_WINDOW: u64 = 256 * 1_024;
 
 /// Returns whether a connection's path has high latency. This uses the minimum RTT, because busy processes at either
 /// end inflate the other samples.
 pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
-    // Check quinn's estimate first, because the controller sees an updated RTT only with the next acknowledgement.
+    // Check quinn's own RTT estimate first. It can be more recent than the controller's, which is updated only when the
+    // next acknowledgement arrives.
     if connection.rtt() < FAR_RTT {
         return false;
     }
@@ -71,8 +73,8 @@ impl ControllerFactory for LossTolerantConfig {
 struct PathStats {
     /// Minimum smoothed RTT in the current and the previous period.
     min_smoothed: [Duration; 2],
-    /// Like `min_smoothed`, but including the RTTs of individual packets. Busy processes inflate most samples, but not
-    /// all.
+    /// Like `min_smoothed`, but also includes the RTTs of individual packets. A busy process delays most packets, but
+    /// the fastest packet still shows the real latency of the path.
     min_rtt: [Duration; 2],
     period_start: Instant,
     is_far: bool,
@@ -167,7 +169,8 @@ impl Controller for LossTolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.stats.on_ack(now, sent, rtt.get(), bytes);
         self.policer.on_ack(now, rtt.get(), bytes, !app_limited && self.stats.is_far && !self.stats.has_queue);
-        // While the ceiling limits sending, acknowledgements say nothing about spare capacity, so Cubic must not grow.
+        // While the ceiling rather than Cubic limits sending, acknowledgements do not show that the path has spare
+        // capacity. Report them as application-limited, so that Cubic does not grow its window.
         let is_capped = self.cubic.window() >= self.ceiling();
         self.cubic.on_ack(now, sent, bytes, app_limited || is_capped, rtt);
     }
@@ -263,7 +266,7 @@ mod tests {
     fn heavy_loss_persistent_congestion_and_ecn_reach_cubic() {
         let (mut lossy, now) = path(50 * MS);
         let lost = (1..200).find(|_| after_loss(&mut lossy, now) < limits::INITIAL_WINDOW);
-        assert!(lost.is_some_and(|lost| lost > 5), "a tenth of 100 to 200 packets: {lost:?}");
+        assert!(lost.is_some_and(|lost| lost > 5), "the window must shrink only after heavy loss: {lost:?}");
         let (mut silent, now) = path(50 * MS);
         silent.on_congestion_event(now, now, true, PACKET);
         assert_eq!(silent.window(), 2 * PACKET);
@@ -303,7 +306,7 @@ mod tests {
         let (mut path, now) = path(50 * MS);
         assert_eq!(path.stats.min_rtt(), Some(50 * MS));
         path.stats.on_ack(now, now.checked_sub(MS).unwrap(), 50 * MS, PACKET);
-        assert_eq!(path.stats.min_rtt(), Some(MS), "a busy process delays the others");
+        assert_eq!(path.stats.min_rtt(), Some(MS), "one fast packet must lower the minimum RTT");
         on_ack(&mut path, now + PERIOD, 50 * MS);
         assert_eq!(path.stats.min_rtt(), Some(MS));
         on_ack(&mut path, now + 2 * PERIOD + MS, 50 * MS);

@@ -55,7 +55,8 @@ struct ConnectionHandle {
     /// Whether to use all lanes only while the path has high latency, and a single lane otherwise.
     auto_lanes: bool,
     is_far: AtomicBool,
-    /// Number of calibration requests that may still be sent. Zero once the peer can measure request delays.
+    /// Number of calibration requests that may still be sent (see `Connection::calibrate`). It is set to zero once the
+    /// peer has a baseline for measuring request delays.
     calibrations: AtomicUsize,
     /// Held during calibration, so that concurrent requests calibrate only once.
     calibrating: tokio::sync::Mutex<()>,
@@ -69,10 +70,12 @@ struct ConnectionHandle {
 const LANES_FAR: usize = 16;
 /// Number of requests between checks of the path's latency.
 const RTT_CHECK_INTERVAL: usize = 64;
-/// Maximum number of calibration requests per connection (see `Connection::calibrate`). If none of the exchanges is
-/// prompt, the peer uses the fastest as its baseline for measuring request delays.
+/// Maximum number of calibration requests per connection (see `Connection::calibrate`). If none of them is answered
+/// fast enough to rule out a retransmission, the peer uses the fastest one as its baseline for measuring request
+/// delays.
 const CALIBRATIONS: usize = 5;
-/// Grace period for reading large replies that have already arrived when the last lane ends.
+/// After the last lane has ended, the time allowed for reading large replies that have already arrived on their own
+/// streams.
 const LARGE_REPLY_GRACE: Duration = Duration::from_millis(20);
 
 /// State shared by the connection's tasks.
@@ -81,7 +84,7 @@ pub(crate) struct ConnectionShared {
     peer: Arc<Peer>,
     pending: Pending,
     bulk_window: Semaphore,
-    /// Number of lanes that the peer has not finished.
+    /// Number of lanes whose reply stream the peer has not yet closed.
     lanes_open: AtomicUsize,
     /// Number of bulk requests awaiting a reply.
     bulk_pending: AtomicUsize,
@@ -203,11 +206,12 @@ impl Connection {
         }
     }
 
-    /// Ensures that the peer has a baseline for measuring request delays. See [`transit`].
+    /// Ensures that the peer has a baseline: the transit time of an undelayed message, against which it measures how
+    /// long later requests were delayed on the way. See [`transit`].
     ///
-    /// A handshake that was prompt (fast enough to rule out a retransmission) already provides the baseline. After a
-    /// slower handshake, this method sends the no-op request written by `encode` until one exchange is prompt, at most
-    /// `CALIBRATIONS` times per connection.
+    /// A handshake that was fast enough to rule out a retransmission already provides the baseline. After a slower
+    /// handshake, this method repeats the no-op request that `encode` writes until a reply arrives that fast. It sends
+    /// at most `CALIBRATIONS` such requests per connection.
     pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
         let remaining = &self.0.calibrations;
         if remaining.load(Ordering::Relaxed) == 0 {
@@ -217,8 +221,8 @@ impl Connection {
         let guard = timeout_at(deadline, self.0.calibrating.lock()).await;
         let _guard = guard.map_err(|_| self.0.shared.not_sent_error("no response before the deadline"))?;
         while remaining.load(Ordering::Relaxed) > 0 {
-            // Count the attempt before the reply arrives. Otherwise callers with short timeouts would never finish
-            // calibrating.
+            // Count the attempt before the reply arrives. If attempts that time out were not counted, callers with
+            // short timeouts would never finish calibrating.
             remaining.fetch_sub(1, Ordering::Relaxed);
             let sent = Instant::now();
             // Whatever happens to the calibration request, the caller's own request has not been sent yet.
@@ -549,8 +553,8 @@ impl ConnectionShared {
         }
     }
 
-    /// Records the end of a lane. After the last lane, fails the requests that the peer never read, because the
-    /// connection may stay open much longer.
+    /// Records that the peer has closed a lane. Once all lanes are closed, fails the pending requests, which the peer
+    /// never read. This is not left until the connection closes, because that may happen much later.
     async fn lane_ended(&self) {
         if self.lanes_open.fetch_sub(1, Ordering::Relaxed) == 1 {
             // Large replies have arrived by now, but other tasks may still be reading them.

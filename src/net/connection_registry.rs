@@ -33,7 +33,7 @@ impl Direction {
 
 /// Peer label for all clients and administrators.
 const CLIENTS: &str = "clients";
-/// Peer label for nodes beyond the limit on distinct names.
+/// The peer label shared by all further nodes once the limit on the number of labels has been reached.
 const OTHERS: &str = "other nodes";
 
 /// The state that a lane reports to the registry.
@@ -88,7 +88,7 @@ pub struct PeerConnectionStats {
 pub struct ConnectionRegistry(Mutex<BTreeMap<(Direction, String), Arc<RegistryEntry>>>);
 
 impl ConnectionRegistry {
-    /// Registers a connection, which is counted for as long as it holds the result.
+    /// Registers a connection. The connection is counted for as long as it holds the returned entry.
     pub(crate) fn register(&self, direction: Direction, peer: &Identity) -> Arc<RegistryEntry> {
         let mut entries = self.0.lock();
         entries.retain(|_, registry_entry| Arc::strong_count(registry_entry) > 1);

@@ -96,7 +96,7 @@ pub struct NetCounters {
     pub replies_late: Counter,
     /// Peers disconnected for violating the protocol or for not reading.
     pub peers_disconnected: Counter,
-    /// Connections that a link re-established after a loss.
+    /// Connections that were re-established after they had been lost.
     pub reconnects: Counter,
     /// Connections currently being served, including duplex connections that this endpoint opened.
     pub open_connections: Gauge,

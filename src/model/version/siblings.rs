@@ -83,10 +83,12 @@ impl Version {
 pub struct NewVersion {
     /// The client's request ID, with the retry flag if this is a retry.
     pub request: RequestId,
-    /// The IDs of the requests that the writer has sent itself or whose values it has read, oldest first. A version
-    /// vector cannot replace this list, for three reasons. It cannot cover the writer's own write without also covering
-    /// the actor's earlier writes. It does not cover duplicates, which have different dots. And a coordinator that
-    /// lacks a version cannot look up that version's request ID from its dot.
+    /// The IDs of the requests that the writer has sent itself or whose values it has read, oldest first.
+    ///
+    /// The writer's version vector is not enough, for three reasons. First, a version vector cannot cover the writer's
+    /// own write without also covering all earlier writes of the same actor, which the writer may not have seen.
+    /// Second, it does not cover the duplicates of a retried request, because they have different dots. Third, a
+    /// coordinator that lacks a version cannot look up that version's request ID from its dot.
     pub after: Vec<RequestId>,
     /// The coordinator's timestamp. It is raised if necessary to exceed the timestamps of the existing versions.
     pub stamp: Stamp,
@@ -263,8 +265,8 @@ impl Siblings {
     }
 
     /// Adds a write. The write supersedes exactly the versions that the writer's context `seen` covers, and becomes a
-    /// sibling of all other versions. The counter of the new dot is greater than `floor`. `floor` is the highest
-    /// counter that the actor may have used in a record that has since been dropped, so no dot is issued twice.
+    /// sibling of all other versions. `floor` is the highest counter that the actor may have used in a record that has
+    /// since been dropped. The new dot gets a higher counter, so that no dot is issued twice.
     pub fn put(&mut self, seen: &Context, new: NewVersion, actor: Actor, floor: u64) -> PutOutcome {
         let NewVersion { request: id, expires_at, value, .. } = new;
         let request = id.plain();

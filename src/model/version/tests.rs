@@ -305,7 +305,8 @@ fn seeing_one_duplicate_covers_both() {
     b.put(&Context::new(), write(1, "x"), actor(2), 0);
     a.merge(&b);
     assert_eq!(a.unseen(&read, &[]).count(), 0, "the duplicate is the same write");
-    // The delete reaches a replica with only one duplicate. The other arrives later and stays hidden.
+    // The delete reaches a replica that holds only one of the two duplicates. The second duplicate arrives after the
+    // delete, and must stay hidden.
     let mut deleted = Siblings::new();
     deleted.put(&Context::new(), write(1, "x"), actor(1), 0);
     let delete = NewVersion { value: None, after: vec![RequestId { client: 1, sequence: 1 }], ..write(2, "") };
@@ -327,7 +328,7 @@ fn stale_coordinator_still_hides_duplicates() {
     let writes = read.requests_seen();
     assert_eq!(writes, [1, 2].map(|sequence| RequestId { client: 1, sequence }));
     behind.put(&read.context().clone(), NewVersion { after: writes, ..write(3, "third") }, actor(2), 0);
-    // The attempts of the first two writes that seemed lost arrive now.
+    // The first two writes were retried. Their original attempts, which seemed lost, arrive only now.
     duplicate.put(&Context::new(), write(1, "first"), actor(3), 0);
     behind.merge(&duplicate);
     let mut late = Siblings::new();

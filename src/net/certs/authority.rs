@@ -1,4 +1,5 @@
-//! The certificate authority (CA). It issues and renews certificates, and signs requests without seeing their keys.
+//! The certificate authority (CA). It issues and renews certificates. It also signs certificate signing requests, for
+//! which it never sees the private key.
 
 use std::path::Path;
 
@@ -142,7 +143,8 @@ impl Authority {
         &self.cert_pem
     }
 
-    /// Generates a key and a certificate that expires after `days` days, or with the CA if that is earlier.
+    /// Generates a key and a certificate. The certificate expires after `days` days, or when the CA certificate expires
+    /// if that is earlier.
     ///
     /// # Errors
     /// Fails if `days` is out of range or the CA has expired.

@@ -35,10 +35,11 @@ pub fn read_private(path: &Path) -> Result<String, FileError> {
 
 /// Returns whether a secret's permissions are too broad. `is_owner` is whether the current user owns the file.
 ///
-/// Normally only the owner may have access. Group read access is also allowed for secrets provided by the system.
-/// Kubernetes secrets and systemd credentials are owned by root and readable by the service's group, and the service
-/// cannot change their owner or mode. Group read access is likewise allowed for a root-owned key that was shared with a
-/// service's group, even if root runs the check.
+/// Normally only the owner may have access. The group may also have read access to a root-owned file in two cases:
+///
+/// - The system provides the secret. Kubernetes secrets and systemd credentials are owned by root and readable by the
+///   service's group, and the service cannot change their owner or mode.
+/// - Root has shared the key with a service's group. This is accepted even if root itself runs the check.
 fn is_exposed(mode: u32, owner: u32, group: u32, is_owner: bool) -> bool {
     let is_system_secret = owner == 0 && (!is_owner || group != 0 || mode & 0o200 == 0);
     mode & if is_system_secret { 0o037 } else { 0o077 } != 0
@@ -100,9 +101,9 @@ mod tests {
         assert!(!is_exposed(0o600, node, node, true) && !is_exposed(0o400, node, node, true));
         assert!(is_exposed(0o640, node, node, true), "an ordinary user's group can read it");
         assert!(!is_exposed(0o440, root, node, false) && !is_exposed(0o640, root, node, false));
-        assert!(!is_exposed(0o640, root, node, true), "root checks what a service reads");
-        assert!(!is_exposed(0o440, root, root, true), "a container that runs as root");
-        assert!(is_exposed(0o640, root, root, true), "root can fix the mode");
+        assert!(!is_exposed(0o640, root, node, true), "root may check a key that it has shared with a service's group");
+        assert!(!is_exposed(0o440, root, root, true), "a container that runs as root may use a read-only secret");
+        assert!(is_exposed(0o640, root, root, true), "a writable file of root's own group is not a system secret");
         for mode in [0o444, 0o460, 0o404, 0o450] {
             assert!(is_exposed(mode, root, node, false) && is_exposed(mode, root, node, true), "{mode:o}");
         }

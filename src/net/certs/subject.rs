@@ -107,8 +107,9 @@ impl Subject {
         &self.identity
     }
 
-    /// Returns the parameters of a request to an external CA. The node's bare name is omitted from the hosts: nothing
-    /// needs it, and a CA that is restricted to a domain may refuse to sign it.
+    /// Returns the parameters of a signing request for an external CA. Unlike in `params`, the node name is not listed
+    /// as a DNS name. No check depends on that entry, and a CA that is restricted to a domain may refuse to sign a name
+    /// outside that domain.
     pub(crate) fn request_params(&self) -> Result<CertificateParams, CertsError> {
         let mut subject = self.clone();
         if let Identity::Node(name) = &self.identity {

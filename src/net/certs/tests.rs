@@ -284,7 +284,8 @@ fn keys_use_pkcs8_v1() {
     assert_eq!(names.hosts, ["db1.example.org", "10.0.0.5", "2001:db8::5"], "some CAs reject a bare name");
 }
 
-/// Returns a root, a chain of leaf and intermediate, and the leaf's key. The arguments are days until expiry.
+/// Returns a root certificate, a chain that consists of a leaf and an intermediate certificate, and the leaf's key. The
+/// arguments are the numbers of days until the intermediate and the leaf expire.
 fn chain(intermediate: i64, leaf: i64) -> (String, String, String) {
     let now = time::OffsetDateTime::now_utc();
     let valid = |mut params: rcgen::CertificateParams, days: i64| {

@@ -264,8 +264,8 @@ fn keys_match(
     })
 }
 
-/// Checks signatures and key usages at the time closest to now at which the whole chain is valid. Date problems are
-/// reported separately.
+/// Checks the chain's signatures and key usages. Expired and not yet valid certificates are reported by `check_dates`,
+/// so this check uses a time at which the whole chain is valid, as close to now as possible.
 fn check_signatures(
     tls: &TlsFiles,
     chain: &[CertificateDer<'static>],
