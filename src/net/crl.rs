@@ -103,8 +103,8 @@ impl Crl {
         let issuer_key = authorities.iter().find_map(signer_key);
         let issuer_key = issuer_key.ok_or_else(|| CrlError::Untrusted(list.issuer().to_string()))?;
 
-        // A distribution point only narrows the scope of a list. Every other critical extension changes the meaning of
-        // the entries.
+        // The issuing distribution point extension only narrows which certificates a list covers, so it is safe to
+        // ignore. Every other critical extension changes the meaning of the entries.
         let changes_meaning = list.extensions().iter().any(|extension| {
             extension.oid == OID_X509_EXT_DELTA_CRL_INDICATOR
                 || (extension.critical && extension.oid != OID_X509_EXT_ISSUER_DISTRIBUTION_POINT)

@@ -36,8 +36,8 @@ pub trait Datagrams: fmt::Debug + Send + Sync + 'static {
     /// Returns socket errors. The socket may still be usable afterwards.
     fn poll_receive(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>>;
 
-    /// Returns whether the host reports within `wait` that the port is closed. A timeout is inconclusive and yields
-    /// `false`.
+    /// Returns whether the host at `address` reports within `wait` that the port is closed. A timeout is inconclusive
+    /// and yields `false`.
     fn is_closed(&self, address: SocketAddr, wait: Duration) -> BoxFuture<'static, bool>;
 
     /// Returns the local address of the socket.
@@ -162,7 +162,7 @@ mod tests {
     async fn detects_closed_port() {
         let open = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = open.local_addr().unwrap();
-        assert!(!open.is_closed(address, Duration::from_millis(50)).await, "it is open");
+        assert!(!open.is_closed(address, Duration::from_millis(50)).await, "an open port was reported as closed");
         assert_eq!(receive(&open).await.0, PORT_PROBE);
         drop(open);
         let other = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -40,7 +40,7 @@ const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub(crate) struct Duplex {
     pub(super) established: Arc<Established>,
-    /// Stopping this scope stops serving the peer's requests.
+    /// The task scope in which the peer's requests are served. Once it is stopped, no more requests are accepted.
     pub(super) serving: Env,
 }
 

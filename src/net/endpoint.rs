@@ -30,7 +30,7 @@ use crate::net::trust::Trust;
 use crate::net::{accept, keepalive};
 
 /// Maximum time that a closing endpoint waits for its close frames to be delivered. Without this limit, a dead peer or
-/// an unfinished handshake would delay shutdown for three probe timeouts.
+/// an unfinished handshake would delay shutdown by three times QUIC's probe timeout (PTO).
 const LINGER: Duration = Duration::from_millis(100);
 
 /// The socket that an endpoint uses.
@@ -314,7 +314,8 @@ impl Endpoint {
         &self.0.revocation_reported
     }
 
-    /// Waits until the endpoint's own certificate no longer has this fingerprint.
+    /// Waits until the endpoint's own certificate has been replaced by one whose fingerprint differs from
+    /// `fingerprint`.
     pub(super) async fn certificate_replaced(&self, fingerprint: [u8; 32]) {
         self.trust().wait_until(|trust| trust.material().certificate().fingerprint != fingerprint).await;
     }

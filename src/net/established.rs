@@ -19,7 +19,8 @@ pub(crate) struct Established {
     pub(super) peer: Arc<Peer>,
     /// The start of the handshake. This side sent its first packet at or after this time.
     pub(super) started: Instant,
-    /// The time by which the peer's first packet had arrived. The packet may have arrived earlier.
+    /// The latest time at which the peer's first packet can have arrived. For an outgoing connection, this is the end
+    /// of the handshake.
     pub(super) first_packet_at: Instant,
     /// Whether the handshake was fast enough to rule out a retransmission.
     pub(super) is_prompt: bool,
@@ -94,7 +95,8 @@ impl Authenticator {
 
 impl Drop for Established {
     fn drop(&mut self) {
-        // Report the most likely reason for this side to close the connection.
+        // The actual reason is not known here, so send the peer the reason that is most likely for a server or a
+        // client.
         let reason: &[u8] = if self.quic.side().is_server() { b"shutting down" } else { b"no longer needed" };
         self.quic.close(CloseCode::Done.code(), reason);
     }

@@ -11,9 +11,9 @@ use crate::model::types::{Invalid, Namespace};
 
 /// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";
-/// Prefix of an *extended* grant URI, which has a permission that is not in [`Permissions::ALL`]. The separate scheme
-/// keeps such certificates usable with release b06a88b. That release rejects a certificate with an unknown permission
-/// under [`GRANT_URI`], but ignores URIs with another scheme.
+/// Prefix of the URI of an *extended* grant, which is a grant with a permission that is not in [`Permissions::ALL`].
+/// The separate URI scheme keeps certificates with such grants usable with release b06a88b. That release rejects a
+/// certificate with an unknown permission under [`GRANT_URI`], but ignores URIs with another scheme.
 pub const EXTENDED_GRANT_URI: &str = "dynamomini-v2://grant/";
 
 /// An operation that a client can be allowed to perform.
@@ -138,7 +138,8 @@ impl Grant {
         self.permissions != self.permissions.basic()
     }
 
-    /// Returns the part of an extended grant that older releases understand, if there is one.
+    /// Returns a copy of an extended grant with only the permissions that older releases understand. Returns `None` if
+    /// the grant is not extended, or if no permission would remain.
     fn fallback(&self) -> Option<Self> {
         let permissions = self.permissions.basic();
         (self.is_extended() && permissions.0 != 0).then(|| Self { permissions, ..self.clone() })
@@ -199,7 +200,8 @@ impl Grants {
         Ok(Self(grants))
     }
 
-    /// Creates the set from the grants in a certificate, without the fallbacks that [`Self::uris`] adds.
+    /// Creates the set from the grants in a certificate. Drops the fallback grants that [`Self::uris`] adds for older
+    /// nodes.
     ///
     /// # Errors
     /// As [`Self::new`].

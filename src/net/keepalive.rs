@@ -61,7 +61,8 @@ impl Silence {
         connection.probe();
     }
 
-    /// Keeps timing the silence until another packet arrives, even if no request is pending.
+    /// Keeps measuring how long the connection has been silent until another packet arrives, even if no request is
+    /// pending.
     pub(crate) fn keep_monitoring(&self, connection: &impl Monitored, now: Instant) {
         let packets_received = connection.packets_received();
         let mut state = self.lock();
@@ -103,7 +104,8 @@ impl Silence {
 /// Wakes the keepalive task. Callers notify it after they start a request or mark a peer as suspect.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeup {
-    /// Set before each scan of the connections and cleared by the first notification, so that later ones are cheap.
+    /// Set before each scan of the connections. The first call to `notify` clears it, so that further calls can return
+    /// without waking the task again.
     armed: AtomicBool,
     notify: Notify,
 }
@@ -288,7 +290,7 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(20)).await;
         fake.has_pending.store(true, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(probes(), 0, "it scanned without being woken");
+        assert_eq!(probes(), 0, "the task sent probes without being woken");
         keepalive.wakeup().notify();
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert!(probes() > 1 && fake.ended.load(Ordering::Relaxed), "probed {} times", probes());
@@ -296,7 +298,7 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(5)).await;
         let before = probes();
         tokio::time::sleep(limits::IDLE_KEEPALIVE_INTERVAL).await;
-        assert_eq!(probes(), before + 1, "one keepalive is due in that time");
+        assert_eq!(probes(), before + 1, "exactly one keepalive is due per idle keepalive interval");
         drop(keepalive);
         assert_eq!(env.shutdown(Duration::from_secs(1)).await, 0);
     }

@@ -114,7 +114,8 @@ struct LinkCore {
     addresses_changed: Notify,
     /// Whether the peer is known to be down. See `Link::set_peer_down`.
     peer_down: AtomicBool,
-    /// Whether the peer has reported this process's certificate as revoked, and has answered no request since.
+    /// Whether the peer has reported this process's certificate as revoked, and has not answered any request since that
+    /// report.
     revocation_reported: AtomicBool,
 }
 
@@ -268,7 +269,8 @@ impl Link {
         }
     }
 
-    /// Returns whether the link is up and the peer has answered on it, which proves that it accepts this process.
+    /// Returns whether the link is up and the peer has answered a request on the current connection. An answer proves
+    /// that the peer accepts this process's certificate.
     pub fn is_accepted(&self) -> bool {
         matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.has_answered() && connection.end_error().is_none())
     }
@@ -358,8 +360,9 @@ impl Link {
         connection.mark_suspect();
     }
 
-    /// Sets whether the peer is known to be down. While it is, connection attempts are rare, since each costs several
-    /// large packets. The caller must call [`Link::retry_now`] when the peer comes back.
+    /// Sets whether the peer is known to be down. While the peer is down, the link tries to connect much less often,
+    /// because each attempt costs several large packets. The caller must call [`Link::retry_now`] when the peer comes
+    /// back.
     pub fn set_peer_down(&self, peer_down: bool) {
         self.0.core.peer_down.store(peer_down, Ordering::Relaxed);
     }
@@ -459,8 +462,9 @@ impl LinkCore {
                     let is_replaced =
                         self.offer.as_ref().is_some_and(|offer| offer.is_open_from(connection.peer().address()));
                     if connection.has_answered() || is_replaced {
-                        // The connection worked, so the peer probably restarted or the path failed briefly; or the peer
-                        // has offered a replacement. Reconnect without backoff.
+                        // Reconnect without backoff in two cases. If the connection used to work, the peer has probably
+                        // restarted or the network failed briefly. If the peer has offered a replacement connection,
+                        // that connection is ready for use.
                         backoff.reset();
                         self.phase.set(Phase::Connecting);
                         continue;
@@ -555,7 +559,8 @@ impl LinkCore {
                 continue;
             }
 
-            // On failure, keep the old connection. The new addresses are tried again when it ends.
+            // If the new addresses cannot be reached, keep the old connection. They are tried again when the old
+            // connection ends.
             match self.try_connect().await {
                 Ok(fresh) => (connection, addresses_in_use) = (fresh, addresses),
                 Err(error) => {
@@ -582,9 +587,12 @@ impl LinkCore {
         Some(connection)
     }
 
-    /// Chooses between the current connection and one that the peer has just opened. The current connection is kept if
-    /// it is duplex and this node's name sorts first, unless the peer has renewed its certificate. It is also kept if the
-    /// offer cannot be taken.
+    /// Chooses between the current connection and a connection that the peer has just opened and offered. The offered
+    /// connection is used, except in these cases:
+    ///
+    /// - The current connection is duplex, this node's name sorts before the peer's, and the peer has not renewed its
+    ///   certificate.
+    /// - The offered connection is already closed or comes from another address.
     fn choose_connection(&self, current: Connection) -> Connection {
         let is_first = self.endpoint.certificate().identity.name() < current.peer().identity().name();
         let is_renewed =

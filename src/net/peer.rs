@@ -67,7 +67,7 @@ impl Peer {
         self.key_hash
     }
 
-    /// Returns the record of whether the peer's certificate is still trusted.
+    /// Returns the shared flag that is set when the peer's certificate stops being trusted.
     pub fn verdict(&self) -> &Verdict {
         &self.verdict
     }

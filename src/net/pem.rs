@@ -2,8 +2,8 @@
 
 /// Returns the text with each PEM block starting on a new line.
 ///
-/// Vault writes files without a trailing newline, so `cat` joins them in the middle of a line. PEM parsers then
-/// silently skip the second block.
+/// HashiCorp Vault writes files without a trailing newline. If two such files are joined with `cat`, the second block
+/// starts in the middle of a line, and PEM parsers silently skip it.
 pub(crate) fn separate_blocks(text: &str) -> String {
     // Each of the joined files may have started with a byte order mark.
     text.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ")

@@ -3,13 +3,15 @@
 //! A policer's losses look like the random losses of a wireless link, but they stop when the sender slows down. The
 //! detection works as follows:
 //!
-//! 1. While the sender is limited by its window and no queue explains the losses, loss is measured in samples of a few
-//!    round trips.
+//! 1. The loss rate is measured in samples that last a few round trips each. Samples are taken only while the
+//!    congestion
+//!    window limits the sender and the losses cannot be explained by a full queue on the path.
 //! 2. After several lossy samples in a row, the window is capped at the bytes delivered per round trip. This cap is the
 //!    *ceiling*.
 //! 3. If the losses stop, the ceiling stays for a while and rises slowly.
-//! 4. If they continue, the ceiling is lowered. After a few tries the losses are evidently not caused by the rate, and
-//!    the ceiling is lifted.
+//! 4. If the losses continue, the ceiling is lowered. If a few such attempts do not help, the send rate is not the
+//!    cause
+//!    of the losses, and the ceiling is removed.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +19,8 @@ use std::time::{Duration, Instant};
 const SAMPLE_TRIPS: u32 = 3;
 /// Loss rate, in bytes per thousand, above which a sample counts as lossy.
 const LOSSY_PER_MILLE: u64 = 80;
-/// Number of consecutive lossy samples that are tolerated before a ceiling is set. Cubic handles these losses alone,
-/// because every sender overshoots the path's rate once when it starts.
+/// Number of consecutive lossy samples that are tolerated before a ceiling is set. Every sender exceeds the path's rate
+/// once when it starts, so these first losses are left to the Cubic congestion controller.
 const LOSSY_SAMPLES: u32 = 2;
 /// Highest loss rate, in bytes per thousand, at which a ceiling is considered effective.
 const TOLERATED_PER_MILLE: u64 = 20;
@@ -29,7 +31,7 @@ const LOST_MIN: u64 = 8 * 1_024;
 const TRIES: u32 = 3;
 /// The ceiling rises by `1 / RISE` after each sample without significant loss.
 const RISE: u64 = 16;
-/// Lifetime of a ceiling, and also the delay before trying again after ceilings did not help.
+/// Lifetime of a ceiling. If ceilings did not stop the losses, this is also the delay before a ceiling is tried again.
 const CEILING_LIFETIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -83,8 +85,8 @@ impl Policer {
         }
     }
 
-    /// Records acknowledged bytes. `is_window_limited` means that the sender had more data to send, and that no queue explains
-    /// its losses.
+    /// Records acknowledged bytes. `is_window_limited` means that the congestion window kept the sender from sending
+    /// more data, and that its losses cannot be explained by a full queue on the path.
     pub(super) fn on_ack(&mut self, now: Instant, rtt: Duration, bytes: u64, is_window_limited: bool) {
         self.estimate = self.estimate.filter(|estimate| now < estimate.expires_at);
         let age = now.saturating_duration_since(self.sample.since);
@@ -109,7 +111,8 @@ impl Policer {
             None if self.lossy_samples > LOSSY_SAMPLES => 1,
             Some(Estimate { ceiling: Some(_), tries, .. }) if sample.loss_exceeds(TOLERATED_PER_MILLE) => tries + 1,
             Some(estimate) => {
-                // Probe upwards: the ceiling is too low if Cubic was also limiting the rate when it was measured.
+                // Raise the ceiling a little. It may be too low, because Cubic may also have limited the rate during
+                // the sample from which the ceiling was computed.
                 let ceiling = estimate.ceiling.map(|ceiling| ceiling.saturating_add(ceiling / RISE));
                 self.estimate = Some(Estimate { ceiling, tries: 0, ..estimate });
                 return;

@@ -1,5 +1,5 @@
-//! Derives a node's record signing key from its certificate's private key. The derivation is deterministic, so the
-//! signing key changes only when the certificate's key does.
+//! Derives the key with which a node signs its membership records from the private key of its certificate. The
+//! derivation is deterministic, so the signing key changes only when the certificate's key does.
 
 use ring::hkdf;
 

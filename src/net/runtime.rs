@@ -44,8 +44,8 @@ impl Runtime for EnvRuntime {
     }
 }
 
-/// A socket wrapper that splits batches of packets to fit the kernel's limit. Otherwise a batch of large packets
-/// exceeds 64 KiB and the kernel rejects all of it, which quinn misinterprets as packets that exceed the path MTU.
+/// A socket wrapper that splits batches of packets to fit the kernel's limit of 64 KiB per send call. The kernel
+/// rejects a larger batch entirely, and quinn would wrongly conclude that the packets exceed the path MTU.
 #[derive(Debug)]
 struct SplittingSocket(Arc<dyn AsyncUdpSocket>);
 

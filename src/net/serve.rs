@@ -1,8 +1,9 @@
 //! The serving side of a connection: reads requests from lanes and bulk streams and passes them to a handler.
 //!
-//! Each request holds part of the connection's budget until it is answered. When the budget is exhausted, the server
-//! stops reading, which limits both the number and the total size of a peer's requests in flight. Request bodies are
-//! not interpreted here. A panic in the handler fails only the requests that the handler was holding.
+//! Each connection has a budget of bytes, and each request uses part of it until the request is answered. When the
+//! budget is exhausted, the server stops reading, which limits both the number and the total size of a peer's requests
+//! in flight. Request bodies are not interpreted here. A panic in the handler fails only the requests that the handler
+//! was holding.
 
 use std::future::Future;
 use std::ops::Deref;
@@ -253,8 +254,8 @@ impl<H: Handler> Serving<H> {
             }
         }
 
-        // Read the rest only once both the connection's and the endpoint's budgets cover the whole request, including
-        // its largest possible decompressed size.
+        // Before reading the rest of the request, reserve its full size in both the connection's and the endpoint's
+        // budget. For a compressed request, also reserve the largest size to which it can decompress.
         let decompressed = if is_compressed { limits::COMPRESSED_FRAME_MAX } else { 0 };
         let size = reader.next_frame_len().unwrap_or(0).saturating_add(decompressed).min(limits::FRAME_MAX);
         let permit = self.reserve(size).await;

@@ -1,7 +1,8 @@
 //! Transport settings, and the construction of all quinn and rustls configuration.
 //!
 //! All randomness derives from one seed, so that a simulation can reproduce a run byte for byte. In production the seed
-//! comes from system entropy. The caller is responsible for persisting the two keys that must survive a restart.
+//! comes from system entropy. The caller is responsible for persisting the `EndpointKeys`, which must survive a
+//! restart.
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ pub struct TransportSettings {
     /// this value.
     pub initial_rtt: Duration,
     /// Largest UDP payload that path MTU discovery tries, in bytes (1200 to 65,527). Large values greatly reduce CPU
-    /// usage on loopback and jumbo-frame networks, but each byte costs 2 KiB of receive buffer.
+    /// usage on loopback and jumbo-frame networks, but each additional byte of this limit enlarges the receive buffer
+    /// by 2 KiB.
     pub mtu_upper_bound: u16,
     /// Number of packets that the peer may receive without acknowledging them immediately. 0 keeps QUIC's default of
     /// acknowledging every second packet.

@@ -117,7 +117,7 @@ pub struct TlsMaterial {
     certificate: Certificate,
     /// Validity periods of the chain up to the CA.
     chain_links: Arc<[ChainLink]>,
-    /// Seed of the key that signs this node's records.
+    /// Seed of the key that signs this node's membership records.
     record_seed: [u8; 32],
 }
 
@@ -252,7 +252,7 @@ impl TlsMaterial {
         &*self.key.key
     }
 
-    /// Returns the seed of the key that signs this node's records.
+    /// Returns the seed of the key that signs this node's membership records.
     pub(crate) fn record_seed(&self) -> &[u8; 32] {
         &self.record_seed
     }
@@ -426,8 +426,9 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        // Report a wrong role before a wrong key usage. A client certificate often lacks the server usage too, and that
-        // error would be less helpful. The chain is verified again below, this time including the usage.
+        // If both the role and the key usage are wrong, report the role. A client certificate often lacks the key usage
+        // for servers too, and an error about key usage would be less helpful. The first verification of the chain
+        // therefore ignores key usage errors, and the second one, after the role check, reports them.
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let identity = Self::check_identity(end_entity, server_name);
 

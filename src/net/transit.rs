@@ -6,8 +6,8 @@
 //!
 //! 1. The sender stores the milliseconds since it started the handshake in the request ID.
 //! 2. The receiver subtracts that value from the milliseconds since the handshake's first packet arrived.
-//! 3. The smallest recent difference is the baseline, and a request's delay is its excess over the baseline. The first
-//!    packet of the handshake provides the initial baseline of zero.
+//! 3. The smallest recent difference is the baseline. A request's delay is its own difference minus the baseline. The
+//!    baseline starts at zero, which is the difference for the first packet of the handshake.
 //!
 //! If the first packet was itself delayed, the first requests would appear less delayed than they are. Only the sender
 //! can detect this, because only the sender sees how long the whole exchange took. Before a time-sensitive request, the
@@ -24,7 +24,8 @@ use tokio::time::Instant;
 
 use crate::common::env::millis;
 
-/// Length of a baseline window. Baselines must expire because clocks drift and paths can become slower.
+/// Length of the time window over which the smallest difference is taken as the baseline. Baselines must expire because
+/// clocks drift and paths can become slower.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// Clocks are assumed to drift apart by at most one part in `DRIFT`, which is twice NTP's maximum slew rate.

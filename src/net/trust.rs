@@ -1,4 +1,4 @@
-//! Decides whether a peer's certificate is trusted, and keeps deciding for as long as the peer stays connected.
+//! Decides whether a peer's certificate is trusted, and checks it again for as long as the peer stays connected.
 //!
 //! TLS verifies a certificate only during the handshake. Everything that outlives a handshake (a QUIC connection, a
 //! Redis connection, a gossip credential) therefore registers its certificate chain with [`Trust::monitor`]. The chain
@@ -20,7 +20,8 @@ use crate::common::env::{Env, millis, pause};
 use crate::net::identity::{self, KeyHash};
 use crate::net::tls::{KeyUsage, TlsMaterial};
 
-/// Maximum interval between checks for expired certificates. The wall clock may jump, so no timer is longer.
+/// Maximum interval between checks for expired certificates. The loop never sleeps longer than this, even if no
+/// certificate is about to expire, because the wall clock may jump.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason why a certificate is not trusted.
@@ -57,7 +58,7 @@ impl Distrust {
         Self::ALL.into_iter().find(|reason| message.ends_with(reason.explanation().as_bytes()))
     }
 
-    /// Peers recognize these texts, so they are part of the protocol.
+    /// Returns the end of the message for this reason. Peers parse these texts, so they are part of the protocol.
     fn explanation(self) -> &'static str {
         match self {
             Self::Revoked => "has been revoked; issue a new certificate with a new key",
@@ -214,7 +215,8 @@ impl Trust {
         self.update(|policy| policy.material = Arc::new(material), |_| true);
     }
 
-    /// Replaces the set of revoked keys. Their holders have lost access when this returns.
+    /// Replaces the set of revoked keys. By the time this returns, all peers that use one of these keys have lost
+    /// access.
     pub(crate) fn set_revoked_keys(&self, keys: BTreeSet<KeyHash>) {
         let keys = Arc::new(keys);
         self.update(|policy| policy.revoked_keys = keys.clone(), |monitored| keys.contains(&monitored.chain.key));
@@ -310,8 +312,8 @@ impl Policy {
             _ => Distrust::WrongAuthority,
         })?;
 
-        // A certificate is valid throughout its last second. A chain may also carry expired certificates that the path
-        // to the CA does not need.
+        // A certificate is valid throughout its last second, so add one second. Skip expiries in the past: a valid
+        // chain may include expired certificates that are not needed to reach the CA.
         let expiries = chain.certificates.iter().filter_map(|der| u64::try_from(identity::not_after_ms(der)?).ok());
         Ok(expiries.map(|last_second| last_second + 1_000).filter(|at| *at > now_ms).min().unwrap_or(u64::MAX))
     }

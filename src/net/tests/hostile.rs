@@ -1,4 +1,5 @@
-//! Tests that unauthorized peers are rejected with a reason that both sides can read, and are logged once.
+//! Tests that unauthorized peers are rejected, that both sides see the reason, and that repeated rejections are logged
+//! only once.
 
 use quinn::crypto::rustls::QuicClientConfig;
 use rcgen::ExtendedKeyUsagePurpose;
@@ -16,7 +17,7 @@ async fn assert_server_rejects(issued: &IssuedCert, kind: HandshakeFailure, reas
         let error = rejection_message(&client, address).await;
         assert!(error.contains(reason), "{error}");
     }
-    until("both were counted", || server.counters().handshakes_failed(kind) == 2).await;
+    until("both rejections are counted", || server.counters().handshakes_failed(kind) == 2).await;
     assert_eq!(server.counters().rejections_logged.get(), 1);
     assert_still_serving(address).await;
 }
@@ -46,7 +47,7 @@ async fn assert_client_rejects(server: TlsMaterial, expect: Expect, kind: Handsh
     assert!(matches!(error, NetError::Refused { .. }), "{error:?}");
     assert!(error.to_string().contains(reason), "{error}");
     assert_eq!(client.counters().handshakes_failed(kind), 1);
-    until("the server noticed", || server.counters().rejections_logged.get() == 1).await;
+    until("the server logs the failed handshake", || server.counters().rejections_logged.get() == 1).await;
 }
 
 #[tokio::test]
@@ -73,7 +74,7 @@ async fn certificate_without_role_is_rejected() {
         let error = connect_unchecked(&authority().issue(&["https://example.org/"]), address).await;
         assert!(error.contains("names no role"), "{error}");
     }
-    until("both were counted", || server.counters().handshakes_failed(HandshakeFailure::Role) == 2).await;
+    until("both rejections are counted", || server.counters().handshakes_failed(HandshakeFailure::Role) == 2).await;
     assert_eq!(server.counters().rejections_logged.get(), 1);
     assert_still_serving(address).await;
 }
@@ -90,7 +91,7 @@ async fn peer_without_certificate_is_rejected() {
     tls.alpn_protocols = vec![ALPN[0].to_vec()];
     let error = dial(tls, address).await;
     assert!(error.contains("certificate"), "{error}");
-    until("it was counted", || server.counters().handshakes_failed(HandshakeFailure::NoCertificate) == 1).await;
+    until("the rejection is counted", || server.counters().handshakes_failed(HandshakeFailure::NoCertificate) == 1).await;
     assert_still_serving(address).await;
 }
 

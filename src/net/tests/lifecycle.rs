@@ -205,7 +205,7 @@ async fn handshake_burst_is_accepted() {
     let count = limits::UNVALIDATED_HANDSHAKES_MAX * 2;
     let connections = (0..count).map(connect).collect::<JoinSet<_>>().join_all().await;
     let expected = u64::try_from(count).unwrap();
-    until("the server let them in", || server.counters().handshakes_ok.get() == expected).await;
+    until("the server has accepted all connections", || server.counters().handshakes_ok.get() == expected).await;
     assert!(connections.iter().all(|connection| connection.end_error().is_none()));
 }
 

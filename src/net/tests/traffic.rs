@@ -64,7 +64,7 @@ async fn server_bounds_requests_in_flight() {
         }
     };
     let requests: JoinSet<_> = (0..10_000).map(send).collect();
-    until("all are in flight", || connection.pending() == 10_000).await;
+    until("all requests are in flight", || connection.pending() == 10_000).await;
     // Each request is charged the fixed per-request cost plus its four-byte body.
     let cost = limits::REQUEST_BYTES_PER_CONNECTION_MAX / limits::REQUESTS_PER_CONNECTION_MAX + 4;
     let limit = limits::REQUEST_BYTES_PER_CONNECTION_MAX / cost;
@@ -95,7 +95,7 @@ async fn auto_lanes_use_one_lane_on_loopback() {
             return;
         }
     }
-    panic!("more lanes were used each time");
+    panic!("more than one lane was used in every attempt");
 }
 
 #[tokio::test]

@@ -75,7 +75,7 @@ async fn revoked_node_is_not_connected_to() {
     assert!(rejection_message(&peer, address).await.contains("the certificate of node n1 has been revoked"));
 }
 
-/// The impostor has the name of the cluster's CA, but another key.
+/// The test uses a second CA, `impostor`, which has the same name as the cluster's CA but a different key.
 #[test]
 fn crl_applies_only_to_its_issuer() {
     let impostor = Authority::with_key("cluster", "another key");
