@@ -4,14 +4,12 @@
 //! detection works as follows:
 //!
 //! 1. The loss rate is measured in samples that last a few round trips each. Samples are taken only while the
-//!    congestion
-//!    window limits the sender and the losses cannot be explained by a full queue on the path.
+//!    congestion window limits the sender and the losses cannot be explained by a full queue on the path.
 //! 2. After several lossy samples in a row, the window is capped at the bytes delivered per round trip. This cap is the
 //!    *ceiling*.
 //! 3. If the losses stop, the ceiling stays for a while and rises slowly.
 //! 4. If the losses continue, the ceiling is lowered. If a few such attempts do not help, the send rate is not the
-//!    cause
-//!    of the losses, and the ceiling is removed.
+//!    cause of the losses, and the ceiling is removed.
 
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,11 @@
-//! Admission control: decides whether a request runs now, waits in a queue or is rejected. By rejecting the excess, an
-//! overloaded node still completes as many requests in time as it can, instead of completing all of them too late.
+//! Admission control: decides whether a request runs now, waits in a queue or is rejected. An overloaded node rejects
+//! the requests that exceed its capacity. It can then complete the remaining requests in time, instead of completing
+//! all requests too late.
 //!
 //! A client request is queued only while it can still finish before its deadline. Requests from other nodes were
 //! already admitted by their coordinator, so they have a separate limit and never queue behind clients. This module
-//! knows only each request's units of work and its size.
+//! knows only two things about a request: its size, and its cost in *units of work*, which is usually its number of
+//! keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -105,8 +107,8 @@ impl Admission {
         })
     }
 
-    /// Admits a request if there is capacity now. If there is none, returns `None` without counting a rejection, and
-    /// the caller falls back to [`Admission::enter`].
+    /// Admits a request if that is possible without waiting. Returns `None` if it is not. That does not count as a
+    /// rejection, because the caller then falls back to [`Admission::enter`].
     pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
         let bytes_guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
         let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;
@@ -273,7 +275,8 @@ mod tests {
         assert_eq!(admission.waiting(), 0);
     }
 
-    /// Offers three times the capacity (10 concurrent requests of 20 ms each), with a timeout of 100 ms.
+    /// Sends requests at three times the rate that the node can handle. The node can run 10 requests at a time, each
+    /// request takes 20 ms, and the timeout is 100 ms.
     #[tokio::test(start_paused = true)]
     async fn goodput_holds_under_triple_load() {
         const WORK: Duration = Duration::from_millis(20);

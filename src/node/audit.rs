@@ -1,4 +1,4 @@
-//! The audit log: one line for each administrative action, with the identity that made it and the outcome.
+//! The audit log: one line for each administrative action, with the caller's identity and the outcome.
 //!
 //! `serve` passes every request to [`Action::of`]. By default, a request that only administrators may send is logged as
 //! a change; read-only requests have to be listed here explicitly. A newly added request type is therefore audited even
@@ -26,9 +26,9 @@ use crate::wire::tasks::{TaskOrder, TasksRequest};
 
 /// The log target of audit lines.
 pub const AUDIT_TARGET: &str = "dynamomini::audit";
-/// The time for which a repeated action of one identity is not logged again.
+/// The minimum time between two log lines for the same repeated action by the same identity.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of denied actions that are logged per second. Any client can cause them.
+/// The maximum number of denied actions that are logged per second. Without this limit, any client could flood the log.
 const DENIALS_PER_SECOND: u32 = 20;
 
 labels! {
@@ -44,7 +44,7 @@ labels! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Action {
     description: String,
-    /// Whether one command sends this request many times, as it polls or pages through data.
+    /// Whether a single CLI command may send this request many times, for example to poll or to page through data.
     is_repeated: bool,
 }
 
@@ -80,7 +80,7 @@ impl Action {
                 None
             }
             Callers::Admins => Some(Self::describe(request)),
-            // The Redis listener submits the commands of its clients.
+            // `Submit` is not administrative: the Redis listener uses it to run the ordinary commands of its clients.
             Callers::Members if is_node || matches!(request, Request::Submit(_)) => None,
             Callers::Members => Some(Self::repeated(format!("send the internal request {}", request.label()))),
         }
@@ -227,7 +227,7 @@ mod tests {
             assert_eq!(action(&node, &Request::Examine(polled)), None);
         }
         assert!(action(&admin, &diagnostics).unwrap().is_repeated && action(&admin, &Request::Drain).is_some());
-        // A node's certificate can be used with the command line too.
+        // An operator can also run the CLI with a node's certificate, so a change that a node requests is audited too.
         assert_eq!(action(&node, &Request::Keys(KeyOrder::Add)), Some(Action::change("add a gossip key")));
     }
 

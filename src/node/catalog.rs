@@ -32,13 +32,15 @@ pub(super) async fn serve(
     })
 }
 
-/// Enforces the revocations of the current catalog and of every later one.
+/// Enforces the revocations in the current catalog, and registers a callback that does the same for every later
+/// catalog.
 pub(super) fn enforce_revocations(core: &Core) {
     let trust = core.peers.endpoint().trust().clone();
     // Use a weak reference to avoid a cycle: gossip owns the views, and the views own this callback.
     let gossip = Arc::downgrade(&core.gossip);
     core.views.on_catalog(move |catalog| {
-        // A revoked node must be disconnected before this node can obtain the gossip key of the new epoch.
+        // The order matters. Disconnect revoked nodes first, and only then move to the new gossip key, so that a
+        // revoked node cannot obtain the new key from this node.
         trust.set_revoked_keys(catalog.revocations.keys.keys().copied().collect());
         if let Some(gossip) = gossip.upgrade() {
             gossip.set_key_epoch(catalog.revocations.gossip_epoch);

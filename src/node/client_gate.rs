@@ -1,9 +1,10 @@
-//! Holds client requests while this node may have missed a change of the layout or the catalog: after startup, and
-//! after the process was paused.
+//! Delays client requests while this node may have missed a change of the layout or the catalog: after startup, and
+//! after the process was paused. Requests wait at a *gate* until the node has caught up.
 //!
-//! The gate opens once a majority of the voters has reported its state. It also opens after a timeout: a node that is
-//! cut off from the majority cannot catch up by waiting longer, but it can still serve requests that need few replicas.
-//! Requests from other nodes are never held, because nodes that start together would then wait for each other.
+//! The gate opens once a majority of the voters (the members that vote on layout changes) has reported its layout and
+//! catalog. It also opens after a timeout: a node that is cut off from the majority cannot catch up by waiting longer,
+//! but it can still serve requests that need few replicas. Requests from other nodes are never delayed, because nodes
+//! that start together would then wait for each other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,8 +17,9 @@ use crate::membership::members::pauses::PauseDetector;
 use crate::node::exclusion::ExclusionState;
 use crate::replication::transfer::Rebalancer;
 
-/// The maximum wait for the first connection attempts, some of which may be to peers that are down. A node cannot reach
-/// a quorum until it is connected, and a failed request would delay the client for longer.
+/// The maximum time for which the gate stays closed while connections to peers are still being opened. Some of those
+/// peers may be down, so the wait must be limited. A short wait is worthwhile: without connections a request cannot
+/// reach a quorum, and its failure would cost the client more time than the wait.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum wait for a majority of the voters.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +27,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The value of `open_for` before the first catch-up. It is not a possible pause count.
 const CLOSED: u32 = u32::MAX;
-/// The value of `open_for` during shutdown, when nothing would open the gate again.
+/// The value of `open_for` during shutdown. The gate must stay open then, because the task that reopens it has ended.
 const ALWAYS_OPEN: u32 = u32::MAX - 1;
 
 /// A gate that starts closed, and closes again whenever the process was paused.

@@ -32,10 +32,11 @@ impl Exclusion {
     fn allows(self, kind: RequestKind) -> bool {
         use RequestKind::{Backup, Get, Log, Put, Scan, View, Watch};
         match self {
-            // A removed node still talks to the members. It rejects data requests, but allows the rest so that
-            // administrators can monitor its cleanup.
+            // A removed node still communicates with the members. It rejects data requests, but allows all other
+            // requests so that administrators can monitor its cleanup.
             Self::Removed => !matches!(kind, Put | Get | Scan | Watch | Backup),
-            // The node's knowledge of the cluster is stale, but its view still leads a new client to the other nodes.
+            // A revoked node's knowledge of the cluster is stale. It still serves its cluster view, from which a new
+            // client can learn the addresses of the other nodes.
             Self::Revoked => matches!(kind, View | Log),
         }
     }
@@ -80,9 +81,9 @@ impl ExclusionState {
     pub(crate) fn refresh(&self, rebalancer: &Rebalancer) {
         let mut current = self.current.lock();
         let peers = &rebalancer.peers;
-        // The members disconnect a revoked node before it can receive the revocation, so the node can only tell from
-        // the reason that they give when they reject it. The node also requires that no peer accepts it, because a
-        // single rejecting peer may just have a wrong CRL.
+        // The members disconnect a revoked node before it can receive the revocation. The node therefore learns that it
+        // is revoked only from the reason that peers give when they close its connections. It believes them only if no
+        // peer accepts it, because a single rejecting peer may just have a wrong CRL.
         let is_rejected = peers.any_reports_revocation() && !peers.any_accepts();
         let exclusion = if is_rejected || is_own_certificate_revoked(peers.endpoint().trust()) {
             Some(Exclusion::Revoked)

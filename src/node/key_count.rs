@@ -31,7 +31,7 @@ pub struct KeyCount {
 #[derive(Debug, Default)]
 struct Sample {
     partitions: u64,
-    /// The number of records, including dead ones.
+    /// The number of records, including deleted and expired ones.
     records: u64,
     keys: u64,
     expiring: u64,
@@ -59,7 +59,8 @@ impl Sample {
     }
 }
 
-/// Estimates the keys of a namespace. Returns `None` if the namespace is unknown or this node owns none of it.
+/// Estimates the number of keys in a namespace. Returns `None` if the namespace is unknown or this node owns none of
+/// its partitions.
 pub(super) async fn estimate(base: &Base, namespace: &Namespace) -> Result<Option<KeyCount>, StoreError> {
     let view = base.view();
     let Some(ring) = view.copies(namespace).and_then(|copies| view.ring(copies)) else { return Ok(None) };
@@ -67,7 +68,8 @@ pub(super) async fn estimate(base: &Base, namespace: &Namespace) -> Result<Optio
     let mut owned = ring.owned(base.id).collect::<Vec<_>>().into_iter();
 
     let mut sample = Sample::default();
-    // A large namespace fills the sample with its first few partitions, so the batches start small.
+    // In a large namespace, the first few partitions already provide enough records for the sample. Start with one
+    // partition at a time, to avoid reading more than needed.
     let mut batch = 1;
     while sample.records < limits::REDIS_KEYSPACE_SAMPLE && owned.len() > 0 {
         let mut reads = Vec::new();
@@ -87,7 +89,8 @@ async fn read_partition(base: &Base, partition: PartitionId, prefix: &[u8]) -> R
     let mut sample = Sample { partitions: 1, ..Sample::default() };
     let mut after: Option<Bytes> = None;
     loop {
-        // At the time `NEVER` no value is live, so the engine may return headers alone.
+        // Only headers are needed. The scan returns the values that are live at the given time, and no value is live at
+        // the time `NEVER`, so passing `NEVER` lets the engine skip all values.
         let mut page = base.replica.scan_live_values(partition, prefix, after.as_deref(), size, NEVER).await?;
         for lifetime in page.items.iter().filter_map(|(_, header)| record::lifetime(header)) {
             sample.records += 1;

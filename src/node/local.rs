@@ -77,7 +77,7 @@ pub enum RedisAddress {
 /// The resources that the node's process uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Resources {
-    /// The figures of the operating system, if it reports them.
+    /// The resource usage as reported by the operating system, if it is available.
     pub process: Option<ProcessUsage>,
     /// The memory limit in bytes, if the storage engine enforces one.
     pub memory_limit: Option<u64>,
@@ -115,7 +115,7 @@ impl Local {
         RequestId { client: self.0.session, sequence }
     }
 
-    /// Returns whether the node has any rate limit. If not, commands need no [`Local::admit`].
+    /// Returns whether the node has any rate limit. If it has none, the caller can skip [`Local::admit`].
     pub fn has_rate_limits(&self) -> bool {
         self.core().rate_limiter.is_enabled()
     }
@@ -216,8 +216,8 @@ impl Local {
         interpreter.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))
     }
 
-    /// Sends a request to the script cache of every other responsive member. Returns the first source code that a
-    /// member sends, or `None` once all members have responded or failed.
+    /// Sends a request to the script cache of every other responsive member. Returns the script source from the first
+    /// response that contains one. Returns `None` if all members have responded without a source or have failed.
     pub async fn send_to_script_caches(&self, request: ScriptRequest) -> Option<Bytes> {
         let (core, view) = (self.core(), self.view());
         let options = CallOptions::internal(limits::SCRIPT_PEER_TIMEOUT);
@@ -237,15 +237,16 @@ impl Local {
     /// Runs a read-modify-write command atomically and returns its reply.
     ///
     /// # Errors
-    /// When the command failed or its outcome is unknown. The caller may resend the command only if the error rules out
-    /// that it was applied.
+    /// Fails if the command failed or its outcome is unknown. The caller may resend the command only if the error
+    /// guarantees that the command was not applied.
     pub async fn execute(
         &self,
         principal: &Principal,
         request: CommandRequest,
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
-        // The submission depends on the namespace's settings.
+        // The request that is built below depends on the namespace's settings, so wait until this node's catalog is up
+        // to date.
         if !self.core().client_gate.is_open(Instant::now()) {
             Box::pin(self.core().client_gate.pass()).await;
         }
@@ -285,7 +286,7 @@ impl Local {
         let get = GetRequest { namespace: namespace.clone(), keys: vec![key.clone()], r, strict: false };
         let found = self.get(principal, get, deadline).await.and_then(|mut found| found.pop().ok_or_else(missing)?);
         let KeyRead { siblings, context } = found.map_err(|error| match error {
-            // Nothing has been written yet.
+            // The read timed out before anything was written, so report an error that is safe to retry.
             ServeError::Deadline(reason) => ServeError::Unavailable(reason),
             error => error,
         })?;

@@ -29,7 +29,7 @@ pub(crate) fn reservations_unsupported() -> ServeError {
 }
 
 /// Merges records from a peer. Returns one outcome per record, in order. If the local replica has versions that the
-/// peer's record did not cover, the outcome holds a context for them.
+/// peer's record neither contains nor supersedes, the outcome holds a causal context for those versions.
 pub(crate) async fn merge(
     coordinator: &Arc<Coordinator>,
     from: &Identity,
@@ -73,8 +73,9 @@ pub(crate) async fn accept(
     scope: RequestScope<'_>,
 ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
     let _spans = spans(caller.label, proposals.iter().map(|(trace, _)| *trace));
-    // A proposer that skips phase 1 of Paxos bases its proposal on its own record, which proves that it has stored the
-    // proposal with the ballot `base`. Remember this, so that a later rollback of the proposer's disk can be detected.
+    // A proposer that skips phase 1 of Paxos builds its proposal on its own copy of the record. Such a proposal
+    // therefore proves that the proposer has stored the earlier proposal whose ballot is `accept.base`. Remember this,
+    // so that a later rollback of the proposer's disk can be detected.
     let last_unprepared =
         proposals.iter().rev().find(|(_, proposal)| proposal.unprepared.is_some() && proposal.base > Ballot::NONE);
     if let (Some((_, accept)), Identity::Node(name)) = (last_unprepared, caller.identity) {

@@ -1,7 +1,7 @@
 //! Collects a node's metrics as plain values with names and help texts. `admin` renders them.
 //!
 //! Label cardinality is bounded: kinds, outcomes and stages are fixed, peers are cluster members, and all clients count
-//! as one peer. Keys, clients and namespaces are never labels.
+//! as one peer. Keys, client names and namespaces are never used as label values.
 
 use std::sync::Arc;
 
@@ -98,8 +98,8 @@ async fn findings(core: &Arc<Core>) -> Family {
     })
 }
 
-/// Returns the request counts and latencies. All label combinations start at zero, because `rate()` misses the first
-/// sample of a new series.
+/// Returns the request counts and latencies. Every label combination is exported from the start, with a value of zero,
+/// because Prometheus's `rate()` misses the first increase of a series that appears later.
 fn requests(meters: &Meters) -> Vec<Family> {
     let help = "Completed requests, by kind and outcome. A multi-key request counts as its first failure.";
     let mut completed = Family::new("dynamomini_requests_total", help);

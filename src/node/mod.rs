@@ -118,8 +118,8 @@ pub struct Parts {
     pub bounds: AdmissionLimits,
     /// The rate limits for clients and namespaces.
     pub rate_limits: RateLimits,
-    /// The maximum number of individual hints per node, at most [`limits::HINTS_PER_TARGET_MAX`]. Further hints
-    /// collapse into one per bucket.
+    /// The maximum number of per-key hints that are stored for one other node, at most
+    /// [`limits::HINTS_PER_TARGET_MAX`]. Beyond this limit, a single hint is stored for each affected bucket.
     pub hints_max: u64,
     /// The maximum amount by which another node's timestamp may be ahead of the local wall clock. A timestamp that is
     /// further ahead does not advance this node's hybrid logical clock.
@@ -162,7 +162,8 @@ pub enum StartError {
         /// The operating system's error.
         error: io::Error,
     },
-    /// The cluster name, partition count or node name differs. None of them can change while a node runs.
+    /// The new description has a different cluster name, partition count or node name. None of these can change while a
+    /// node runs.
     #[error(
         "the description of cluster {0} does not match the running node's cluster name, partition count or node name"
     )]
@@ -221,7 +222,8 @@ async fn load_trees(path: PathBuf, hash: ClusterHash, trees: &Arc<Trees>, env: &
 pub struct Node {
     core: Arc<Core>,
     endpoint: Endpoint,
-    /// The scope of the replica's loops, which must outlive every service that may write.
+    /// The task scope of the replica's loops. It is shut down last, because the other services may write until they
+    /// stop.
     storage: Env,
     /// The file for saving the hash trees.
     trees: Option<PathBuf>,
@@ -409,8 +411,8 @@ impl Node {
 
         let gossip = &self.core.gossip;
         if !gossip.lost_name_conflict.is_cancelled() {
-            // Once members know that this node is leaving, they stop sending it requests. That is worth half of the
-            // budget.
+            // Once members know that this node is leaving, they stop sending it requests. This is important enough to
+            // spend up to half of the remaining time on it.
             gossip.leave(budget.remaining() / 2).await;
         }
 

@@ -38,7 +38,8 @@ pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
     reasons
 }
 
-/// Returns the reason why this certificate would make connections fail, if it would.
+/// Returns a description of the problem if this certificate has expired or is not valid yet, either of which makes
+/// connections fail.
 fn certificate_problem(link: &ChainLink, wall_ms: u64) -> Option<String> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
     let problem = if now_s > link.not_after_s {
@@ -64,7 +65,7 @@ fn quorum_problems(base: &Base) -> Vec<String> {
         return Vec::new();
     }
 
-    // One cause, such as a different CA, usually applies to all of them.
+    // Report only the first error. The same cause, such as a different CA, usually applies to all disconnected peers.
     let cause = disconnected
         .iter()
         .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.error)));

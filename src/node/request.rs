@@ -55,19 +55,19 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Returns the kind of client. Clients of a listener have no QUIC connection.
+    /// Returns the kind of client. A caller without a QUIC connection is a client of another listener, such as Redis.
     pub(super) fn client_kind(&self) -> ClientKind {
         if self.peer.is_some() { ClientKind::Native } else { ClientKind::SingleValue }
     }
 
-    /// Checks whether the client waits for the result of a retry before it reports success. Clients on protocol version
-    /// 1 do not.
+    /// Checks whether a client that has retried a write waits for the result of the retry before it reports success.
+    /// Clients on protocol version 1 do not wait.
     pub(super) fn resolves_duplicates(&self) -> bool {
         self.peer.is_none_or(|peer| peer.protocol() > FIRST_PROTOCOL)
     }
 
-    /// Returns the internal deadline. It is slightly early, so that an error naming the unresponsive replicas still
-    /// reaches the caller.
+    /// Returns the deadline for this node's own work. It is slightly earlier than the caller's deadline, so that an
+    /// error that names the unresponsive replicas can still reach the caller in time.
     fn respond_by(&self) -> Instant {
         let timeout = self.deadline.saturating_duration_since(self.arrived);
         self.deadline - (timeout / 10).min(RESPONSE_MARGIN)
@@ -98,7 +98,7 @@ impl RequestTracker {
     /// Starts tracking a request. `traced` is `None` if the request could not be decoded.
     pub(super) fn begin(core: &Arc<Core>, caller: &Caller<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
         let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
-        // A waiting watch does not count as in flight.
+        // A `Watch` request is a long poll that mostly waits, so it does not count as in flight.
         if kind != RequestKind::Watch {
             core.meters.requests_in_flight.hold().keep();
         }
@@ -133,7 +133,8 @@ impl RequestTracker {
             arrived: caller.arrived,
             sent: caller.sent,
             deadline: caller.respond_by(),
-            // Read the version after registering the work, so that a drain of an earlier layout includes this request.
+            // Read the layout version only after registering the request above. An ownership change that waits for all
+            // requests with an earlier layout to finish then cannot miss this request.
             layout: core.view().version(),
             stages: StageTimings::default(),
             work,

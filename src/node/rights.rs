@@ -21,7 +21,8 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
         // A node that gossips or requests the cluster view may not be a known member yet. The handler checks its
         // cluster.
         Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View) => return Ok(()),
-        // A joining node needs the catalog first. It may fetch the layout and the catalog, but not supply them.
+        // A joining node needs the catalog before it is a member. Any node may therefore fetch the layout and the
+        // catalog, but only a member may send its own.
         Identity::Node(_)
             if matches!(request, Request::Layout(LayoutRequest::Sync(Update { layout: None, catalog: None, .. }))) =>
         {
@@ -65,8 +66,9 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
     }
 }
 
-/// Rejects a command from a Redis client that may not read the key. Any further permissions depend on what the command
-/// does, and the Redis interpreter checks them. QUIC clients would bypass that check, so they may not submit commands.
+/// Rejects a command if the Redis client that sent it may not read the key. Any further permissions depend on what the
+/// command does, and the Redis interpreter checks them. QUIC clients would bypass that check, so they may not submit
+/// commands.
 pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<(), ServeError> {
     match from {
         Identity::Client { name, grants }

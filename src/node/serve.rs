@@ -56,7 +56,8 @@ impl Handler for Serve {
 }
 
 impl Serve {
-    /// Admits a client's put or get if that needs no waiting. Such a request is served without a task of its own.
+    /// Admits a client's put or get if it can start immediately. Such a request takes a fast path on which no task is
+    /// spawned for it.
     fn admit_now(&self, incoming: &Incoming, traced: &Traced) -> Option<Admitted> {
         let core = &self.0;
         let from = incoming.peer.identity();
@@ -74,7 +75,8 @@ impl Serve {
         core.client_admission.try_enter(traced.request.properties().cost, incoming.body.len())
     }
 
-    /// Hands a request that [`Serve::admit_now`] admitted to the coordinator, with a callback that sends the response.
+    /// Passes a request to the coordinator, with a callback that sends the response. The request must have been
+    /// admitted by [`Serve::admit_now`].
     fn begin(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
         let caller = Caller::of(&incoming);
         let (tracker, scope) = RequestTracker::begin(&self.0, &caller, Some(&traced));
@@ -166,7 +168,8 @@ impl Serve {
     fn may_be_outdated(&self, caller: &Caller<'_>, traced: &Traced) -> bool {
         let core = &self.0;
         match caller.identity {
-            // A forwarded request names a namespace, which may have been created or recreated in the sender's layout.
+            // A forwarded request refers to a namespace by name. If the sender's layout is newer, the namespace may
+            // have been created or recreated without this node knowing yet.
             Identity::Node(_) => {
                 traced.request.namespace().is_some() && traced.layout.is_some_and(|sent| sent > core.view().version())
             }
@@ -179,7 +182,7 @@ impl Serve {
         }
     }
 
-    /// Rejects a request from a node whose layout is too old for it.
+    /// Rejects a request from another node if the sender's layout is too old.
     fn check_sender_layout(&self, traced: &Traced) -> Result<(), ServeError> {
         self.0.rebalancer.ownership.check(traced.layout)?;
         let (Some(sent), Some(namespace)) = (traced.layout, traced.request.namespace()) else { return Ok(()) };

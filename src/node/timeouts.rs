@@ -12,8 +12,8 @@ use crate::common::limits;
 pub struct Timeouts {
     /// The timeout for one replica's response.
     pub replica: Duration,
-    /// The longest wait before a read is hedged to another replica. The actual delay follows recent latencies, and is
-    /// at least a fifth of this.
+    /// The longest wait before a read is hedged to another replica. The actual delay adapts to recent latencies, and is
+    /// at least a fifth of this value.
     pub hedge: Duration,
     /// The age at which deleted and expired records become eligible for garbage collection, at least
     /// [`limits::REAP_AFTER_MIN`]. `None` keeps them forever.

@@ -17,7 +17,8 @@ pub(crate) struct Watchers(Mutex<Slots>);
 
 #[derive(Debug, Default)]
 struct Slots {
-    /// The number and cancellation token of each connection's waiting request.
+    /// The waiting request of each connection: a serial number that identifies the request, and a token that cancels
+    /// it.
     taken: BTreeMap<ConnectionNumber, (u64, CancellationToken)>,
     last_number: u64,
 }
@@ -98,7 +99,7 @@ mod tests {
         let second = watchers.enter(one).unwrap();
         assert!(first.replaced.is_cancelled() && !second.replaced.is_cancelled() && !unrelated.replaced.is_cancelled());
         drop(first);
-        assert_eq!(watchers.lock().taken.len(), 2, "the replaced request released its successor's slot");
+        assert_eq!(watchers.lock().taken.len(), 2, "dropping the older request must not release the slot of the newer request");
         drop((second, unrelated));
         assert!(watchers.lock().taken.is_empty());
     }

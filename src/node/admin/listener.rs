@@ -114,7 +114,8 @@ async fn serve(stream: TcpStream, state: AdminState) {
         .header_read_timeout(limits::ADMIN_HEADERS_TIMEOUT)
         .max_buf_size(limits::ADMIN_REQUEST_MAX)
         .max_headers(limits::ADMIN_HEADERS_MAX)
-        // Scrapes are infrequent, so idle connections are not worth the limited connection slots.
+        // Close each connection after one request. Scrapes are infrequent, and an idle connection would occupy one of
+        // the few connection slots.
         .keep_alive(false);
     let service = service_fn(|request: Request<Incoming>| {
         let state = state.clone();

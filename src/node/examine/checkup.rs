@@ -21,7 +21,8 @@ use crate::wire::examine::{
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
-/// A member is reported once this many consecutive probes reached it only indirectly.
+/// A member is reported as having a problem once this many consecutive gossip probes have reached it only through other
+/// members.
 const INDIRECT_PROBES_MIN: u32 = 3;
 
 /// Builds this node's health report.
@@ -60,7 +61,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
 
 /// Returns this node's memory use and recent client traffic.
 pub(super) fn load(core: &Core) -> NodeLoad {
-    // The limit applies to the anonymous memory, so that figure is preferred to the resident size.
+    // Prefer the anonymous memory to the resident size, because the memory limit applies to the anonymous memory.
     let usage = core.replica.memory_report().and_then(|report| report.usage);
     NodeLoad {
         memory: usage.map(|usage| usage.used).or_else(|| Some(core.process.host.usage()?.resident)),
@@ -101,7 +102,8 @@ fn storage_alerts(core: &Core) -> Vec<(String, String)> {
     }
     if core.replica.has_lost_records() {
         let evidence = "part of its log is corrupt or missing, so any of its values may be stale";
-        // The systemd unit and the image set the data directory outside the configuration file.
+        // Name the data directory in the suggested command. The systemd unit and the container image set it outside the
+        // configuration file, so `--config` alone would not find it.
         let data_dir = core.process.host.data_dir().map_or_else(|| "DIR".to_owned(), |dir| dir.display().to_string());
         let remedy = format!(
             "the node repairs itself from other replicas; if some data has no other replica, restore a backup or run \
@@ -141,7 +143,8 @@ fn settings(base: &Base) -> Vec<(String, String)> {
     settings
 }
 
-/// Returns the peers that have a problem. Without gossip, their state is derived from the connections.
+/// Returns the peers that have a problem. If gossip has no summary for a peer, the peer's state is derived from the
+/// connection to it.
 fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
     let view = base.view();
     let summaries: BTreeMap<NodeId, PeerSummary> =

@@ -21,10 +21,11 @@ use crate::wire::rpc::{Reply, Request};
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
 /// How long activity reports are cached. They change only every 30 seconds.
 const ACTIVITY_MAX_AGE: Duration = Duration::from_secs(15);
-/// The age at which a metrics scrape refreshes the findings. It is long because every node is scraped, and each refresh
-/// queries all other nodes.
+/// The age of the cached findings at which a metrics scrape triggers a refresh. This age is high because every node is
+/// scraped, and each refresh queries all other nodes.
 const SCRAPE_MAX_AGE: Duration = Duration::from_secs(30);
-/// The timeout for one member. It exceeds the time that the member waits for its own store.
+/// The timeout for one member's report. It is longer than the member's own timeout for querying its store, so a member
+/// with a stalled store can still respond.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The length of the intervals into which the last hour is divided.
 const INTERVAL_MS: u64 = 30_000;

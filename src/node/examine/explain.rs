@@ -19,8 +19,8 @@ pub(crate) struct ExplainGuard<'a> {
     arrived: Instant,
 }
 
-/// Unwraps an `Explain` request from an administrator, and returns whether it did. Such a request from anyone else is
-/// left wrapped, and is rejected by the permission check.
+/// If the request is an `Explain` from an administrator, replaces it with the request that it wraps. The returned flag
+/// says whether this happened. An `Explain` from anyone else is left wrapped, and is rejected by the permission check.
 pub(crate) fn unwrap_explain<E>(from: &Identity, decoded: Result<Traced, E>) -> (Result<Traced, E>, bool) {
     match decoded {
         Ok(Traced { request: Request::Examine(ExamineRequest::Explain(inner)), trace, layout })

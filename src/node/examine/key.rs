@@ -18,7 +18,7 @@ pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Res
     let KeyLocation { position, storage_key } = base.locator.locate(coordinate::keyspace(&view, namespace)?, key);
     let owners = Owners::at(&view, namespace, position).all();
 
-    // For each owner, check both the key's hint and the bucket hint.
+    // For each owner, look up both the hint for this key and the bucket hint, which stands for all keys of the bucket.
     let mut storage_keys = vec![storage_key.clone()];
     for owner in &owners {
         storage_keys.extend(hint_record::hint_and_bucket_hint_keys(*owner, &storage_key));
@@ -30,7 +30,7 @@ pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Res
     let hinted = owners.iter().zip(hints.chunks(2)).filter(|(_, hints)| hints.contains(&true));
     let hints = match record {
         Some(_) => hinted.map(|(owner, _)| view.name_of(*owner)).collect(),
-        // A bucket hint covers only the records that are stored here.
+        // Without a local record there is nothing to deliver, even if a bucket hint exists, so report no hints.
         None => Vec::new(),
     };
 

@@ -1,5 +1,5 @@
-//! Reads the logs of all other nodes while this node has subscribers, and disconnects the subscribers whenever they may
-//! have missed a message.
+//! Reads the pub/sub logs of all other nodes while this node has subscribers. Reading a node's log by repeated long
+//! polls is called *following* that node. The subscribers are disconnected whenever they may have missed a message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub trait Subscribers: Send + Sync {
 pub enum Coverage {
     /// The first poll of some node is still in progress.
     Pending,
-    /// Subscriptions may be confirmed.
+    /// Enough nodes are being followed that new subscriptions can be confirmed to clients.
     Sufficient,
     /// Most nodes are unreachable.
     Isolated,
@@ -64,7 +64,7 @@ pub enum Coverage {
 enum SourceState {
     /// The first poll is in progress.
     Attaching,
-    /// The subscribers have received all messages up to the cursor, and the peer is not overdue.
+    /// The subscribers have received all messages up to the cursor, and the peer has responded recently enough.
     Current,
     /// The peer runs a release without pub/sub.
     Unsupported,
@@ -79,7 +79,7 @@ struct State {
     idle_since: Option<Instant>,
     /// Whether the task that follows the peers exists.
     is_running: bool,
-    /// The peers that are followed, or `None` if the node does not follow.
+    /// The state of each peer that is being followed, or `None` while this node is not following its peers.
     sources: Option<BTreeMap<NodeId, SourceState>>,
 }
 
@@ -185,8 +185,8 @@ impl Following {
             }
             self.unfollow_all().await;
 
-            // Restart for a subscriber that arrived during the cleanup. Its first poll was delayed until now, so that
-            // the `Unfollow` requests above cannot arrive after that poll and cancel it.
+            // Start following again if a subscriber arrived during the cleanup. Polling for that subscriber starts only
+            // now, so that an `Unfollow` request from the cleanup cannot arrive after the new poll and cancel it.
             let mut state = self.state.lock();
             state.is_running = state.interests > 0;
             if !state.is_running {
@@ -199,15 +199,16 @@ impl Following {
     async fn follow_all(&self) {
         let mut followed = FuturesUnordered::new();
         // The peers that are known at the beginning are followed from the current end of their logs. A member that
-        // appears later is assumed to be new, so it is followed from the beginning of its first run
-        // (`Cursor::Start(1)`). If it has in fact been started before, it reports a gap.
+        // appears later is assumed to have started for the first time, so it is followed from the beginning of the log
+        // of its first process (`Cursor::Start(1)`). If that assumption is wrong, the member reports a gap.
         let mut initial = (SourceState::Attaching, Cursor::Unknown);
         loop {
             let peers = self.base.peers.nodes();
             {
                 let mut state = self.state.lock();
                 if state.idle_since.is_some_and(|since| since.elapsed() >= LINGER) {
-                    // This happens under the lock, so that no new interest sees the sources as current.
+                    // Clear the sources while the lock is still held, so that a new `Interest` cannot conclude from
+                    // them that the peers are still being followed.
                     state.sources = None;
                     return;
                 }
@@ -255,7 +256,8 @@ impl Following {
                 Err(error) => {
                     let peer = self.base.peer(node);
                     if matches!(cursor, Cursor::Start(_)) && peer.is_down() {
-                        // The peer has shut down cleanly. Its silence counts only once it is running again.
+                        // The peer has shut down cleanly and publishes nothing while it is down, so no message can be
+                        // missed. Keep extending its deadline until it is running again.
                         due = Instant::now() + limits::PUBSUB_SILENCE_MAX;
                     } else if peer.predates_consensus() && !matches!(cursor, Cursor::At { .. }) {
                         self.set_state(node, &mut state, SourceState::Unsupported);

@@ -1,4 +1,5 @@
-//! The recent messages that were published through this process, and the progress of the nodes that read them.
+//! The recent messages that were published through this process, and the progress of the *followers*, which are the
+//! nodes that read these messages.
 //!
 //! The log performs no I/O, and takes the time as an argument. Whether a follower has missed a message is determined
 //! only from the cursor that the follower sends. The table of followers only determines how long a publisher waits. A
@@ -33,7 +34,7 @@ impl Entry {
     }
 }
 
-/// A node whose acknowledgements publishers wait for.
+/// A node that reads this log. Publishers wait until every follower has acknowledged their message.
 #[derive(Debug)]
 struct Follower {
     /// The sequence number of the first message that the follower has not acknowledged.
@@ -52,7 +53,7 @@ pub(super) struct MessageLog {
     /// The sequence number of the first message whose publisher is still waiting.
     unanswered: u64,
     followers: BTreeMap<NodeId, Follower>,
-    /// The cursor that follows the last message, once the log is closed.
+    /// Set when the log is closed: the cursor that points to the beginning of the log of this node's next process.
     successor: Option<Cursor>,
 }
 
@@ -131,7 +132,8 @@ impl MessageLog {
         self.entries.shrink_to(2 * self.entries.len());
     }
 
-    /// Stops waiting for the followers that have not acknowledged a message. They may still read it.
+    /// Stops waiting for the followers that have not acknowledged the message with this sequence number. They can still
+    /// read the message later.
     pub(super) fn give_up_on(&mut self, sequence: u64) {
         self.retain_followers(|follower| follower.next > sequence);
     }
@@ -167,7 +169,7 @@ impl MessageLog {
     }
 
     /// Returns the sequence number to which a cursor points, or `None` if the log cannot continue from the cursor.
-    /// `start` is the start number of this process.
+    /// `start` is the number of times that this node has started.
     fn resolve(&self, cursor: Cursor, start: u64) -> Option<u64> {
         let sequence = match cursor {
             Cursor::At { log, sequence } if log == self.id => sequence,
@@ -177,8 +179,9 @@ impl MessageLog {
         (self.first..=self.end()).contains(&sequence).then_some(sequence)
     }
 
-    /// Records a poll, which confirms that `node` has delivered all messages before `cursor`. `receivers` holds one
-    /// count for each of the last of those messages: the number of subscribers that received it.
+    /// Records a poll, which confirms that `node` has delivered all messages before `cursor`. `receivers` refers to the
+    /// messages just before `cursor`, in order, and gives the number of subscribers on `node` that received each
+    /// message.
     pub(super) fn acknowledge(&mut self, node: NodeId, cursor: Cursor, receivers: &[u64], start: u64, now: Instant) {
         if self.successor == Some(cursor) {
             return self.unfollow(node);
@@ -200,7 +203,8 @@ impl MessageLog {
         };
 
         if resolved.is_some() {
-            // A repeated poll has no messages after `counted`, so its receivers are not added again.
+            // The messages before `counted` have already been counted. For a repeated poll this range is empty, so no
+            // receiver is counted twice.
             for (sequence, count) in (counted..next).rev().zip(receivers.iter().rev()) {
                 if let Some(entry) = self.entry_mut(sequence) {
                     entry.receivers = entry.receivers.saturating_add(*count);

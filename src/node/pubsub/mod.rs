@@ -73,8 +73,8 @@ impl Relay {
         self.following.register_interest()
     }
 
-    /// Publishes a message. The order of the calls is the order of delivery. The returned future waits until the nodes
-    /// with subscribers have queued the message, and returns the number of receivers.
+    /// Publishes a message. Messages are delivered in the order in which this method is called. The returned future
+    /// waits until the nodes with subscribers have queued the message, and returns the number of receivers.
     ///
     /// # Errors
     /// Fails without publishing if the node is overloaded, is shutting down, or is cut off from most members.
@@ -98,7 +98,7 @@ impl Relay {
             let remote = match timeout_at(now + limits::PUBSUB_ACK_TIMEOUT, &mut remote).await {
                 Ok(receivers) => receivers,
                 Err(_) => {
-                    // This answers the publisher with the receivers that are known so far.
+                    // Giving up on the slow followers completes `remote` with the number of receivers reported so far.
                     relay.log.lock().give_up_on(sequence);
                     remote.await
                 }
@@ -107,7 +107,8 @@ impl Relay {
         })
     }
 
-    /// Rejects a message that most subscribers would miss, so that the publisher can move to another node.
+    /// Fails if more than half of the members are down. Most subscribers would then miss a message, and the error lets
+    /// the publisher move to another node.
     fn check_not_isolated(&self) -> Result<(), ServeError> {
         let view = self.base.view();
         let members = view.members().len();
@@ -202,7 +203,8 @@ impl Relay {
         self.log.lock().acknowledge(node, cursor, receivers, start, now);
         self.polled.notify_waiters();
 
-        // The reply must reach the follower before the deadline, whatever the round-trip time is.
+        // Hold the poll for at most half of the time until its deadline. The other half is left for the reply to reach
+        // the follower.
         let heartbeat = now + limits::PUBSUB_HEARTBEAT.min(deadline.saturating_duration_since(now) / 2);
         loop {
             let changed = self.log_changed.notified();
@@ -242,8 +244,8 @@ impl Relay {
         ]
     }
 
-    /// Stops publishing and following. Waits up to `grace` for the followers to read the end of the log, which spares
-    /// their subscribers a disconnection.
+    /// Stops publishing and following. Waits up to `grace` for the followers to read the end of the log. A follower
+    /// that has read to the end has missed nothing, so it does not have to disconnect its subscribers.
     pub(super) async fn close(&self, grace: Duration) {
         self.log.lock().close(self.start_number());
         self.log_changed.notify_waiters();

@@ -1,8 +1,8 @@
 //! Token buckets, in the form of the generic cell rate algorithm (GCRA). Time is an argument, and nothing performs I/O.
 //!
-//! A bucket holds one second of its rate. A request is admitted if at least one token is left, and is then charged in
-//! full, which may leave the bucket in debt. A batch that is larger than the bucket can therefore run, and a response
-//! can be charged after it has been produced.
+//! A full bucket holds as many tokens as its rate allows in one second. A request is admitted if at least one token is
+//! left. It is then charged in full, which may leave the bucket in debt, with a negative balance. A batch that is
+//! larger than the bucket can therefore run, and a response can be charged after it has been produced.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -111,7 +111,8 @@ impl Buckets {
         self.accounts.remove(name);
     }
 
-    /// Returns the key of the entry for `name`. While the table is full of active names, new names share one entry.
+    /// Returns the key of the entry for `name`, which is normally `name` itself. If the table is full and no entry can
+    /// be evicted, all new names share the entry with the key `ANY`.
     fn key_for<'a>(&mut self, name: &'a str, now: Duration) -> &'a str {
         if self.has_capacity() || self.accounts.contains_key(name) {
             return name;

@@ -123,7 +123,8 @@ impl RateLimiter {
         let previous =
             std::mem::replace(&mut state.catalog, limits.map(|(name, limit)| (name.clone(), limit)).collect());
 
-        // Debt is measured in time at the old rate, so it would delay the effect of a raised limit.
+        // Reset the buckets whose limit has changed. A bucket stores its debt as the time needed to refill at the old
+        // rate, so old debt would delay the effect of a raised limit.
         for namespace in previous.keys().chain(state.catalog.keys()) {
             if previous.get(namespace) != state.catalog.get(namespace) {
                 state.namespaces.reset(namespace.as_str());
