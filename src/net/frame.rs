@@ -301,7 +301,7 @@ mod tests {
         request(&mut buffer, 1, b"first");
         let before = buffer.clone();
         let large = vec![9; limits::LANE_FRAME_MAX + 1];
-        let Placement::Bulk(frame) = request(&mut buffer, 2, &large) else { panic!("a large frame must not stay on the lane") };
+        let Placement::Bulk(frame) = request(&mut buffer, 2, &large) else { panic!("expected a bulk frame") };
         assert_eq!(buffer, before);
         assert_eq!(frame.len(), LENGTH + REQUEST_HEAD + large.len());
         assert_eq!(request(&mut buffer, 3, &large[1..]), Placement::Lane);

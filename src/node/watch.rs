@@ -99,7 +99,7 @@ mod tests {
         let second = watchers.enter(one).unwrap();
         assert!(first.replaced.is_cancelled() && !second.replaced.is_cancelled() && !unrelated.replaced.is_cancelled());
         drop(first);
-        assert_eq!(watchers.lock().taken.len(), 2, "dropping the older request must not release the slot of the newer request");
+        assert_eq!(watchers.lock().taken.len(), 2, "the older request released the newer request's slot");
         drop((second, unrelated));
         assert!(watchers.lock().taken.is_empty());
     }

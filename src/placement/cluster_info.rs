@@ -39,7 +39,8 @@ impl ClusterInfo {
         self
     }
 
-    /// Returns this description with another layout and that layout's members. Known members keep their addresses.
+    /// Returns a copy of this description with another layout, and with the members of that layout. A member that is
+    /// already in this description keeps its address from here instead of the address in the layout.
     #[must_use]
     pub fn with_layout(&self, layout: Layout) -> Self {
         let known: BTreeMap<&NodeName, &str> =

@@ -64,7 +64,7 @@ pub struct ClusterView {
     all_copies: BTreeSet<Copies>,
     /// The rings that serve reads, by replication factor.
     rings: BTreeMap<u8, Ring>,
-    /// During an ownership change, the rings of the other placement, which also receives writes.
+    /// During an ownership change, the rings of the *other* placement, which receives writes but serves no reads.
     other: BTreeMap<u8, Ring>,
     digest: u64,
 }
@@ -178,7 +178,8 @@ impl ClusterView {
         &self.catalog
     }
 
-    /// Returns the prefix of a namespace's stored keys, or `None` if the namespace is unknown. Only nodes know it.
+    /// Returns the prefix of a namespace's stored keys, or `None` if the namespace is unknown. The result is reliable
+    /// only on nodes, because a client's view has no catalog.
     #[doc(hidden)]
     pub fn keyspace(&self, namespace: &Namespace) -> Option<&Keyspace> {
         self.keyspaces.get(namespace)
@@ -229,8 +230,8 @@ impl ClusterView {
         self.namespaces.get(namespace)
     }
 
-    /// Returns a namespace's policy with the replication factor of the other placement, which also receives writes
-    /// while the factor is being changed.
+    /// Returns a namespace's policy with the replication factor of the placement that does not serve reads. That
+    /// placement also receives writes while the factor is being changed.
     pub fn other_policy(&self, namespace: &Namespace) -> Option<NamespacePolicy> {
         Some(self.policy(namespace)?.with_copies(other_factor(self.layout(), self.copies(namespace)?)))
     }
@@ -314,8 +315,9 @@ impl ClusterView {
         self.rings.values()
     }
 
-    /// Returns a partition's owners in the other placement. A write needs a quorum of these nodes as well as of the
-    /// owners in [`ClusterView::ring`]. The slice is empty if the partition's owners are not changing.
+    /// During an ownership change, returns a partition's owners in the placement that does not serve reads. A write
+    /// needs a quorum of these nodes as well as of the owners in [`ClusterView::ring`]. The slice is empty if the
+    /// partition's owners are not changing.
     pub fn other_owners(&self, copies: Copies, partition: PartitionId) -> &[NodeId] {
         let Some(other) = self.other_ring(copies).map(|ring| ring.preference_list(partition)) else { return &[] };
         let same = self.ring(copies).is_some_and(|ring| same_set(ring.preference_list(partition), other));

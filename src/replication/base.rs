@@ -35,8 +35,8 @@ pub(crate) struct Base {
     pub(crate) meters: Arc<Meters>,
     /// The age at which deleted and expired records become eligible for garbage collection. `None` keeps them forever.
     pub(crate) reap_after: Option<Duration>,
-    /// The scope of background jobs and of work that outlives its request: writes to slow replicas, read repair and
-    /// hints.
+    /// The task scope for background jobs, and for work that continues after its request was answered: writes to slow
+    /// replicas, read repair and hints.
     pub(crate) env: Env,
 }
 

@@ -91,7 +91,7 @@ async fn peer_without_certificate_is_rejected() {
     tls.alpn_protocols = vec![ALPN[0].to_vec()];
     let error = dial(tls, address).await;
     assert!(error.contains("certificate"), "{error}");
-    until("the rejection is counted", || server.counters().handshakes_failed(HandshakeFailure::NoCertificate) == 1).await;
+    until("failure is counted", || server.counters().handshakes_failed(HandshakeFailure::NoCertificate) == 1).await;
     assert_still_serving(address).await;
 }
 

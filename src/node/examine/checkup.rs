@@ -200,6 +200,6 @@ mod tests {
         };
         assert_eq!(overdue(18), [""; 0]);
         assert_eq!(overdue(19), ["a day"]);
-        assert_eq!(overdue(265), ["a day", "ten years"], "two weeks before it expires");
+        assert_eq!(overdue(265), ["a day", "ten years"], "renewal is due two weeks before expiry");
     }
 }

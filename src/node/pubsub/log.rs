@@ -203,8 +203,8 @@ impl MessageLog {
         };
 
         if resolved.is_some() {
-            // The messages before `counted` have already been counted. For a repeated poll this range is empty, so no
-            // receiver is counted twice.
+            // The messages before `counted` have already been counted. A repeated poll covers no later messages, so
+            // no receiver is counted twice.
             for (sequence, count) in (counted..next).rev().zip(receivers.iter().rev()) {
                 if let Some(entry) = self.entry_mut(sequence) {
                     entry.receivers = entry.receivers.saturating_add(*count);

@@ -28,7 +28,8 @@ pub enum CatalogChange {
         /// The settings that differ from those of `like`.
         settings: NamespaceSettings,
     },
-    /// Changes the settings of a namespace. A configured namespace moves into the catalog and keeps its data.
+    /// Changes the settings of a namespace. If the namespace was defined only in the configuration files, it is added
+    /// to the catalog and keeps its data.
     AlterNamespace {
         /// The namespace.
         namespace: Namespace,
@@ -103,14 +104,16 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Returns the policy of a namespace, with the replication factor that it has after any change in progress.
+    /// Returns the policy of a namespace. During an ownership change, the policy has the replication factor that the
+    /// namespace will have afterwards.
     fn policy(&self, namespace: &Namespace) -> Result<NamespacePolicy, CatalogError> {
         let found = self.cluster.namespaces.iter().find(|(name, _)| name == namespace);
         let (_, policy) = found.ok_or_else(|| CatalogError::Unknown(namespace.clone()))?;
         Ok(policy.with_copies(self.layout.copies(namespace, policy.n).next))
     }
 
-    /// Returns the policy that the settings of a new namespace are applied to.
+    /// Returns the starting policy for a new namespace: the policy of `like`, with the replication factor `n` if one is
+    /// given.
     fn defaults(&self, like: &Namespace, n: Option<u8>) -> Result<NamespacePolicy, CatalogError> {
         let defaults = self.policy(like)?;
         let Some(n) = n else { return Ok(defaults) };
@@ -141,7 +144,8 @@ impl Draft<'_> {
             return Err(CatalogError::Exists { namespace: namespace.clone(), is_identical });
         }
 
-        // The namespace is empty, so both placements can take its replication factor without copying anything.
+        // The namespace is empty, so its replication factor can be set in both the current and the next placement
+        // without moving any data.
         self.set_copies(namespace, Some(policy.n));
         if self.cluster.namespaces.len() >= limits::NAMESPACES_MAX || !self.layout.is_sound() {
             let max = limits::NAMESPACES_MAX;

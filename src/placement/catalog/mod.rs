@@ -23,7 +23,7 @@ use crate::model::keyspace::{self, Keyspace};
 use crate::model::types::{Namespace, NamespacePolicy, RateLimit};
 use crate::placement::layout::Layout;
 
-/// The namespaces and revocations that a majority has agreed on.
+/// The namespaces and revocations that a majority of the members has agreed on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
     /// The layout version with which this catalog was decided, or 0 if the catalog has never changed.
@@ -41,7 +41,8 @@ pub struct Catalog {
 pub struct NamespaceEntry {
     /// The prefix of the namespace's stored keys.
     pub keyspace: Keyspace,
-    /// The namespace's settings. The layout holds the replication factor; `n` applies only if the layout lacks it.
+    /// The namespace's settings. The replication factor normally comes from the layout. `policy.n` applies only if the
+    /// layout does not list the namespace.
     pub policy: NamespacePolicy,
     /// The traffic that each node accepts for the namespace.
     pub rate_limit: RateLimit,
@@ -131,9 +132,10 @@ impl Catalog {
         later
     }
 
-    /// Returns a copy of this catalog that also keeps the unexpired revocations of `previous`. Returns `None` if this
-    /// catalog already has all of them, each with the same or a later expiry. If the result would be too large, the
-    /// revocations of `previous` take precedence over new ones.
+    /// Returns a copy of this catalog to which the unexpired revocations of `previous` have been added. Returns `None`
+    /// if nothing needs to be added, because this catalog already has all those revocations with the same or a later
+    /// expiry. If the result would be too large, the revocations of `previous` are kept and some of this catalog's are
+    /// dropped.
     pub fn with_revocations_of(&self, previous: &Self, now_ms: u64) -> Option<Self> {
         let unexpired = || previous.revocations.keys.iter().filter(move |(_, known)| !known.has_expired(now_ms));
         let mut missing = unexpired()

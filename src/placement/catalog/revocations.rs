@@ -1,7 +1,7 @@
 //! The keys that administrators have revoked.
 //!
-//! A revocation names a public key, not a certificate: a renewal keeps the key, so whoever has a leaked private key can
-//! use every certificate that was ever issued for it.
+//! A revocation identifies a public key, not a certificate. A renewed certificate has the same key as the old one, so
+//! anyone who has a leaked private key can use every certificate that was ever issued for that key.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +85,8 @@ impl Revocations {
         let is_full = self.keys.len() >= limits::REVOCATIONS_MAX;
         let rotates_gossip_key = match self.keys.get_mut(&key) {
             Some(known) => {
-                // One key may be in certificates of several roles.
+                // The same key may be used in certificates with different roles. If it now turns out to be a node's
+                // key, the gossip keys must be replaced.
                 let becomes_node = revocation.is_node() && !known.is_node();
                 if known.expires_ms >= revocation.expires_ms && !becomes_node {
                     return Err(CatalogError::NoChange(format!(
@@ -133,8 +134,8 @@ impl RevocationChange {
         }
     }
 
-    /// Overwrites the time and the author that the client supplied with the node's own time and the authenticated name
-    /// of the caller.
+    /// Sets the change's timestamp to this node's time, and its author to the authenticated name of the caller. The
+    /// values that the client supplied are not trusted.
     pub fn attribute(&mut self, author: &str, wall_ms: u64) {
         match self {
             Self::Revoke { revocation, .. } => {

@@ -9,10 +9,10 @@ use crate::common::meter::quantity;
 use crate::model::types::{ConflictPolicy, Consistency, NamespacePolicy, RateLimit};
 use crate::placement::catalog::error::CatalogError;
 
-/// The settings to apply to a namespace. A setting that is `None` keeps its current value, or in a new namespace is
-/// copied from another namespace.
+/// The settings to apply to a namespace. When an existing namespace is altered, a setting that is `None` keeps its
+/// current value. When a namespace is created, such a setting is copied from the namespace that serves as the template.
 ///
-/// The replication factor is not among them, because changing it moves data.
+/// The replication factor is not one of these settings, because changing it moves data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NamespaceSettings {
@@ -33,9 +33,9 @@ pub struct NamespaceSettings {
 }
 
 impl NamespaceSettings {
-    /// The value of `ttl` with which writes never expire by default.
+    /// The special value of `ttl` that removes the default TTL, so that values expire only if the write sets a TTL.
     pub const NO_TTL: Duration = Duration::MAX;
-    /// The value of a rate that is not limited.
+    /// The special value of `requests_per_second` or `bytes_per_second` that removes the limit.
     pub const UNLIMITED: u64 = u64::MAX;
 
     /// Returns `limit` with these settings applied.

@@ -79,7 +79,7 @@ fn new_namespace_copies_the_default_settings() {
     let expected = NamespacePolicy { n: 5, w: Consistency::Count(4), sloppy: false, ..NamespacePolicy::default() };
     assert_eq!(view.policy(&name("orders")), Some(&expected));
     assert_eq!(view.ring(Copies::settled(5)).unwrap().replicas(), 5);
-    // A client knows no catalog, and must still compute the same digest.
+    // A client does not receive the catalog, but must still compute the same digest.
     assert_eq!(ClusterView::new(view.info().clone()).unwrap().digest(), view.digest());
     assert_eq!(restarted(&view).digest(), view.digest());
 }
@@ -157,7 +157,7 @@ fn change_keeps_an_ownership_change_in_its_stage() {
     assert_eq!(view.copies(&name("more")), Some(Copies::settled(3)));
     assert_eq!(view.overruled().count(), 0);
 
-    // After a cancellation, W is capped at the old N.
+    // Cancelling the change restores N = 3, so W is reduced from 5 to 3.
     let view = view.becoming(view.info().with_layout(Change::Cancel.apply(view.layout()).unwrap())).unwrap();
     assert_eq!(view.policy(&name("orders")).map(|policy| (policy.n, policy.w)), Some((3, Consistency::Count(3))));
 }

@@ -20,15 +20,15 @@ pub struct Report {
     pub copied: u64,
 }
 
-/// The leader's view of the members: their reports and their liveness.
+/// The state of the members as seen by the *leader*, the node that drives an ownership change through its stages.
 #[derive(Debug, Clone, Default)]
 pub struct LeaderView {
     /// The latest report of each member that responded.
     pub reports: BTreeMap<NodeName, Report>,
-    /// The members that the failure detector considers down. Any other member that does not respond blocks the
-    /// change.
+    /// The members that the failure detector considers down. A member that does not respond but is not in this list
+    /// blocks the change.
     pub failed: Vec<NodeName>,
-    /// The down members that must fetch data before they can serve reads.
+    /// The members that are down and have data to fetch in this change before they can serve reads.
     pub gaining: BTreeSet<NodeName>,
 }
 
@@ -38,22 +38,22 @@ pub enum Obstacle {
     /// A member has not adopted the layout, or has not finished operations started under an earlier layout.
     #[error("{0} has not adopted the layout yet; if this persists, check `dynamomini members`")]
     Behind(NodeName),
-    /// Too many owners are down. They could still form a quorum under the old layout, and may hold data that no other
-    /// owner has.
+    /// So many owners of a partition appear to be down that they could form a quorum among themselves under the old
+    /// layout. They may therefore hold data that no other owner has.
     #[error(
         "{0} is down, and too many owners of a partition are down with it: they may still use the old layout and \
          hold data that no other node has. Restart it, or run `dynamomini cluster remove {0}` if it is permanently \
          lost"
     )]
     Down(NodeName),
-    /// A next owner that must fetch data is down.
+    /// A node that becomes an owner in this change is down and cannot fetch its data.
     #[error(
         "{0} has data to fetch but is down. Restart it. If it is permanently lost, run `dynamomini cluster remove \
          {0}` or `dynamomini cluster replace {0} NEW` to continue without it, or `dynamomini cluster cancel` to \
          abandon the change"
     )]
     OwnerDown(NodeName),
-    /// A next owner has not finished fetching its data.
+    /// An owner in the next placement has not finished fetching its data.
     #[error("{0} is copying")]
     Copying(NodeName),
     /// No majority agreed on the next stage. The string gives the reason.
@@ -95,7 +95,8 @@ pub fn advance(layout: &Layout, view: &LeaderView, forms_quorum: impl Fn(&[&Node
         return Progress::Confirm(unconfirmed);
     }
     let Some(next) = &layout.next else { return Progress::Settled };
-    // Members that appear to be down may only be partitioned away, and they have not confirmed this layout.
+    // Members that appear to be down may only be cut off by a network partition. They have not confirmed this layout,
+    // so if they form a quorum they could still be serving requests under the old one.
     if forms_quorum(&down) {
         return Progress::Wait(down.into_iter().cloned().map(Obstacle::Down).collect());
     }

@@ -167,7 +167,7 @@ fn split(placement: &mut Placement, partitions: Partitions) -> Result<(), Change
 impl Change {
     /// Returns the next layout version, with this change applied.
     ///
-    /// A change in progress is merged with this change and restarts from the first stage.
+    /// If another change is in progress, the two are merged, and the merged change restarts from the first stage.
     ///
     /// # Errors
     /// Returns a [`ChangeError`] if the change is not possible in `layout`.
@@ -240,9 +240,10 @@ impl Change {
         Some(layout.followed_by(next)).filter(Layout::is_sound).ok_or_else(ChangeError::limit)
     }
 
-    /// Returns a layout in which the member that this change removes or replaces is marked as dead. This is used while
-    /// the previous ownership change is in its final stage, when no new change can be applied. Without it, the lost
-    /// member could block the previous change forever.
+    /// Returns the next layout version, in which the member that this change removes or replaces is marked as dead.
+    /// Nothing else changes. This method is needed while an earlier ownership change is in its final stage, where
+    /// `apply` rejects every change. If the lost member could not be marked as dead then, the earlier change could wait
+    /// for it forever.
     ///
     /// # Errors
     /// Returns [`ChangeError::Nothing`] if the layout does not wait for the member, or is not in the `Reading` stage.

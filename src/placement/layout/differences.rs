@@ -1,5 +1,5 @@
-//! Derives a list of changes by comparing two placements, because several requests may have been merged into one
-//! change.
+//! Lists the individual changes that make up the ownership change in progress. Several requests may have been merged
+//! into it, so the list is derived by comparing the current and the next placement.
 
 use std::collections::BTreeSet;
 

@@ -8,15 +8,16 @@
 //! are always compatible with each other.
 //!
 //! 1. *Spreading*: writes need a quorum of both the current and the next owners. Reads use the current owners.
-//! 2. *Copying* starts once no coordinator writes only to the current owners. The next owners fetch missing data.
+//! 2. *Copying* starts once all coordinators write to both sets of owners. The next owners fetch missing data.
 //! 3. *Reading* starts once every next owner has synchronized its hash trees with the current owners. Reads use the
 //!    next owners.
 //!
 //! Once no coordinator reads from the old owners, the next placement becomes current and the old owners stop receiving
 //! writes.
 //!
-//! A split takes effect as soon as the change begins ([`Layout::partitions`]). In the current placement, both halves of
-//! a partition keep their parent's owners, so a change always compares owner lists for the same partitions.
+//! A split, which doubles the number of partitions, takes effect as soon as the change begins ([`Layout::partitions`]).
+//! In the current placement, both halves of a split partition keep the owners of the original partition. The current
+//! and the next placement therefore always have the same partitions, and their owner lists can be compared directly.
 //!
 //! The use of two quorums follows joint consensus (Raft, §6). The closest existing design is Garage's cluster layout.
 //!
@@ -45,8 +46,9 @@ use crate::model::types::{Copies, Namespace, NodeId, NodeName, Partitions};
 /// The number of versions in an *era*. When a node imposes a layout without a majority, the version jumps to the next
 /// era ([`Layout::imposed_by`]). An era has far more versions than a cluster ever uses up by normal agreement.
 const ERA_VERSIONS: u64 = 1_000_000;
-/// The size of the version range that an imposing node gets within an era. Two partitioned nodes that impose layouts
-/// concurrently thus produce different versions, and all nodes eventually adopt the higher one.
+/// The number of versions that are reserved for each node within an era. If two nodes on different sides of a network
+/// partition both impose a layout, they therefore produce different versions, and all nodes eventually adopt the higher
+/// version.
 const VERSIONS_PER_NODE: u64 = 1_000;
 
 /// The stage of an ownership change.
@@ -182,9 +184,9 @@ impl Layout {
     /// Gives this layout a new version so that `node` can impose it without a vote. This is for use after a majority of
     /// the voters is permanently lost.
     ///
-    /// The new version is in the next era, so it exceeds any version that the lost voters could agree on if they were
-    /// merely partitioned away. They adopt this layout when they reconnect. The offset within the era is derived from
-    /// the node ID, on the assumption that different nodes get different offsets.
+    /// The new version is in the next era. If the lost voters are in fact only cut off by a network partition, any
+    /// version that they agree on is therefore lower, and they adopt this layout when they reconnect. The offset within
+    /// the era is derived from the node ID, on the assumption that different nodes get different offsets.
     #[must_use]
     pub fn imposed_by(mut self, node: NodeId) -> Self {
         let version = (self.version / ERA_VERSIONS + 1) * ERA_VERSIONS

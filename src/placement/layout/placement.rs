@@ -10,7 +10,8 @@ use crate::model::types::{Namespace, NodeName, Partitions, Zone};
 /// A member's entry in a placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
-    /// The host and port of the member's data plane when it received the role. Gossip carries later addresses.
+    /// The host and port of the member's QUIC listener at the time when it received the role. If the address changes
+    /// later, the new address is spread by gossip.
     pub quic: String,
     /// The member's failure zone.
     pub zone: Zone,

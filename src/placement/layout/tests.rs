@@ -155,7 +155,7 @@ fn member_lost_during_a_change_can_be_declared_dead() {
     assert_eq!(replaced.last_placement().roles[&name("e")].seat, name("c"));
 
     let copying = step(&join("d").apply(&founded(&["a", "b", "c"])).unwrap());
-    assert!(remove("b").give_up(&copying).is_err(), "at this stage an ordinary removal applies");
+    assert!(remove("b").give_up(&copying).is_err(), "`give_up` must fail before the final stage");
     let reading = step(&copying);
     assert_eq!(remove("b").apply(&reading), Err(ChangeError::Busy));
     let with_dead_member = remove("b").give_up(&reading).unwrap();

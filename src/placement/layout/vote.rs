@@ -1,8 +1,8 @@
 //! The acceptor side of agreeing on the next layout. Each version is one instance of single-decree Paxos (Lamport,
 //! "Paxos made simple", §2).
 //!
-//! Version n, which every voter must know, defines the voters for version n+1 ([`Layout::voters`]). Each instance
-//! therefore has a fixed set of voters. A vote must be durable before the voter replies.
+//! The voters for version n+1 are defined by version n ([`Layout::voters`]), and a node votes only if it knows version
+//! n. Each instance therefore has a fixed set of voters. A vote must be durable before the voter replies.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,8 @@ impl Ballot {
 /// A voter's promise in response to a prepare request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The proposal that the voter last accepted. The proposer must adopt the accepted layout with the highest ballot.
+    /// The proposal that the voter last accepted. If any voters report such a proposal, the proposer must propose the
+    /// layout with the highest ballot among them instead of its own.
     pub accepted: Option<(Ballot, Layout)>,
 }
 
@@ -46,7 +47,8 @@ pub enum VoteRejection {
     Promised(Ballot),
     /// The version is already decided. Contains the latest layout that the voter knows.
     Decided(Box<Layout>),
-    /// The voter's latest layout has this version, and the voter must learn the later decisions first.
+    /// The voter is behind and must learn the later decisions before it can vote. Contains the version of its latest
+    /// layout.
     Behind(u64),
 }
 
@@ -71,7 +73,8 @@ impl Vote {
         if version <= known.version {
             return Err(VoteRejection::Decided(Box::new(known.clone())));
         }
-        // If the layout file was lost or rolled back, the stored vote may be for a later version than `known` implies.
+        // The second condition covers a layout file that was lost or rolled back: the stored vote may then be for a
+        // later version than the one that follows `known`.
         if version > known.version + 1 || version < self.version {
             return Err(VoteRejection::Behind(known.version));
         }

@@ -43,7 +43,8 @@ pub struct Plan {
     pub zones: Vec<ZonePlan>,
     /// The number of partition replicas to copy.
     pub copies: u64,
-    /// A lower bound on `copies` for any placement with the same loads.
+    /// A lower bound on `copies`: any placement that gives each node the same number of partitions as this plan needs
+    /// at least this many copies.
     pub min_copies: u64,
     /// The estimated bytes to move, assuming equally large partitions. `None` if no node reported its storage size.
     pub bytes: Option<u64>,
@@ -62,7 +63,8 @@ pub struct RingPlan {
     pub copies: Copies,
     /// The current minimum number of live owners of any partition.
     pub live_now: usize,
-    /// The minimum number of live owners of any partition during the change, among the current and the next owners.
+    /// The minimum number of live owners of any partition during the change. The first value counts the current owners,
+    /// and the second counts the next owners.
     pub min_live: (usize, usize),
     /// The largest ratio of a node's load to its ideal load, before and after the change.
     pub max_over_mean: (f64, f64),
@@ -112,7 +114,8 @@ pub enum PlanError {
 }
 
 impl Plan {
-    /// Plans a change. If it must wait for the previous change to complete, the plan starts from that change's result.
+    /// Plans a change. If the previous change is in its final stage, the new change cannot be merged with it, so the
+    /// plan starts from the layout that the previous change will produce.
     ///
     /// # Errors
     /// Returns a [`PlanError`] if the change is impossible even when forced.

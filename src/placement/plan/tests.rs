@@ -127,7 +127,8 @@ fn split_moves_part_of_the_data() {
     assert_eq!((&plan.changes, plan.rings[0].min_live), (&vec![split], (3, 3)));
     let owned: u32 = plan.nodes.iter().map(|node| node.owned.0).sum();
     assert_eq!(owned, 3 * 128, "current ownership is counted in split partitions");
-    // Half of the replicas are placed again. With three owners among six nodes, about half of those move.
+    // The split assigns new owners to half of the partitions. With three owners among six nodes, about half of the
+    // replicas of those partitions end up on a different node.
     assert!((64..=140).contains(&plan.copies), "{} copies", plan.copies);
     // Six nodes with 64 MiB each hold 384 replicas after the split, so each replica is 1 MiB.
     assert_eq!(plan.bytes, Some(plan.copies << 20));

@@ -15,8 +15,8 @@ pub struct NodeLoad {
     pub owned: u32,
     /// The number of partitions for which the node is the first owner.
     pub first: u32,
-    /// The node's ideal number of partitions: proportional to its weight, subject to the zone constraints and to one
-    /// replica per node.
+    /// The node's ideal number of partitions. It is proportional to the node's weight, as far as the zone constraints
+    /// allow and given that a node holds at most one replica of each partition.
     pub ideal: f64,
     /// `owned` divided by `ideal`, or 1.0 if `ideal` is zero.
     pub ratio: f64,
@@ -79,8 +79,8 @@ pub struct Moves {
     pub gained: BTreeMap<NodeId, u32>,
     /// The total number of partition replicas to copy.
     pub total: u64,
-    /// A lower bound on `total` for any ring with the same loads as the next ring: the sum of the increases in each
-    /// node's partition count.
+    /// A lower bound on `total`, computed as the sum of the increases in each node's partition count. No ring that
+    /// gives the nodes the same partition counts as the next ring can be reached with fewer copies.
     pub least: u64,
 }
 

@@ -10,10 +10,10 @@
 //! 1. `share` computes each node's ideal number of partitions from the weights and zone constraints. A node's capacity
 //!    is 5% or one partition above its ideal, whichever is more.
 //! 2. `score` scores every (partition, node) pair, as in weighted rendezvous hashing.
-//! 3. `place` matches partitions to nodes by deferred acceptance: partitions propose to nodes in score order, and a
-//!    full node keeps its best-scoring partitions. The result is independent of the order of proposals, and a join or
-//!    leave moves little more than necessary.
-//! 4. `order` sorts each list so that first owners are distributed as evenly as replicas.
+//! 3. `place` matches partitions to nodes by deferred acceptance (the Gale-Shapley algorithm): partitions propose to
+//!    nodes in score order, and a full node keeps its best-scoring partitions. The result is independent of the order
+//!    of proposals, and a join or leave moves little more data than necessary.
+//! 4. `order` sorts each list so that the first position is spread over the nodes as evenly as the replicas are.
 //!
 //! # Guarantees
 //!
@@ -23,20 +23,22 @@
 //! - On average, a join or leave moves at most 1.3 times the minimum, provided that Q is at least `4 * nodes^1.5`
 //!   ([`Partitions::suits_nodes`]). With three replicas, 1024 partitions suffice for 40 nodes, 2048 for 64, 4096 for
 //!   101, 8192 for 161 and 16384 for 256. The factor rises to 1.4 if there are slightly more zones than replicas.
-//! - With fewer partitions, the tight capacities cause more movement. At Q = 1024, the factor is about 2 for 100 nodes
-//!   and 1.5 to 5 for 200 nodes, peaking when the ideal load crosses an integer. The ring depends only on the current
-//!   members, so it cannot remember which nodes were above their ideal load before. It therefore favors even balance
-//!   over little movement. More partitions give both.
-//! - Each replica count has an independent ring. The list for three replicas need not be a prefix of the list for five,
-//!   because separate capacities for each list position would leave less slack.
+//! - With fewer partitions, the nodes have less spare capacity, and more data moves. At Q = 1024, the movement is about
+//!   2 times the minimum for 100 nodes and 1.5 to 5 times for 200 nodes. It is highest when the ideal load crosses an
+//!   integer. The ring depends only on the current members, so it cannot remember which nodes were above their ideal
+//!   load before. It therefore keeps the load balanced at the cost of extra movement. With more partitions, the load is
+//!   balanced and little data moves.
+//! - Each replica count has an independent ring. The list for three replicas need not be a prefix of the list for five.
+//!   Guaranteeing that would require a separate capacity for each list position, which would leave the nodes less spare
+//!   capacity.
 //!
 //! A ring with no members, or with only members of weight 0, is valid and has empty lists.
 //!
 //! # Splitting partitions
 //!
-//! Q can be doubled ([`PartitionCounts`]). The ring for 2Q leaves half of the data in place, and gives the same guarantees as a
-//! ring that started with 2Q. Leaving all data in place would also preserve the old imbalance. Until placement uses the
-//! new count, both halves of a partition keep the owners of their parent ([`Ring::cut_into`]).
+//! Q can be doubled ([`PartitionCounts`]). The ring for 2Q gives the same guarantees as a ring that started with 2Q. It
+//! leaves only half of the data in place, because leaving all data in place would also preserve the old imbalance.
+//! Until placement uses the new count, both halves of a partition keep the owners of their parent ([`Ring::cut_into`]).
 //!
 //! This module is deliberately independent of liveness, data transfer and member discovery.
 
@@ -230,8 +232,9 @@ impl Ring {
 
     /// Returns the distinct owners of a partition, starting with the preferred coordinator.
     ///
-    /// A partition that is finer than this ring's partitions has the owners of the partition that contains it. The list
-    /// is empty for a coarser partition, or if no member has a nonzero weight.
+    /// `partition` may come from a different partition count. If it is part of one of this ring's partitions, it has
+    /// the owners of that partition. If it spans several of this ring's partitions, the list is empty. The list is also
+    /// empty if no member has a nonzero weight.
     pub fn preference_list(&self, partition: PartitionId) -> &[NodeId] {
         let containing = self.partitions.containing(partition);
         let Some(index) = containing.and_then(|partition| self.partitions.index_of(partition)) else { return &[] };
@@ -242,8 +245,8 @@ impl Ring {
     /// Returns the fallback nodes for a partition in order of preference: all members with a nonzero weight that do not
     /// own it.
     ///
-    /// Members of zones without an owner come first. Otherwise the order is pseudorandom per partition and respects
-    /// weights, so that all members share the load of a node that is down.
+    /// Members in zones that have no owner of the partition come first. Within each of the two groups, the order is
+    /// pseudorandom per partition and respects weights, so that all members share the load of a node that is down.
     pub fn fallback_nodes(&self, partition: PartitionId) -> Vec<NodeId> {
         let owners = self.preference_list(partition);
         let Some(placed) = self.counts.placed.containing(partition) else { return Vec::new() };

@@ -1,4 +1,5 @@
-//! Orders each partition's owners. First owners are balanced across nodes, and the rest are shuffled per partition.
+//! Orders each partition's owners. Each node comes first in its fair share of the lists, and the remaining owners are
+//! shuffled per partition.
 //!
 //! The order only affects request routing, so changing it moves no data.
 
@@ -97,7 +98,7 @@ impl FirstOwners {
         }
     }
 
-    /// Assigns a first owner to each partition that all of its owners rejected, using shortest augmenting paths.
+    /// Assigns a first owner to each partition that was rejected by all of its owners, using shortest augmenting paths.
     fn complete(&mut self, sets: &[Vec<usize>]) {
         let mut firsts: Vec<Vec<usize>> = self
             .accepted

@@ -75,7 +75,8 @@ impl<'a> Matching<'a> {
             self.select(partition);
             while self.owners_of(partition).len() < self.shares.width {
                 let Some(node) = self.best(partition, |this, node| this.accepts(node, partition)) else {
-                    // A partition can get here more than once, so its missing owners are assigned at the end.
+                    // The same partition can end up here more than once, so its missing owners are only assigned at the
+                    // end, by `force`.
                     unplaced.push(partition);
                     break;
                 };
@@ -156,7 +157,9 @@ impl<'a> Matching<'a> {
         Some(partition)
     }
 
-    /// Moves partitions off nodes that `force` pushed above their limits, using chains of handovers if necessary.
+    /// Moves partitions away from nodes that `force` pushed above their limits. If no node with spare capacity can take
+    /// a partition directly, a chain of handovers is used: a full node takes the partition and passes one of its own
+    /// on.
     fn shed_excess(&mut self) {
         let overfull: Vec<usize> =
             (0..self.accepted.len()).filter(|&node| self.accepted[node].len() > self.shares.limit[node]).collect();

@@ -1,9 +1,10 @@
 //! Scores (partition, node) pairs by weighted rendezvous hashing with stratified sampling.
 //!
 //! In plain rendezvous hashing, scores are independent random numbers, so the number of partitions that a node wins
-//! varies widely. Here, a node's scores come from a random *permutation* of Q equal strata, with a random offset within
-//! each stratum. Every node thus has the same number of good scores. This removes about two thirds of the variance in
-//! load, and leaves less for the capacities to correct.
+//! varies widely. Here, the range of the random numbers is divided into Q equal intervals, called *strata*, where Q is
+//! the partition count. For each node, a random permutation assigns one stratum to each partition, and the partition's
+//! number is drawn from within that stratum. Every node thus has the same number of good scores. This removes about two
+//! thirds of the variance in load, so the node capacities have less imbalance to correct.
 //!
 //! When partitions are split, one half of each keeps its parent's scores, and the other halves get scores from a new
 //! permutation ([`PartitionCounts`]). Half of the data therefore stays in place, and the load varies no more than in a cluster
@@ -26,7 +27,7 @@ pub(super) enum ScorePurpose {
     Order = 0x200,
     /// Ordering the fallback nodes.
     Fallback = 0x300,
-    /// Dithering a node's capacity.
+    /// Choosing the small random amount by which a node's capacity is lowered (see `dither` in `share`).
     Round = 0x400,
 }
 
@@ -53,7 +54,7 @@ struct Permutation {
 }
 
 impl Scores {
-    /// Prepares the scores of a node for one use.
+    /// Prepares the scores of a node for the given purpose.
     pub(super) fn new(
         hash: &ClusterHash,
         counts: PartitionCounts,

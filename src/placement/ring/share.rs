@@ -73,8 +73,9 @@ pub(super) fn max_load(ideal: f64) -> f64 {
     (ideal * (1.0 + SLACK)).max(ideal + SLACK_PARTITIONS)
 }
 
-/// Returns a per-node amount to subtract from the capacity before rounding down. Without it, the capacities of equal
-/// nodes would all drop by one at the same join, and every full node would hand over a partition at once.
+/// Returns a pseudorandom amount, fixed for each node, to subtract from the node's capacity before rounding down.
+/// Without it, all nodes of equal weight would lose one partition of capacity at the same join, and every full node
+/// would have to hand over a partition at the same time.
 fn dither(hash: &ClusterHash, member: &RingMember, ideal: f64) -> f64 {
     score::rounding(hash, member.seat) * (max_load(ideal) - ideal - SLACK_KEPT).clamp(0.0, 1.0)
 }

@@ -69,7 +69,7 @@ fn check_lists(ring: &Ring) {
         );
         let mut used: BTreeMap<&Zone, usize> = sizes.keys().map(|zone| (*zone, 0)).collect();
         list.iter().for_each(|node| *used.get_mut(zone_of[node]).unwrap() += 1);
-        // A zone may not have two more owners than another zone that has an unused node.
+        // The owners must be spread evenly: no zone may have two more owners than a zone that still has an unused node.
         let fewest = used.iter().filter(|(zone, used)| **used < sizes[*zone]).map(|(_, used)| *used).min();
         let most = used.values().max().copied().unwrap_or(0);
         assert!(fewest.is_none_or(|fewest| most <= fewest + 1), "{partition} is unevenly spread over zones: {used:?}");
@@ -103,7 +103,7 @@ fn lists_are_valid_and_balanced_at_every_size() {
     }
 }
 
-/// Returns the mean number of replicas that a join or leave moves, relative to the node's actual or ideal load.
+/// Returns the mean number of replicas that move when a node joins or leaves, divided by that node's own load.
 fn movement(shape: Shape, partitions: u32, nodes: u32) -> f64 {
     movement_of(&ring(partitions, 3, &cluster(shape, 0..nodes + 1)), nodes)
 }
@@ -234,7 +234,7 @@ fn rings_without_owners_have_empty_lists() {
 fn the_last_member_can_leave_and_a_weightless_one_owns_nothing() {
     let one = ring(16, 3, &[member(1, 0, 5)]);
     assert_eq!(one.preference_list(one.partitions().nth(3)), &[id("n1")]);
-    assert_eq!(one.preference_list(PartitionId(1)), &[], "that is the whole hash space");
+    assert_eq!(one.preference_list(PartitionId(1)), &[], "partition 1 is the whole hash space");
     assert_eq!(one.preference_list(PartitionId(0)), &[]);
     assert_eq!(one.remove(id("n1")).unwrap(), ring(16, 3, &[]));
     let two = one.add(member(2, 1, 0)).unwrap();

@@ -1,7 +1,7 @@
 //! Serves watches: reports the keys that have changed on this node.
 //!
 //! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by the
-//! first owner that stores it, or by another owner if that one goes down.
+//! first owner that stores it. If that owner goes down, another owner reports the change.
 //!
 //! The client keeps one *watermark* per coordinating node: the timestamp up to which it has seen that node's writes. A
 //! version is new to the client if it is later than the watermark of the node that coordinated it, regardless of when
@@ -12,10 +12,11 @@
 //! longer in the journal, the node scans its records instead, so a resume token never expires. A response carries the
 //! current state of a key rather than each write, so a slow client sees only the latest state.
 //!
-//! A node that was down may report a value that another node has already reported as replaced. To correct that, every
-//! write that replaces a local record is reported, even if the client has already seen the write. The last report of a
-//! key is therefore the state to which the owners converge. A scan cannot tell whether a record replaced another, so it
-//! reads each changed key from a majority of the owners, and repeats the changes of the last minute.
+//! A node that was down may report an old value after another node has already reported the newer value. To correct
+//! this, a node reports every write that replaces one of its records, even if the client has already seen that write.
+//! The last report of a key is therefore the state to which the owners converge. A scan cannot tell whether a record
+//! replaced an older one. It therefore reads each changed key from a majority of the owners, and reports again the
+//! changes from the minute before the client's watermark.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ use crate::wire::rpc::{KeyRead, ScanCursor, ServeError};
 /// The time to wait after a change before responding. Further changes can join the same response, which reduces the
 /// number of responses under load.
 const COALESCE_DELAY: Duration = Duration::from_millis(10);
-/// A scan repeats the changes that were made up to this many milliseconds before the node's last watermark.
+/// A scan reports a change again if it was made at most this many milliseconds before the client's watermark for this
+/// node.
 const REPLAY_MS: u64 = 60_000;
 /// The time after which a scan returns the results that it has so far.
 const SCAN_SLICE: Duration = Duration::from_millis(200);
@@ -60,7 +62,8 @@ const CONCURRENCY: usize = 16;
 enum ChangeSource {
     /// The journal shows that the record was created.
     Created,
-    /// The journal shows that the record replaced another state, which may have been reported.
+    /// The journal shows that the record replaced an older record, which this node may already have reported to the
+    /// client.
     Replaced,
     /// A scan found the record.
     Scanned,
@@ -206,8 +209,9 @@ impl WatchPoll<'_> {
         NodeCursor { node: self.coordinator.id, watermark: Some(watermark), offset, needs_scan: false }
     }
 
-    /// Tells the client to start a scan. The client saves the journal offset before the scan reports any record. A
-    /// write that replaces a scanned record is therefore reported even if the scan is interrupted and restarted.
+    /// Tells the client to start a scan. The reply includes the journal offset from which to continue after the scan,
+    /// and the client saves this offset before the scan reports any record. If a record is overwritten after it was
+    /// scanned, that write is therefore reported later, even if the scan is interrupted and restarted.
     fn begin_scan(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
         let then = current_cursor(self.coordinator);
         let scan_start = node_cursor.filter(|node_cursor| node_cursor.needs_scan).map(|node_cursor| node_cursor.offset);
@@ -244,8 +248,8 @@ impl WatchPoll<'_> {
         }
     }
 
-    /// Checks whether a scan may skip this record. A version that was written shortly before this node's last watermark
-    /// is never skipped, because it may have replaced a value that this node reported at that time.
+    /// Checks whether a scan may skip this record. A version that was written shortly before the client's watermark for
+    /// this node is never skipped, because it may have replaced an older value that this node reported at that time.
     fn can_skip_in_scan(&self, state: &Siblings) -> bool {
         let watermark_ms = self
             .known
@@ -319,7 +323,8 @@ impl WatchPoll<'_> {
     /// Returns the current values of the keys that must be reported to the client.
     async fn changed_items(&self, storage_keys: Vec<(StorageKey, ChangeSource)>) -> Result<Items, ServeError> {
         let coordinator = self.coordinator;
-        // Register as in flight only here. A watch that is merely waiting holds no records and depends on no layout.
+        // Register as in-flight work only here, not for the whole request. A watch that is merely waiting holds no
+        // records and depends on no layout.
         let work = coordinator.in_flight.begin();
         let _layout_guard = coordinator.layout_users.begin();
 

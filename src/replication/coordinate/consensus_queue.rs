@@ -23,12 +23,14 @@ use crate::wire::command::Interpreter;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::ServeError;
 
-/// How long a key's operations are forwarded after a conflict.
+/// The time after a conflict on a key during which the key's operations are forwarded to its preferred owner.
 const CONTENDED_FOR: Duration = Duration::from_secs(2);
-/// The number of contention flags that keys share. A collision only costs an extra hop.
+/// The number of flags that mark keys as contended. Keys are hashed to flags, so several keys share one flag. A
+/// collision only causes an operation to be forwarded unnecessarily.
 const CONTENTION_FLAGS: usize = 8 * 1024;
 
-/// Receives the result of an operation. It is dropped without a call if the node shuts down first.
+/// The callback that receives the result of an operation. If the node shuts down first, the callback is dropped without
+/// being called.
 pub(super) type Responder = Box<dyn FnOnce(Result<Applied, ServeError>) + Send + Sync>;
 
 /// A key and its location.
@@ -137,8 +139,8 @@ impl Queues {
         }
     }
 
-    /// Takes the next batch, whose operations all need the same number of replicas. If the queue is empty, removes it
-    /// and returns `None`, and the proposer must stop.
+    /// Takes the next batch from the key's queue. All operations in a batch need the same number of replicas. If the
+    /// queue is empty, removes the queue and returns `None`. The proposer must then stop.
     pub(super) fn take_batch(&self, key: &Key) -> Option<Vec<Pending>> {
         let mut waiting = self.waiting();
         let queue = waiting.get_mut(&key.location.storage_key)?;

@@ -11,13 +11,13 @@ use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveV
 use crate::wire::consensus::{Operation, Write};
 use crate::wire::rpc::{self, KeyContext, ServeError};
 
-/// The inputs besides the state and the operations.
+/// The inputs to `evaluate` other than the key's state and the operations.
 #[derive(Clone, Copy)]
 pub(super) struct Environment<'a> {
     pub(super) policy: &'a NamespacePolicy,
     pub(super) interpreter: Option<&'a dyn Interpreter>,
     pub(super) now_ms: u64,
-    /// A new ID for the proposal. It also seeds commands that choose at random.
+    /// A new ID for the proposal. It is also the random seed for commands that make random choices.
     pub(super) id: RequestId,
 }
 
@@ -43,11 +43,13 @@ pub(super) enum Outcome {
 /// The result of a batch.
 #[derive(Debug)]
 pub(super) struct Evaluation {
-    /// The outcomes of the leading operations, at least one. The remaining operations did not fit into the proposal.
+    /// The outcomes of the first operations of the batch, in order. There is at least one. Operations without an
+    /// outcome did not fit into the proposal.
     pub(super) outcomes: Vec<Outcome>,
     /// The new value, unless the batch changes nothing.
     pub(super) new: Option<NewValue>,
-    /// The ID that shows later whether this evaluation was applied.
+    /// The request ID that identifies this evaluation. If this ID later appears in the key's request history, the
+    /// evaluation was applied.
     pub(super) id: RequestId,
 }
 
@@ -81,10 +83,11 @@ pub(super) fn evaluate<'a>(
                 }
                 None => {
                     if follows_overwrite && write.condition.is_none() {
-                        // The previous overwrite is replaced before anything reads it, so its request ID need not be
-                        // recorded. Its value was never visible. If a duplicate of it is applied later, the effect is
-                        // the same as if the write had been applied only once, at that later time. Dropping the ID lets
-                        // any number of overwrites share a round.
+                        // This write replaces the previous overwrite before anything has read it, so the previous
+                        // request ID need not be recorded. Without the ID, a delayed duplicate of the previous write
+                        // may be applied later. That is harmless: its value was never visible, so it looks as if the
+                        // write was applied only once, at that later time. A proposal holds only a few IDs, so dropping
+                        // them lets any number of overwrites share a round.
                         evaluator.requests.pop();
                     } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
                         break;
@@ -128,7 +131,8 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Returns the outcome of a write that must not be applied now.
+    /// Returns the outcome of a write that must be skipped, because it was or may have been applied already, or because
+    /// its condition fails. Returns `None` if the write should be applied.
     fn skip_outcome(&self, write: &Write, history: History) -> Option<Outcome> {
         if history == History::Applied || self.requests.contains(&write.request) {
             return Some(Outcome::Written(write.request));
@@ -167,10 +171,10 @@ impl Evaluator<'_> {
             return read.request_ids.is_empty();
         }
 
-        // A context with a ballot covers all lower ballots, but the reader may have seen a proposal that was not
-        // chosen. Being covered is therefore not enough: the current proposal must be the one that was read. Either it
-        // has the same ballot, or it was proposed again under a higher ballot and its value comes from the same request
-        // (its origin).
+        // A context with a ballot covers all lower ballots, but the reader may have seen a proposal that was never
+        // chosen. It is therefore not enough that the context covers the current proposal: the current proposal must be
+        // the very one that was read. That is the case if it has the same ballot. It is also the case if the proposal
+        // was repeated under a higher ballot, which shows in its value coming from the same request (its origin).
         let ballot = Ballot::of(&read.context);
         let has_proposal = self.base.proposal().is_none_or(|proposal| {
             proposal.dot == ballot.dot()
@@ -230,8 +234,8 @@ impl Evaluator<'_> {
         // The last ID must be that of the operation that wrote the value.
         match requests[..] {
             _ if is_by_command => requests.push(id),
-            // A batch with a single write is identified by that write's ID, because it does not matter which attempt
-            // was applied.
+            // If the batch consists of a single write, the write's own ID identifies the proposal. Every attempt to
+            // propose that write has the same outcome, so the attempts need not be told apart.
             [only] if outcomes.len() == 1 => id = only,
             _ => requests.insert(0, id),
         }

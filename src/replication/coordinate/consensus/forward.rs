@@ -16,7 +16,7 @@ use crate::wire::rpc::{Reply, Request, ServeError, Verb};
 
 pub(super) enum Forwarded {
     Done(Result<Applied, ServeError>),
-    /// This node is the best remaining owner.
+    /// No owner before this node in the order of preference took the operation, so this node must run it.
     RunHere,
 }
 
@@ -43,8 +43,8 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
         }
 
         let started = Instant::now();
-        // A read or write can be retried on another owner if this one does not respond, so half of the time is reserved
-        // for that.
+        // A read or write can be retried on another owner if this owner does not respond, so give this owner only half
+        // of the remaining time. A command cannot be retried safely, so it gets all of the time.
         let deadline = match pending.operation() {
             Operation::Command(_) => pending.deadline,
             Operation::Read | Operation::Write(_) => started + pending.deadline.saturating_duration_since(started) / 2,

@@ -46,7 +46,8 @@ pub(in crate::replication::coordinate) fn availability(
 
 pub(super) fn can_vote(base: &Base, node: NodeId) -> bool {
     if node == base.id {
-        // A node that has just started completes its startup check within seconds, and requests wait for that check.
+        // A node that has just started counts as a voter during its startup check. The check takes only seconds, and
+        // requests wait for it to finish.
         return base.replica.is_caught_up() || base.replica.gate().is_checking();
     }
     base.peer(node).can_vote()

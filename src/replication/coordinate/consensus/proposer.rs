@@ -1,7 +1,8 @@
 //! The task that decides the operations of one key, one batch at a time.
 //!
-//! A batch first tries the [fast round](Batch::fast_round), which trusts the local record. If that fails, the batch is
-//! forwarded to the key's preferred owner, or runs [full rounds](Batch::full_round) here until it is decided.
+//! A batch first tries the [fast round](Batch::fast_round), which skips phase 1 of Paxos by assuming that the local
+//! record is current. If that fails, the batch is either forwarded to the key's preferred owner, or this node runs
+//! [full rounds](Batch::full_round) until the batch is decided.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,8 @@ use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Unprepared, Write};
 use crate::wire::rpc::ServeError;
 
-/// The number of times that a fast round is retried if it encountered a write in progress and has sent no proposal.
+/// The maximum number of retries for a fast round that stopped before sending a proposal, because another write to the
+/// key was in progress.
 const FAST_RETRIES: u32 = 2;
 /// The lower and upper limit for the backoff between rounds. Within these limits, the backoff is proportional to the
 /// duration of a round.
@@ -63,7 +65,7 @@ fn spawn_forward(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
             Forwarded::RunHere => submit(&forwarder, key, Pending { is_pinned: true, ..pending }),
         }
     };
-    // Boxed, because the task can start another task of its own kind.
+    // The future must be boxed because its type is recursive: it calls `submit`, which can call this function again.
     let forward: BoxFuture<'static, ()> = Box::pin(forward.instrument(span));
     coordinator.env.spawn("forward", forward);
 }
@@ -133,7 +135,9 @@ impl Proposer {
             return None;
         };
 
-        // If the limit on background work is reached, the clients wait for the slow owners, which applies backpressure.
+        // Normally the clients get their responses now, and replication to the remaining owners continues in the
+        // background. If the limit on background work is reached, the clients wait for that replication too, which
+        // applies backpressure.
         let permit = self.coordinator.background.clone().try_acquire_owned().ok();
         let mut waiting = Some((decision, operations));
         if permit.is_some()
@@ -208,8 +212,8 @@ enum Progress {
     Busy,
     /// The batch needs phase 1.
     NeedsFullRound,
-    /// The round only proposed the key's existing value again, and a majority accepted it. The batch itself still has
-    /// to be proposed.
+    /// The round only made a majority accept the key's existing value again, to ensure that this value is chosen. The
+    /// batch itself still has to be proposed.
     Repaired,
 }
 
@@ -250,7 +254,9 @@ impl Batch<'_> {
                     }
                 }
                 Err(Failure::Error(error)) => {
-                    // A client can retry a write, but only this proposer can determine whether a command was applied.
+                    // If a proposal may have been stored, keep trying for the sake of any commands in the batch. A
+                    // client can safely retry a write, but not a command: only this proposer can find out whether the
+                    // command was applied.
                     let is_command = |pending: &Pending| matches!(pending.operation(), Operation::Command(_));
                     let must_resolve = self.exposed > 0 && self.operations.iter().any(is_command);
                     if !must_resolve || !error.is_retryable() || !self.back_off(round, &mut failures).await {
@@ -321,7 +327,8 @@ impl Batch<'_> {
         true
     }
 
-    /// Fails all operations. Only those that were part of a proposal may still be applied.
+    /// Fails all operations. An operation that was part of a proposal may still be applied later, so its error says
+    /// that the outcome is unknown. The other errors say that nothing was applied.
     fn fail<T>(&mut self, error: &ServeError) -> Option<T> {
         for (index, pending) in self.operations.drain(..).enumerate() {
             let may_be_applied = index < self.exposed && *pending.operation() != Operation::Read;
@@ -350,7 +357,7 @@ impl Batch<'_> {
         })
     }
 
-    /// Applies the leading operations of the batch to `base`.
+    /// Applies the operations of the batch to `base` in order, as many as fit into one proposal.
     async fn evaluate(
         &self,
         round: &Round,
@@ -458,7 +465,8 @@ impl Batch<'_> {
         let steps = self.coordinator.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
         let ballot = self.next_ballot(round, Ballot::NONE, steps).await?;
 
-        // The retry flag makes the owners remember the request until no duplicate can still be in flight.
+        // Mark retried writes as sent twice. The owners then remember their request IDs until no duplicate can still be
+        // in flight.
         let flagged = |write: &Write| if write.retry { write.request.sent_twice() } else { write.request };
         let requests = self.writes().map(|(write, _)| flagged(write));
         let requests = requests.chain(self.undecided.iter().map(|attempt| attempt.id)).collect();
@@ -479,8 +487,8 @@ impl Batch<'_> {
             None if base.is_empty() && self.undecided.is_empty() => {
                 Ok(Progress::Decided(Decision::unchanged(outcomes, None, base)))
             }
-            // Proposing the base again ensures that it is chosen, prevents the undecided attempts from being chosen
-            // later, and clears the owners' promises.
+            // Propose the existing record (the base) again, unchanged. This ensures that the base is chosen, prevents
+            // this batch's undecided attempts from being chosen later, and clears the owners' promises.
             _ => {
                 let mut proposed = round.propose(base.propose_again(ballot), base.ballot(), None);
                 round.await_majority(&mut proposed).await?;
@@ -541,8 +549,8 @@ impl Batch<'_> {
         Err(error.into())
     }
 
-    /// Picks a ballot, and makes sure that the upper bound on ballots that this node has persisted (its ceiling) is at
-    /// least as high. This keeps the node from reusing the ballot after a restart.
+    /// Picks a ballot, and raises this node's ballot *ceiling* if necessary. The ceiling is a persisted upper bound on
+    /// the ballots that the node has used, which keeps the node from reusing a ballot after a restart.
     async fn next_ballot(&self, round: &Round, above: Ballot, steps: u64) -> Result<Ballot, ServeError> {
         let replica = &self.coordinator.replica;
         let ballot = replica.acceptor().next_ballot(above, steps);
@@ -559,7 +567,8 @@ impl Batch<'_> {
         Ok(state)
     }
 
-    /// Waits for the votes on a proposal that changes the key. If it fails, it is remembered as undecided.
+    /// Waits for the votes on a proposal that changes the key. If no majority accepts the proposal but some owner may
+    /// have stored it, the proposal is added to `undecided`.
     async fn commit(
         &mut self,
         round: &Round,

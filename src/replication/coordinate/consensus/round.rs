@@ -33,7 +33,7 @@ use crate::wire::sync::TreeId;
 /// The reason why a phase failed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// Another proposer interfered, or the owners differ. Another round may succeed at once.
+    /// Another proposer interfered, or the owners hold different records. An immediate retry may succeed.
     Conflict,
     /// Too few owners responded.
     Error(ServeError),
@@ -67,7 +67,7 @@ pub(super) struct Round {
 
 /// The promises of a majority.
 pub(super) struct Promises {
-    /// The merged records.
+    /// The result of merging the records that the owners sent with their promises. The next proposal builds on it.
     pub(super) base: Siblings,
     promises: Vec<(NodeId, Ballot, Promise)>,
 }
@@ -76,17 +76,18 @@ pub(super) struct Promises {
 pub(super) struct Proposed {
     pub(super) ballot: Ballot,
     pub(super) record: Bytes,
-    /// The request that wrote its value.
+    /// The request that wrote the proposed value.
     pub(super) origin: Option<RequestId>,
     pub(super) tally: Tally,
-    /// The proposal for the local replica, until this node votes.
+    /// The proposal to store in the local replica. It is taken when this node casts its own vote.
     local: Option<Proposal>,
 }
 
 impl Round {
     /// Starts a round for a batch, which must not be empty.
     pub(super) fn start(coordinator: &Arc<Coordinator>, key: &Arc<Key>, batch: &[Pending]) -> Result<Self, ServeError> {
-        // Read the view after registering the work, so that a drain of an earlier layout includes this round.
+        // Read the view only after registering this round. An ownership change that waits for all work under an earlier
+        // layout to finish then cannot miss the round.
         let (work, layout_guard) = (coordinator.in_flight.begin(), coordinator.layout_users.begin());
         let view = coordinator.view();
         let policy = policy(&view, &key.namespace)?.clone();
@@ -140,13 +141,13 @@ impl Round {
         self.scope.borrow().call_options(Instant::now() + self.coordinator.timeouts.replica)
     }
 
-    /// Checks whether phase 1 may be skipped. That requires that this node and any one other owner form a majority, and
-    /// that the key's owners are not changing.
+    /// Checks whether phase 1 may be skipped. This is allowed only if a majority needs at most two owners (this node
+    /// and one other), and the key's owners are not changing.
     pub(super) fn can_skip_prepare(&self) -> bool {
         self.majority[0] <= 2 && self.owners().other.is_empty()
     }
 
-    /// Checks whether the clients need more than a majority of the replicas.
+    /// Checks whether the clients requested acknowledgements from more than a majority of the replicas.
     pub(super) fn needs_more_than_majority(&self) -> bool {
         self.needed != self.majority
     }
@@ -205,8 +206,8 @@ impl Round {
         Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], responded, &failures, false))
     }
 
-    /// Checks that this node's record is the chosen value, by asking whether enough owners hold the same record and
-    /// confirm it. Nothing is written.
+    /// Checks that this node's record is the chosen value, without writing anything. The check succeeds if enough
+    /// owners report that they hold the same record and know of no competing proposal.
     pub(super) async fn confirm(&self, local: &LocalRecord) -> Result<(), Failure> {
         let coordinator = &self.coordinator;
         let owners = self.owners();
@@ -240,8 +241,8 @@ impl Round {
         Ok(())
     }
 
-    /// Runs phase 1. `requests` are the requests that may already have been applied, and `age` is the age of the
-    /// oldest.
+    /// Runs phase 1. `requests` are the requests that may already have been applied, and `age` is the age of the oldest
+    /// of those requests.
     pub(super) async fn prepare(
         &self,
         ballot: Ballot,
@@ -273,7 +274,8 @@ impl Round {
             };
             failures.extend(added.err().map(|reason| ReplicaFailure { node, reason, maybe_applied: false }));
 
-            // Even with enough promises, waiting for another can avoid an extra round or an uncertain result.
+            // Even with enough promises, it can pay to wait for one more. It may prove that the base is chosen, which
+            // saves a round, or that a request was not applied, which avoids an uncertain result.
             let has_enough = is_enough(&|node| promises.has(node));
             let is_ideal =
                 has_enough && promises.is_base_chosen(self) && promises.history_covers(self, age + started.elapsed());
@@ -313,8 +315,9 @@ impl Round {
         let apply = Apply { storage_key: key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
         let local = Some(Proposal { apply, state, base, unprepared: None });
         let mut proposed = Proposed { ballot, record, origin, tally, local };
-        // Without phase 1 the base may be stale, and a proposal on a stale base must not be stored anywhere. So this
-        // node waits for another owner to accept it, unless this node is a majority by itself.
+        // If phase 1 was skipped, the local record on which the proposal builds may be stale, and such a proposal must
+        // not be stored anywhere. In that case this node votes only after another owner has accepted the proposal,
+        // unless this node is a majority by itself.
         if is_prepared || self.is_majority(|node| node == coordinator.id) {
             self.vote_locally(&mut proposed);
         }
@@ -462,12 +465,13 @@ impl Promises {
         })
     }
 
-    /// Checks whether a majority holds and confirms the base.
+    /// Checks whether the merged record (`base`) is known to be chosen: a majority of the owners hold its ballot and
+    /// have marked their promise as confirmed.
     pub(super) fn is_base_chosen(&self, round: &Round) -> bool {
         self.majority_has(round, |ballot, promise| ballot == self.base.ballot() && promise.confirmed)
     }
 
-    /// Checks whether a request is part of the base or of its history.
+    /// Checks whether a request has been applied, according to the merged record or to the request history of an owner.
     pub(super) fn is_applied(&self, request: RequestId) -> bool {
         self.base.applies(request) || self.promises.iter().any(|(.., promise)| promise.applied.contains(&request))
     }

@@ -21,7 +21,8 @@ impl<T> Responses<T> {
         Self(Vec::with_capacity(3))
     }
 
-    /// Adds a request. It is polled before all earlier ones, so the next call of [`Self::next`] is sure to start it.
+    /// Adds a request. It is polled before all requests that were added earlier, so the next call of [`Self::next`]
+    /// starts it even if an earlier request already has a response.
     pub(super) fn add(&mut self, node: NodeId, response: impl Future<Output = Result<T, PeerError>> + Send + 'static) {
         self.0.insert(0, (node, Box::pin(response)));
     }
@@ -88,7 +89,7 @@ impl Tally {
         true
     }
 
-    /// Checks whether any owner has stored the proposal or still may.
+    /// Checks whether any owner has stored the proposal, may have stored it, or may still store it.
     pub(super) fn may_be_stored(&self) -> bool {
         !self.accepted.is_empty()
             || self.responses.nodes().next().is_some()
