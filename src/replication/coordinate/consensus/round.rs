@@ -466,7 +466,7 @@ impl Promises {
     }
 
     /// Checks whether the merged record (`base`) is known to be chosen: a majority of the owners hold its ballot and
-    /// have marked their promise as confirmed.
+    /// had not promised a higher ballot before this round.
     pub(super) fn is_base_chosen(&self, round: &Round) -> bool {
         self.majority_has(round, |ballot, promise| ballot == self.base.ballot() && promise.confirmed)
     }
