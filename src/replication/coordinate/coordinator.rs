@@ -119,9 +119,10 @@ impl Coordinator {
         (up, down)
     }
 
-    /// Returns a replica's sort key for reads, or `None` if it cannot serve reads now. The order is: healthy stores,
-    /// this node, peers that responded promptly, and then the nearest. A read-only store counts as healthy. This node
-    /// is excluded only while it is catching up.
+    /// Returns a replica's sort key for reads, or `None` if the replica cannot serve reads now. Replicas are sorted by
+    /// storage health first, and a read-only store counts as healthy. Among equally healthy replicas, this node comes
+    /// first, followed by the responsive peers. Round-trip time breaks the remaining ties. For this node, the result is
+    /// `None` only while it is catching up.
     fn read_rank(&self, node: NodeId) -> Option<ReadRank> {
         if node == self.id {
             let rank = (health_status(&self.replica.health()).read_rank(), false, false, None);

@@ -26,7 +26,7 @@ async fn send_to_owners(coordinator: Arc<Coordinator>, storage_key: StorageKey) 
     // duplicate.
     let owners = Owners::of(&view, tree).all();
 
-    // Read the record again, to include the writes that have arrived since.
+    // Read the record again, to include any writes that arrived after the duplicate was removed.
     let fetched = coordinator.replica.fetch_for_peer(vec![storage_key.clone()]).await;
     let Ok(Some(record)) = fetched.map(|mut records| records.pop().flatten()) else { return };
     if !owners.contains(&coordinator.id) || coordinator.replica.verify(&storage_key.key, &record).is_err() {

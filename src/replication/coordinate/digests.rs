@@ -65,7 +65,8 @@ impl Waiter {
 /// A queued request for one key's digest.
 pub(crate) struct DigestRequest {
     storage_key: StorageKeyRef,
-    /// Whether the peer must confirm that it has promised no ballot above that of its record (`Request::Confirm`).
+    /// Whether the peer must confirm its record (`Request::Confirm`). To confirm means to report that the peer has not
+    /// promised a consensus ballot higher than the ballot of the stored record.
     confirmed: bool,
     options: CallOptions,
     /// The span of the read.

@@ -29,8 +29,8 @@ use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
-/// A peer's response to a replicated record. If the peer reports missed versions, the context covers the earlier
-/// versions that the peer holds and that the record does not supersede.
+/// A peer's response to a replicated record. The context is present if the peer holds earlier versions that the record
+/// does not supersede, and it identifies those versions.
 type ReplicaResult = Result<Option<Context>, PeerError>;
 
 /// The state shared by all replications that this node coordinates.
@@ -50,14 +50,15 @@ impl Replicator {
     }
 }
 
-/// The inputs for choosing fallback nodes, which are computed only when needed.
+/// The inputs for choosing fallback nodes. The nodes themselves are chosen only when a write needs them.
 #[derive(Clone)]
 pub(super) struct Fallbacks {
     pub(super) view: Arc<ClusterView>,
     /// The namespace's replica count. `None` if fallback nodes are not allowed.
     pub(super) copies: Option<Copies>,
     pub(super) partition: PartitionId,
-    /// Whether the coordinator is itself a fallback node. It then comes first, because it already has the record.
+    /// Whether the coordinator is itself a fallback node. If so, it is the first choice, because it already has the
+    /// record.
     pub(super) includes_self: bool,
 }
 
@@ -188,7 +189,8 @@ impl Replication {
         drop(timeout_at(deadline, poll_fn(|context| self.poll_decision(context))).await);
     }
 
-    /// Returns the versions that an overwrite missed, if its quorum is met and any were reported.
+    /// Returns the existing versions that an overwrite failed to replace, as reported by the replicas. Returns `None`
+    /// if the quorum is not met or no replica reported such a version.
     pub(super) fn missed(&self) -> Option<Context> {
         let state = self.state();
         (state.step == PutStep::Succeed && !state.missed.is_empty()).then(|| state.missed.clone())
@@ -248,7 +250,7 @@ impl Replication {
         .await;
     }
 
-    /// Stores hints in the background for the owners that no fallback node covers.
+    /// Stores hints in the background for the owners that missed the write and have no fallback node.
     fn spawn_store_hints(self: Arc<Self>, permit: OwnedSemaphorePermit) {
         let span = tracing::debug_span!(parent: &self.span, "rest", work = "put-rest");
         let env = self.replicator.base.env.clone();

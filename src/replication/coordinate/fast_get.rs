@@ -1,8 +1,8 @@
 //! The fast path for a get, which needs no task or timer of its own.
 //!
-//! The fast path applies to one key whose record is in memory and that needs at most one other replica's digest.
-//! The get is then just a callback on the message that requests that digest. If the digest differs, fails or is slow,
-//! the get continues on the normal path in a task.
+//! The fast path applies to a get of a single key, if the local record is in memory and the read quorum needs at most
+//! one other replica. The get then runs as a callback on the digest request to that replica. If the digest differs, or
+//! the request fails or is slow, the get continues on the normal path in a task.
 
 use std::sync::Arc;
 

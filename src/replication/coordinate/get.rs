@@ -1,8 +1,9 @@
 //! Coordinates a get. It requests the record from the nearest replica and digests from R − 1 others. If they differ, it
 //! fetches and merges their records, and writes the result back to the stale replicas (read repair).
 //!
-//! A linearizable read also needs each replica to confirm its record. If the replicas differ or do not confirm, the
-//! read is submitted to [`consensus`] instead.
+//! A linearizable read also needs each replica to confirm its record, that is, to report that it has not promised a
+//! consensus ballot higher than the record's. If the replicas differ or do not confirm, the read is submitted to
+//! [`consensus`] instead.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -83,8 +84,7 @@ pub(crate) async fn get(
         let ring = ring(&view, &request.namespace)?;
         let mut result = read(coordinator, ring, policy, &location.storage_key, level, scope).await;
         if level.is_confirmed() && matches!(result, Err(ServeError::Quorum(_))) {
-            // During a rolling upgrade, the majority of upgraded owners can disappear while the read is in flight. The
-            // read then uses the older owners, as a read that started now would.
+            // read is then repeated with the owners that run the older release, as a newly started read would be.
             let owners = Owners::at(&view, &request.namespace, location.position);
             let majority = consensus::majority(&view, &request.namespace, policy, owners);
             if consensus::availability(coordinator, owners, majority) == Availability::OldOwners {
@@ -177,7 +177,8 @@ pub(super) enum ReadMode {
     Plain,
     /// Repairs the replicas before it returns. Strict reads use this if consensus does not apply.
     Repairing,
-    /// Returns a record that the replicas confirm, and otherwise falls back to the key's proposer.
+    /// Returns the record if the replicas confirm it. If they do not, reads through the key's proposer, which is the
+    /// owner that runs consensus for the key.
     Linearizable,
     /// Always reads through the proposer. During an ownership change, both sets of owners must confirm a record.
     Joint,
@@ -263,7 +264,8 @@ pub(super) async fn read(
     finish_read(quorum_read, ring, candidates).await
 }
 
-/// A read for which this node has supplied the record and the second candidate was asked for its digest.
+/// A read that began on the fast path: this node has read its own record and has requested a digest from the second
+/// candidate.
 pub(super) struct StartedRead {
     pub(super) candidates: Vec<(NodeId, Role)>,
     pub(super) rtt: Duration,
@@ -271,7 +273,7 @@ pub(super) struct StartedRead {
     pub(super) local: ReplicaResponse,
 }
 
-/// Continues a read that left the fast path. It needs two responses.
+/// Continues a read that left the fast path. Such a read always has a quorum of two replicas.
 pub(super) async fn resume(
     coordinator: &Arc<Coordinator>,
     ring: &Ring,
@@ -328,7 +330,8 @@ async fn finish_read(
         return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
     }
 
-    // The replicas differ, or the one with the record failed. Fetch full records, preferring those that have responded.
+    // Either the replicas differ, or the replica that was asked for the full record failed. Fetch full records,
+    // preferably from the replicas that have already responded.
     let responded: Vec<NodeId> = quorum_read.quorum.replies().iter().map(|(node, _)| *node).collect();
     let (mut first, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(node, _)| responded.contains(node));
     first.extend(others);
@@ -622,7 +625,7 @@ impl<'a> QuorumRead<'a> {
         step
     }
 
-    /// Returns the state that all replicas agree on, or `None` if only digests of it were received.
+    /// Returns the state that all replicas agree on, or `None` if they all sent only a digest and none sent the record.
     fn agreed_state(&mut self) -> Option<Siblings> {
         let Some(digest) = self.quorum.replies().first()?.1 else { return Some(Siblings::new()) };
         let index = self.records.iter().position(|(record_digest, _)| *record_digest == digest)?;
@@ -774,7 +777,8 @@ pub(crate) async fn fetch(
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
-    // Read the catalog after the records, which a drop may have deleted.
+    // Read the catalog after the records, to detect whether the records were deleted because their namespace was
+    // dropped.
     let catalog = base.views.catalog();
     let to_fetched = |(storage_key, stored): (&StorageKey, StoredValue)| {
         let ticket = tickets.next();

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 
-/// Latencies above this percentile count as slow. The fraction above it equals the fraction of reads that the budget
-/// can hedge. With a higher percentile, a few slow responses would raise the threshold until nothing is hedged.
+/// Latencies above this percentile count as slow. It is chosen to match the budget: 10% of responses count as slow, and
+/// the budget allows 10% of reads to be hedged. With a higher percentile, a few slow responses would raise the
+/// threshold until nothing is hedged.
 const PERCENTILE: f64 = 0.90;
 /// The minimum delay is the configured maximum divided by this.
 const MIN_DELAY_DIVISOR: u32 = 5;
-/// A response may take longer than the round-trip time by a margin, which is the round-trip time divided by this
-/// number.
+/// The round-trip time is divided by this number to get the extra time that a response may take beyond one round trip.
 const RTT_MARGIN_DIVISOR: u32 = 4;
 /// One hedge per ten reads, with a burst of 50.
 const HEDGE_BUDGET: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };

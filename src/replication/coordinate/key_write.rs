@@ -47,7 +47,7 @@ pub(super) struct KeyWrite {
 pub(super) enum WriteStep {
     /// Start from the beginning.
     Prepare(Box<PutItem>),
-    /// The local replica is behind the client. Read from the other owners before assigning a dot.
+    /// The local replica lacks versions that the client has seen. Read from the other owners before assigning a dot.
     ReadPeersFirst(Box<Mint>),
     /// Wait for the replication to finish.
     Finish(Arc<Replication>),
@@ -323,8 +323,9 @@ impl KeyWrite {
         self.request.forward(item, false, &owners).await
     }
 
-    /// If some owners run a release that cannot report missed versions, reads the key so that the overwrite can list
-    /// what it replaces. Returns whether the write must still replace all versions.
+    /// Prepares an overwrite for owners on an old release, which cannot report the versions that a write failed to
+    /// replace. If there are such owners, reads the key and adds its current versions to the write's context. Returns
+    /// whether the write must still replace all versions, rather than only those in its context.
     async fn read_first(&mut self, item: &mut PutItem) -> bool {
         if !self.must_read_first(item) {
             return replaces_all(self.request.mode, item);
@@ -355,7 +356,8 @@ impl KeyWrite {
         let _permit = request.peer_read_permits.acquire().await;
 
         let request_id = if request.is_retry { request_id.sent_twice() } else { request_id.plain() };
-        // Queue the retry marker on this replica too. The result is not needed, because minting checks the local table.
+        // Make this replica also record that the request was retried (a retry marker). The result is not needed,
+        // because minting checks the local deduplication table again.
         request.coordinator.replica.was_replaced(storage_key, request_id)?;
         Ok(peer_read::read_peers(
             &request.coordinator,
@@ -381,8 +383,8 @@ impl KeyWrite {
         }
     }
 
-    /// Waits for the quorum, and leaves the remaining replicas to the background. An overwrite that missed some
-    /// versions is written a second time.
+    /// Waits for the quorum, and lets replication to the remaining replicas finish in the background. If the replicas
+    /// report versions that an overwrite failed to replace, the overwrite is written a second time.
     async fn finish(&mut self, mut replication: Arc<Replication>) -> Result<PutAck, ServeError> {
         let deadline = self.scope().deadline;
         replication.decide(deadline).await;

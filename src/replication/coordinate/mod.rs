@@ -125,8 +125,8 @@ fn quorum_size(
     Ok(needed)
 }
 
-/// Returns the write quorum among the current owners, and among the other owners during an ownership change. The second
-/// is capped at the other layout's replica count.
+/// Returns two write quorums: one for the current owners, and one for the owners in the other layout of an ownership
+/// change. The second quorum is capped at the other layout's replica count.
 fn write_quorums(
     view: &ClusterView,
     namespace: &Namespace,
@@ -157,7 +157,7 @@ fn timed_out(node: NodeId, maybe_applied: bool) -> ReplicaFailure {
     ReplicaFailure { node, reason: "did not respond before the deadline".to_owned(), maybe_applied }
 }
 
-/// Builds and counts the error for a quorum that was not met.
+/// Builds the error for a quorum that was not met, and counts the failure in the metrics.
 fn quorum_error(
     base: &Base,
     verb: Verb,

@@ -1,8 +1,8 @@
 //! Batches concurrent requests to the same peer into one message.
 //!
-//! Posting an item never waits. The first item for a peer spawns a task, which lets the other runnable tasks post
-//! theirs and then sends everything. A burst of requests therefore costs one frame, one task, one timer and one
-//! response, and a single request is not delayed.
+//! Posting an item never waits. The first item for a peer spawns a task. That task yields once, so that other runnable
+//! tasks can post their items too, and then sends all queued items. A burst of requests therefore costs one frame, one
+//! task, one timer and one response, and a single request is not delayed.
 //!
 //! If the connection spreads requests over several lanes, each item is sent separately, so that a lost packet delays
 //! few requests.

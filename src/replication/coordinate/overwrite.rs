@@ -1,5 +1,6 @@
-//! Overwrites without consensus: those with W below a majority, with a sloppy quorum, or with owners on an older
-//! release. They replace all versions that a quorum of the replicas holds, and are eventually consistent.
+//! Overwrites that do not use consensus. This is the case if W is below a majority, if the quorum is sloppy, or if
+//! owners run an older release. Such an overwrite replaces all versions that a quorum of the replicas holds, and is
+//! eventually consistent.
 //!
 //! The coordinator replaces its own versions and replicates the record like any other write. Each replica responds with
 //! the earlier versions that it holds and the record does not cover. Usually there are none, and the overwrite costs
@@ -8,17 +9,18 @@
 //!
 //! Of two concurrent overwrites, only the one with the later stamp replaces the other. If each replaced the other, the
 //! key would be left without a value. A write must therefore never have an earlier stamp than a version that it
-//! replaces, so a coordinator whose clock or data may be behind first reads from the other owners. If the coordinator
-//! has not heard from the member whose clock is ahead, both values remain as siblings.
+//! replaces, so a coordinator whose clock or data may be behind first reads from the other owners. A coordinator cannot
+//! tell that its clock is behind until it hears from a member whose clock is ahead. Until then, the old and the new
+//! value both remain as siblings.
 //!
 //! A delayed duplicate of a request must not replace versions that were written after the request completed on another
 //! node. Requests therefore carry their send time, and a request that arrives late replaces only the versions that
 //! existed when it was sent (see `OverwriteCutoff`).
 //!
-//! The second write keeps the dot and stamp of the first, because minting a new version with a later stamp would not
-//! work. If the new version kept the request ID, two such writes could each mark the other as replaced, leaving no
-//! value. If it had a new request ID, a delayed duplicate could have the same effect, and deduplication would not
-//! recognize the duplicate.
+//! When the coordinator writes the record a second time, it keeps the dot and stamp of the first write. Minting a new
+//! version with a later stamp would not work. If the new version kept the request ID, two such writes could each mark
+//! the other as replaced, leaving no value. If it had a new request ID, a delayed duplicate could also leave the key
+//! without a value, and deduplication would not recognize the duplicate.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Reads a key from the other owners before a write. The coordinator does this if it may lack an earlier attempt of the
-//! same write, the version that replaced that attempt, or a version that the client has seen.
+//! Reads a key from the other owners before a write. The coordinator does this if its own replica may be missing a
+//! version that affects the write: an earlier attempt of the same write, a later version that replaced that attempt, or
+//! a version that the client has seen.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +28,10 @@ const STRAGGLER_FACTOR: u32 = 3;
 /// The minimum wait for stragglers. The maximum is the hedge delay of reads.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
-/// Merges the records of the other owners that respond in time into the local replica. Returns whether any owner
-/// reports `request` as already replaced. If `request` has the retry flag, the query also makes the owners store a
-/// retry marker.
+/// Reads the key from the other owners, and merges the records that arrive in time into the local replica. Returns
+/// whether any owner reports that the write with the ID `request` has already been replaced by a later write. If
+/// `request` has the retry flag, the owners also store a retry marker, which records that duplicates of the write may
+/// exist.
 pub(super) async fn read_peers(
     coordinator: &Arc<Coordinator>,
     storage_key: &StorageKey,
@@ -38,7 +40,8 @@ pub(super) async fn read_peers(
     needed: [u8; 2],
     scope: RequestScope<'_>,
 ) -> bool {
-    // Limit the wait, so that an unresponsive owner, which may have caused the retry, leaves time for the write itself.
+    // Limit the wait. The write may be a retry because an owner is unresponsive, and waiting for that owner must not
+    // use up the time for the write itself.
     let started = Instant::now();
     let timeout =
         (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);

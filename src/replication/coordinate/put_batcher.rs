@@ -1,7 +1,8 @@
 //! Batches the puts that this node coordinates, so that concurrent puts share one task.
 //!
-//! Writes with about the same deadline form a batch, which uses one operation of the write loop and one timer. A write
-//! that needs more than to be stored, replicated and acknowledged leaves its batch and continues in a task of its own.
+//! Writes with about the same deadline form a batch, which uses one operation of the write loop and one timer. A batch
+//! only stores, replicates and acknowledges its writes. A write that needs any other step leaves its batch and
+//! continues in a task of its own.
 
 use std::future::poll_fn;
 use std::sync::Arc;

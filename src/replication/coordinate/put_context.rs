@@ -35,7 +35,7 @@ pub(crate) struct ClientPut {
     pub(crate) mode: WriteMode,
     /// Whether another node forwarded the request. A request is forwarded at most once.
     pub(crate) is_forwarded: bool,
-    /// The time since the first copy of a retry was sent, if the client reports it.
+    /// For a retry, the time since the first attempt was sent, if the client reports it.
     pub(crate) age: Option<Duration>,
     /// See [`Write::resolves_duplicates`](crate::wire::consensus::Write::resolves_duplicates).
     pub(crate) resolves_duplicates: bool,
@@ -106,14 +106,15 @@ fn check_size(items: &[PutItem]) -> Result<usize, ServeError> {
     Ok(total)
 }
 
-/// Checks whether a write replaces all versions. A delete without a context always does, because a sibling tombstone
-/// would delete nothing.
+/// Checks whether a write replaces all versions. A delete without a context always replaces all versions, because its
+/// tombstone would otherwise become a sibling of the existing values and delete nothing.
 pub(super) fn replaces_all(mode: WriteMode, item: &PutItem) -> bool {
     let deletes_all = item.value.is_none() && item.context.is_empty();
     (mode.replaces || deletes_all) && item.condition.is_none()
 }
 
-/// Returns the cutoff for an overwrite that may take up to `max_delay` between being sent and getting its dot.
+/// Returns the cutoff that limits which versions an overwrite replaces. The overwrite replaces all versions only if it
+/// gets its dot within `max_delay` of being sent.
 fn overwrite_cutoff(env: &Env, scope: RequestScope<'_>, max_delay: Duration) -> OverwriteCutoff {
     let Some(sent) = scope.sent else { return OverwriteCutoff::NONE };
     let until_ms = (env.wall_ms() + millis(max_delay)).saturating_sub(millis(sent.elapsed()));

@@ -1,7 +1,7 @@
 //! Quorum reads of whole records, including tombstones and contexts, for backups.
 //!
-//! The checksum of a returned record covers its namespace and not its keyspace, so that a backup can be verified
-//! offline and restored into any incarnation of the namespace.
+//! The checksum of a returned record is computed with the namespace name instead of the keyspace. A backup can
+//! therefore be verified offline, and can be restored even after the namespace was dropped and created again.
 
 use std::sync::Arc;
 

@@ -4,9 +4,10 @@
 //! Restored versions keep their dots. A dot includes a storage epoch, which is derived from the clock, so versions from
 //! another cluster are never mistaken for known ones, even if the node names are the same.
 //!
-//! A value that was deleted after the backup is superseded by its tombstone. If the tombstone has been collected, the
-//! owners report that (see `replica::query_collected`), which works only for records from this cluster. The request
-//! counts as in-flight work, so no tombstone is collected between that query and the end of the merge.
+//! A value that was deleted after the backup is superseded by its tombstone. The tombstone may already have been
+//! garbage collected, so the owners are first asked which versions they have collected (see `query_collected`). They
+//! can answer only for records that were backed up from this cluster. The restore request counts as in-flight work,
+//! which prevents any tombstone from being collected between that query and the end of the merge.
 //!
 //! Owners that are down receive the records through anti-entropy.
 

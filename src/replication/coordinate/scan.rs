@@ -188,8 +188,8 @@ impl Scan<'_> {
         Ok(merged)
     }
 
-    /// Returns the pages of `needed` replicas. A replica that cannot read its whole page does not count, because a
-    /// record that it cannot read must not be mistaken for an absent one.
+    /// Returns the pages of `needed` replicas. A replica that cannot read its whole page does not count towards the
+    /// quorum, because an unreadable record must not be mistaken for an absent record.
     async fn read_quorum(
         &self,
         bucket: Bucket,

@@ -52,7 +52,7 @@ pub(crate) struct RequestScope<'a> {
     /// This node's layout version when the request arrived.
     pub(crate) layout: u64,
     pub(crate) stages: &'a StageTimings,
-    /// The in-flight guard, which background work of this request clones.
+    /// The guard that counts this request as in flight. Background work that the request starts holds a clone of it.
     pub(crate) work: &'a WorkGuard,
 }
 

@@ -186,8 +186,8 @@ impl Forest {
 
     /// Reports that a batch was definitely not stored.
     pub fn rejected(&mut self, handle: &PendingBatch) {
-        // If the forest was cleared after the announcement, a scan may have used the announced digests, which are now
-        // stale.
+        // If the forest was cleared after the batch was announced, a rescan may have used the batch's digests, which
+        // may be out of date. `clear` marks such changes as unreadable, so invalidate their partitions.
         let changes = self.pending.remove(&handle.0).into_iter().flatten();
         changes
             .filter(|change| !change.readable)

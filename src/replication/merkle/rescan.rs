@@ -2,8 +2,8 @@
 //!
 //! No lock is held while a page is read, so the page may show a record before or after a concurrent write. For a key
 //! that is written during the read, the state that the writer reports to the [`Forest`] overrides the page. Each page
-//! is therefore exact at the moment it is applied. Later writes to keys that the scan has passed are applied to the new
-//! trees as well.
+//! therefore matches the store at the moment it is applied. If a key is written after the scan has passed it, the write
+//! is applied to the new trees as well.
 
 use std::collections::BTreeMap;
 

@@ -48,7 +48,8 @@ struct Model {
 
 #[derive(Debug, Clone)]
 enum Action {
-    /// Announces a batch. If the flag is set, it is stored immediately, and otherwise when its outcome is reported.
+    /// Announces a batch. If the flag is set, the batch is stored immediately. If not, it is stored when its outcome is
+    /// reported.
     Begin(Vec<(u8, Option<u64>)>, bool),
     Stored,
     Rejected,

@@ -26,8 +26,8 @@ pub enum Role {
     Owner,
     /// An owner that is believed to be down.
     DownOwner,
-    /// A fallback node for an owner that is down. Its reply counts only once no reachable owner is outstanding, because
-    /// a fast "not found" from a fallback node must not win over a slower owner.
+    /// A fallback node for an owner that is down. Its reply counts only after every reachable owner has replied or
+    /// failed, because a fast "not found" from a fallback node must not win over a slower owner's record.
     Fallback,
 }
 

@@ -142,7 +142,7 @@ impl PutQuorum {
         self.waiting.iter().map(|send| send.to)
     }
 
-    /// Returns whether the node has an outstanding request as a fallback node.
+    /// Returns whether the write was sent to `node` as a fallback node and the response is still outstanding.
     pub fn is_fallback(&self, node: NodeId) -> bool {
         self.waiting.iter().any(|send| send.to == node && send.hint.is_some())
     }

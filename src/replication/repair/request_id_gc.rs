@@ -29,7 +29,7 @@ use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 
 /// The timeout for querying a member's status or tasks.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Hints younger than this do not block a pass, because some always exist under load.
+/// Hints younger than this do not block a pass, because a cluster under load always has some recent hints.
 const HINT_AGE: Duration = Duration::from_secs(60);
 /// The timeout for step 4. Without it, a single record that an owner rejects would block the pass forever, and the
 /// warning about accumulating IDs would never be logged.

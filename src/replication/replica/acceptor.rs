@@ -16,11 +16,14 @@ use crate::model::types::Epoch;
 use crate::model::version::{Ballot, Stamp};
 use crate::storage::StorageKey;
 
-/// The amount by which a new ceiling exceeds the highest known ballot. A large margin makes ceiling writes rare.
+/// The ceiling is the persisted upper bound on promised ballots. A new ceiling exceeds the highest known ballot by this
+/// margin. A large margin makes ceiling writes rare.
 pub(crate) const CEILING_MARGIN: u64 = 1 << 32;
-/// The highest ballot that the wall clock can seed, which leaves headroom for later ballots.
+/// The upper limit for the initial ballot, which is derived from the wall clock. The limit leaves headroom for later
+/// ballots.
 const SEED_MAX: u64 = 1 << 61;
-/// The number of change counters that keys share. A collision only sends an operation to the slow path.
+/// The number of change counters. Keys are hashed to the counters, and a collision only sends an operation to the slow
+/// path.
 const COUNTERS: usize = 16 * 1024;
 
 /// The acceptor for all keys of one node.
@@ -221,8 +224,9 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Votes on a proposal that skipped phase 1. The proposal is accepted if this owner could have accepted the base
-    /// and then promised the ballot.
+    /// Votes on a proposal whose proposer skipped phase 1 (prepare). `base` is the ballot of the record that the
+    /// proposal builds on. The proposal is accepted if this owner could have accepted that record and then promised
+    /// `ballot`.
     pub(super) fn accept_unprepared(
         &self,
         key: &StorageKey,
@@ -244,12 +248,13 @@ impl Acceptor {
         self.state().floor(key, accepted)
     }
 
-    /// Records that the batch stores a proposal that arrived by a merge, which is not a vote.
+    /// Records that the batch stores a proposal that arrived through a merge, such as read repair, rather than through
+    /// a vote.
     pub(super) fn merging(&self, key: &StorageKey, ballot: Ballot) {
         self.state().begin_storing(key, ballot);
     }
 
-    /// Ends the batch, and removes the promises that it has fulfilled.
+    /// Ends the batch. A promise is removed if the batch stored a proposal with at least the promised ballot.
     pub(super) fn end_batch(&self, result: BatchResult) {
         let mut state = self.state();
         for (key, ballot) in std::mem::take(&mut state.storing) {

@@ -105,8 +105,8 @@ pub(crate) struct BatchPlan {
     pub(crate) mutations: Vec<Mutation>,
     /// The length of the record header in each mutation, or 0 if the mutation does not store a record.
     pub(crate) headers: Vec<usize>,
-    /// The keys whose header was not sufficient. If there are any, the rest of the plan is invalid, and the batch must
-    /// be planned again with their full records.
+    /// The keys for which only the record header was read, although planning needs the values too. If there are any,
+    /// the rest of the plan is invalid, and the batch must be planned again with their full records.
     pub(crate) needs_full_records: Vec<StorageKey>,
     /// One outcome for each operation, in order.
     pub(crate) outcomes: Vec<OpOutcome>,
@@ -326,7 +326,8 @@ struct Planner<'a, 'b> {
     writes_floor: bool,
     /// The requests whose versions the batch replaces.
     replaced: Vec<Fingerprint>,
-    /// The fingerprints to persist for retried requests whose IDs the batch evicts from their records.
+    /// The fingerprints of retried requests whose IDs this batch evicts from their records. They must be persisted in
+    /// the deduplication table instead.
     retried: Vec<Fingerprint>,
     /// The last key with many siblings.
     many_siblings: Option<(StorageKey, usize)>,
@@ -592,8 +593,8 @@ impl Planner<'_, '_> {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
                 self.entry(key)?.is_accepted = true;
-                // Raising the ceiling is not needed for this vote. It lets this node propose later without a write,
-                // even if its disk is full by then.
+                // This vote does not need a higher ceiling. Raising it now lets this node propose later without first
+                // storing a new ceiling, which would fail if its disk were full by then.
                 self.promised = self.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
                 self.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
@@ -631,8 +632,9 @@ impl Planner<'_, '_> {
         }
 
         let entry = self.entry(&apply.storage_key)?;
-        // Compare digests if the local record has one. A stripped record then equals its original, and two replicas
-        // that stripped the same state under different digests still converge.
+        // Compare digests if the local record has one. A record whose expired values were stripped keeps its digest, so
+        // it counts as equal to the original. Two stripped records with the same state but different digests count as
+        // different, so their replicas still converge.
         let is_same = match entry.digest() {
             Some(digest) => record::digest(&apply.record) == Some(digest),
             None => entry.state.as_ref() == Some(&incoming),
@@ -651,8 +653,8 @@ impl Planner<'_, '_> {
             _ => (incoming, None),
         };
         let is_intact = entry.before != PreviousRecord::Unreadable;
-        // Only versions with unknown dots can be delayed duplicates. A version with a known dot reappears only if the
-        // proposal that replaced it was not chosen.
+        // Only a version with an unknown dot can be a delayed duplicate. If the dot is known, the version was replaced
+        // earlier, and it can come back only because consensus did not choose the proposal that replaced it.
         let is_new = |version: &Version| entry.state.as_ref().is_none_or(|local| !local.context().covers(version.dot));
         let deduplicated = state.forget_replaced(|version| {
             is_intact && is_new(version) && dedup.was_replaced(hash, &apply.storage_key, version.request)
@@ -737,7 +739,7 @@ impl Planner<'_, '_> {
         let wall_ms = self.context.wall_ms;
         let mut removed = 0;
         for (storage_key, digest) in &purge.records {
-            // The caller has seen only an unverified header.
+            // Check again that the record is dead, because the caller has read only its header, without verifying it.
             let state = self.entries.get(storage_key).and_then(|entry| entry.state.as_ref());
             if !state.is_some_and(|state| state.is_dead(wall_ms)) {
                 continue;

@@ -1,4 +1,5 @@
-//! Deduplication: remembers which requests were replaced on this replica, so that a delayed duplicate has no effect.
+//! Deduplication: remembers the requests whose versions were replaced by later writes on this replica, so that a
+//! delayed duplicate of such a request has no effect.
 //!
 //! A retried request can be coordinated twice, and one of its two versions can arrive long after the other was
 //! replaced. Most such duplicates are recognized from the record alone, because a record lists its recent request IDs.
@@ -68,7 +69,7 @@ impl SharedDedupTable {
 /// oldest is dropped. Several small sets keep rehashing cheap.
 const GENERATIONS: u32 = 8;
 
-/// The requests that were replaced on this replica.
+/// The requests whose versions were replaced by later writes on this replica.
 #[derive(Debug)]
 pub(crate) struct DedupTable {
     epoch: Epoch,
@@ -155,8 +156,8 @@ impl DedupTable {
         Ok(())
     }
 
-    /// Returns the update for a batch that replaces these requests. `retried` lists the fingerprints to persist, such
-    /// as those of retried requests whose IDs were evicted from their records.
+    /// Returns the table update for a batch. `replaced` lists the requests whose versions the batch replaces. `retried`
+    /// lists the fingerprints to persist, such as those of retried requests whose IDs were evicted from their records.
     pub(crate) fn plan_update(&self, mut replaced: Vec<Fingerprint>, mut retried: Vec<Fingerprint>) -> DedupUpdate {
         retried.extend(replaced.iter().filter(|fingerprint| self.persisted.contains(retry_marker(**fingerprint))));
 
@@ -186,7 +187,8 @@ impl DedupTable {
         self.persisted.needed_until().map(|until| (self.epoch, until))
     }
 
-    /// Releases the entries up to a result of [`Self::needed_until`], once no duplicate of their requests is left.
+    /// Allows the removal of the persisted entries below a bound that [`Self::needed_until`] returned earlier. Call
+    /// this once no duplicate of their requests can exist.
     pub(crate) fn release(&mut self, (epoch, until): (Epoch, u64)) {
         if epoch == self.epoch {
             self.persisted.release(until);

@@ -2,8 +2,8 @@
 //! replaced by later writes.
 //!
 //! A duplicate can stay for days on the disk of a node that is down. Its ID is therefore kept like a tombstone: it is
-//! never evicted by age or count, only after proof that no duplicate is left. The [`dedup`](super::dedup) module
-//! explains why that is sufficient.
+//! never evicted by age or count, and is removed only once repair has shown that no duplicate is left. The
+//! [`dedup`](super::dedup) module explains why that is sufficient.
 //!
 //! The fingerprints of one batch form one storage entry with an increasing number. All entries are also kept in memory.
 
@@ -22,7 +22,7 @@ use crate::storage::{Engine, Mutation, StorageKey, StoreError};
 /// The maximum number of entries that one batch stores or removes.
 pub(crate) const MUTATIONS_MAX: usize = 128;
 
-/// A hash of a key and a request ID. Its presence in the table means that the request was replaced.
+/// A hash of a key and a request ID. Its presence in the table means that a later write replaced the request's version.
 pub(crate) type Fingerprint = u128;
 
 pub(crate) type FingerprintSet = HashSet<Fingerprint, AlreadyHashed>;
@@ -90,8 +90,9 @@ impl DedupStore {
         };
 
         if self.gap_tag.is_some() && fingerprints.pop() != self.gap_tag {
-            // Discard an entry that predates the gaps: the only copies of the versions that replaced its requests may
-            // have been in a lost log range.
+            // Discard an entry that was stored before the corruption was detected. The entry says that later writes
+            // replaced its requests' versions, but the only copies of those later writes may have been in a lost log
+            // range.
             self.add(number, Vec::new());
             return self.release(self.next);
         }
@@ -195,7 +196,7 @@ mod tests {
         store(&mut dedup, Vec::new());
         assert!(
             dedup.len() == 1 && dedup.contains(fingerprint(100_000)),
-            "entries added after the proof started are kept"
+            "an entry added after `needed_until` was called must survive the release"
         );
 
         let mut read = DedupStore::default();

@@ -48,7 +48,8 @@ impl Replica {
             return Err(ServeError::Invalid(text));
         }
 
-        // An error would block the caller's catch-up, which this node's own repair may be waiting for.
+        // Report no versions instead of failing. An error would block the caller from catching up, and this node's own
+        // repair may be waiting for the caller.
         if self.has_lost_records() {
             return Ok(DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] });
         }
@@ -101,7 +102,8 @@ fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = 
     successors(Some(partition), split_from)
 }
 
-/// Returns the versions that were collected, given this owner's record. An unreadable record (`None`) proves nothing.
+/// Returns those of `versions` that were garbage collected, judging by this owner's record. If the record is unreadable
+/// (`local` is `None`), no version is reported.
 fn dropped(versions: &[(Dot, Stamp)], local: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
     let Some(local) = local else { return Vec::new() };
     // A value that is proposed again keeps its stamp but gets a new ballot. If the local record has any ballot, the

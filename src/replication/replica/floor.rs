@@ -4,8 +4,9 @@
 //! is removed, the floor is therefore raised to the record's counter, and stored in the same batch. New counters start
 //! above the floor, so a dot never identifies two values.
 //!
-//! Dropping a namespace removes all its records at once. A context or a backup from the dropped namespace must not
-//! cover the writes to a successor with the same name, so a new catalog raises the floor above all assigned dots.
+//! Dropping a namespace removes all its records at once. If the namespace is created again, a context or backup from
+//! the dropped namespace must not cover the new writes. Every catalog change therefore raises the floor above all
+//! assigned dots.
 
 use crate::common::limits;
 
@@ -13,7 +14,8 @@ use crate::common::limits;
 #[derive(Debug, Default)]
 pub(crate) struct DotFloor {
     floor: u64,
-    /// The highest counter that this process has assigned. Earlier processes stayed below the start floor.
+    /// The highest counter that this process has assigned. The counters of earlier processes are all below the separate
+    /// floor that is set at each process start.
     assigned: u64,
     catalog_version: u64,
 }

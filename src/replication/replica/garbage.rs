@@ -118,8 +118,9 @@ impl Garbage {
 
     /// Returns the highest watermark that the writes in the window allow.
     ///
-    /// On an owner, every record that died before the watermark is unchanged since the window opened. Any other member
-    /// has no tombstone against which it could check a record, so a single write vetoes the whole tree.
+    /// On an owner, every record that died before the watermark is unchanged since the window opened. A member that is
+    /// not an owner has no tombstones, so it cannot tell whether a record that it stored was already deleted. After a
+    /// single write it therefore returns 0, which vetoes collection of the whole tree.
     pub(crate) fn watermark(&self, token: u64, tree: TreeId, is_owner: bool) -> u64 {
         match self.window(token).map(|window| window.written.get(&tree)) {
             Some(None) => NEVER,

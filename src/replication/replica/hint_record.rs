@@ -48,7 +48,8 @@ pub(crate) fn storage_key(target: NodeId, record: &StorageKey) -> StorageKey {
     StorageKey { bucket: Bucket::SYSTEM, key: key.freeze() }
 }
 
-/// Returns the placeholder key that represents a whole bucket. It is empty, which no record's key is.
+/// Returns the placeholder key that represents a whole bucket. The placeholder is empty, and no record has an empty
+/// key.
 pub(crate) fn whole_bucket(bucket: Bucket) -> StorageKey {
     StorageKey { bucket, key: Bytes::new() }
 }

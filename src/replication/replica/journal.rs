@@ -45,7 +45,8 @@ struct JournalState {
     bytes: usize,
     /// The time until which changes are recorded. `None` if there is no watcher.
     watched_until: Option<Instant>,
-    /// This node's watermark from before the batch that is being written.
+    /// This node's watermark from before the batch that is being written. A watermark marks the point up to which a
+    /// watcher has been given all writes that this node coordinated.
     in_flight: Option<Watermark>,
     /// The watermark from before a batch with an unknown outcome, and the time until which that batch may still appear.
     uncertain: Option<(Watermark, Instant)>,
@@ -254,7 +255,8 @@ impl JournalBatch<'_> {
 
 impl Drop for JournalBatch<'_> {
     fn drop(&mut self) {
-        // Covers a batch that was abandoned before writing. Otherwise `end` has already cleared the field.
+        // Clear the field in case the batch was abandoned before it was written. For any other batch, `end` has already
+        // cleared it.
         self.journal.lock().in_flight = None;
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the rounds of garbage collection on the member with the lowest ID.
 //!
-//! A round needs every member, so a fixed coordinator costs no availability and needs no election. If two members
-//! coordinate at once because their views differ, the rounds of both are rejected.
+//! A round needs every member to be up anyway, so using a fixed coordinator does not reduce availability, and it avoids
+//! an election. If two members coordinate at once because their views differ, both rounds are rejected.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -22,7 +22,7 @@ use crate::wire::rpc::{Reply, Request};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of other members whose clocks must agree that a value has expired.
 const CLOCK_WITNESSES: usize = 2;
-/// The age at which a reading of those members' clocks is refreshed.
+/// The interval after which the clocks of those other members are read again.
 const CLOCK_REFRESH: Duration = Duration::from_secs(60);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -84,8 +84,9 @@ struct ClockReading {
     received: Instant,
 }
 
-/// Returns the earliest of this node's wall clock and those of some other members, so that one clock that runs ahead
-/// cannot destroy live values. Returns `None` if there are other members and none has ever responded.
+/// Returns the earliest time shown by this node's wall clock and the clocks of some other members. Using the earliest
+/// time prevents a single fast clock from destroying live values. Returns `None` if there are other members and none
+/// has ever responded.
 async fn agreed_time(repairer: &Repairer, reading: &mut Option<ClockReading>) -> Option<u64> {
     let view = repairer.view();
     if view.others().next().is_none() {

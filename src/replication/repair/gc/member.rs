@@ -30,7 +30,8 @@ const SYNC_ATTEMPTS: u32 = 5;
 /// The number of initial attempts that compare only the roots, because a difference is usually a write that is still in
 /// flight.
 const ROOT_ONLY_ATTEMPTS: u32 = 2;
-/// The longest random delay between attempts, which separates owners whose exchanges have collided.
+/// The longest random delay between attempts. The delay keeps two owners from repeatedly starting their exchanges at
+/// the same time.
 const SYNC_JITTER: Duration = Duration::from_millis(200);
 
 /// This node's state when it joined a round.
@@ -87,8 +88,9 @@ fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(
     if !repairer.replica.is_caught_up() {
         return Err("the node has not caught up");
     }
-    // The store need not guarantee that flushed data is durable, and Redis does not. A store that restarts with less
-    // data is detected and catches up. A store that rejects new data takes part, because a purge is what frees space.
+    // The store does not have to guarantee that flushed data is durable (Redis gives no such guarantee). If a store
+    // restarts with less data, the loss is detected and the node catches up. A read-only store also takes part in the
+    // round, because the purge frees space.
     match repairer.replica.health() {
         Health::Ok | Health::Slow { .. } | Health::ReadOnly { .. } => Ok(()),
         _ => Err("the store is unhealthy"),
@@ -160,8 +162,8 @@ impl Member<'_> {
     /// other owners, and unowned trees in which it has no record.
     async fn sync(&self, trees: Vec<TreeId>) -> Result<Vec<TreeId>, ServeError> {
         self.check_trees(&trees, limits::SYNC_ROOTS_MAX)?;
-        // The window, which tracks this node's writes during the round, misses batches that were announced before it
-        // opened. Wait until those batches are stored, so that the sync includes them.
+        // During a round, this node tracks its writes in a window. The window misses the batches that were announced
+        // before it opened. Wait until those batches are stored, so that the sync includes them.
         self.repairer.replica.barrier().await?;
 
         let (mut synced, unowned): (Vec<TreeId>, Vec<TreeId>) =
@@ -233,7 +235,8 @@ impl Member<'_> {
         Ok(true)
     }
 
-    /// Waits for the work in flight, and for the writes that it has left in the queue.
+    /// Waits for the work in flight to finish, and then for the write loop to store the writes that this work has
+    /// queued.
     async fn drain(&self) -> Result<(), ServeError> {
         let drained = timeout(limits::GC_DRAIN_TIMEOUT, self.repairer.in_flight.drained()).await;
         drained.map_err(|_| ServeError::Unavailable("timed out waiting for the work in flight".to_owned()))?;
@@ -244,17 +247,18 @@ impl Member<'_> {
         self.check_trees(trees, limits::GC_TREES_MAX)?;
         self.drain().await?;
 
-        // A store that lacks a previously seen write is normally treated as rolled back. A purge can remove that write
-        // legitimately, so from here on only the checkpoints are used to detect a rollback.
+        // A store is normally treated as rolled back if it lacks a write that a peer saw it acknowledge. A purge can
+        // remove such a write legitimately, so from here on only the checkpoints are used to detect a rollback.
         let replica = &self.repairer.replica;
         replica.last_seen_writes().clear();
         // A crash must not remove a tombstone on which the other owners rely.
         replica.flush().await.map_err(|error| storage_error(&error))?;
         let checkpoint = recovery::write_checkpoint(self.repairer).await.map_err(|error| storage_error(&error))?;
 
-        // Besides the minimum tombstone age, limit the watermark to a time before this round began, so that it precedes
-        // the sync step even if the round has stalled. The purge records a frontier, which asserts that the owners have
-        // exchanged all versions up to that point. That is true only for versions older than the sync step.
+        // The watermark must respect the minimum tombstone age. It must also lie before the start of this round, and
+        // thus before the sync step, even if the round has stalled. The reason is that the purge records a frontier: a
+        // timestamp up to which the owners have exchanged all versions. Only versions older than the sync step are
+        // known to have been exchanged.
         let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
         let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
         let watermarks = trees.iter().map(|tree| self.watermark(*tree).min(by_clock)).collect();
@@ -267,7 +271,7 @@ impl Member<'_> {
         self.repairer.replica.trees().garbage(|garbage| garbage.watermark(self.session.token, tree, is_owner))
     }
 
-    /// Removes the records of a tree that died before the watermark.
+    /// Removes the records of a tree that were deleted or expired before the watermark.
     async fn purge(&self, tree: TreeId, watermark: u64) -> Result<(), ServeError> {
         self.check_trees(&[tree], 1)?;
         let repairer = self.repairer;
@@ -281,8 +285,8 @@ impl Member<'_> {
         let mut scan = HeaderScan::new(repairer, tree);
         let mut removed = 0;
         while let Some(mut dead) = scan.next(watermark).await.map_err(|error| storage_error(&error))? {
-            // A write is announced to the window before a scan can see it. This check, made after the read, therefore
-            // excludes every record that was written during the round.
+            // A write is added to the round's write-tracking window before a scan can see it. Recomputing the watermark
+            // after the read therefore excludes every record that was written during the round.
             let allowed = self.watermark(tree);
             dead.retain(|record| record.lifetime.dead_at < allowed);
 

@@ -2,9 +2,10 @@
 //!
 //! - `expiry` strips the values from expired records within seconds.
 //! - `survey` counts the tombstones and finds the values that expire soon.
-//! - `round` is the protocol by which all members agree on a watermark for each hash tree. The owners then remove the
-//!   records that died before the watermark. `coordinator` runs the rounds, and `member` answers its requests.
-//! - `status` reports the tombstones that must wait, and why.
+//! - `round` is the protocol by which all members agree on a watermark (a point in time) for each hash tree. The owners
+//!   then remove the records that were deleted or expired before the watermark. `coordinator` runs the rounds, and
+//!   `member` handles the coordinator's requests.
+//! - `status` reports the tombstones that cannot be collected yet, and why.
 
 pub(super) mod coordinator;
 pub(super) mod expiry;
@@ -80,7 +81,8 @@ impl<'a> HeaderScan<'a> {
         Self { base, tree, after: None, is_done: false }
     }
 
-    /// Returns the records of the next page that die before `limit_ms`, or `None` at the end of the tree.
+    /// Reads the next page, and returns its records whose deletion or expiry time is before `limit_ms`. Returns `None`
+    /// at the end of the tree.
     async fn next(&mut self, limit_ms: u64) -> Result<Option<Vec<ExpiringRecord>>, StoreError> {
         if self.is_done {
             return Ok(None);

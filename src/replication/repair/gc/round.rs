@@ -66,8 +66,8 @@ pub(super) async fn run(members: &impl Members) -> Result<Completed, String> {
         return Ok(Completed { due: due.len(), purged: 0 });
     }
 
-    // The second drain proves that every member is running halfway through the grace period. A member that was
-    // suspended until then has the second half to process its queued messages.
+    // The second drain proves that every member is running halfway through the grace period. If a member was suspended
+    // until then, it still has the second half of the period to process its queued messages.
     for _ in 0..2 {
         round.broadcast(GcStep::Drain).await?;
         members.wait().await;
@@ -83,7 +83,7 @@ pub(super) async fn run(members: &impl Members) -> Result<Completed, String> {
 
 struct Round<'a, M> {
     members: &'a M,
-    /// Every member, with the token that identifies the round there.
+    /// Every member, with the token that the member assigned to this round.
     tokens: Vec<(NodeId, u64)>,
 }
 

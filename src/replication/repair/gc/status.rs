@@ -9,7 +9,7 @@ use crate::membership::swim::StorageHealth;
 use crate::replication::repair::Repairer;
 use crate::wire::gc::{self, GcReport};
 
-/// The time for which tombstones may be overdue without a known obstacle before that is reported.
+/// Garbage collection is reported as stalled once tombstones have been overdue for this long without a known cause.
 const STALLED_AFTER: Duration = Duration::from_secs(20 * 60);
 
 labels! {
@@ -27,7 +27,7 @@ labels! {
 pub(crate) struct GcStatus {
     /// The number of deleted and expired records, as last counted.
     pub(crate) tombstones: u64,
-    /// The obstacle and its description, if some tombstones are old enough to be collected and must wait.
+    /// The obstacle and its description, if some tombstones are old enough to be collected but collection is blocked.
     pub(crate) blocked: Option<(Blocker, String)>,
 }
 

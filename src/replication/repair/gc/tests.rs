@@ -80,7 +80,7 @@ enum Omission {
     EmptinessCheck,
     /// The members do not finish their work in flight.
     Drain,
-    /// The round does not wait for abandoned messages.
+    /// The round does not wait for messages whose senders have timed out.
     GracePeriod,
     /// The owners ignore the records that they write during the round.
     OwnerWindow,
@@ -104,7 +104,7 @@ struct Message {
     sent: bool,
     /// Whether the sender's operation is still in progress.
     open: bool,
-    /// The number of halves of the grace period that have passed since the sender abandoned the message.
+    /// The time since the sender stopped waiting for the message, counted in halves of the grace period.
     age: u8,
 }
 
@@ -161,7 +161,8 @@ impl World {
             fallback_rate: rng.random_range(0.0..0.5),
             scenario,
             max_events: rng.random_range(0..=if scenario == Scenario::StaleFallback { 8 } else { 2 }),
-            // Replicas do not remember replaced versions forever, so the protocol must not rely on that memory.
+            // Replicas do not remember replaced versions forever, so the protocol must be correct without
+            // deduplication.
             nodes: (0..=FALLBACK)
                 .map(|node_index| TestReplica {
                     bucket_hints: rng.random(),
@@ -233,7 +234,7 @@ impl World {
         }
     }
 
-    /// Sets up the scenario: writes and deletes the key, and replicates that to some of the other nodes.
+    /// Sets up the scenario: writes and deletes the key, and replicates both changes to some of the other nodes.
     fn begin(&mut self) {
         let node_index = self.rng.random_range(OWNERS);
         if matches!(self.scenario, Scenario::StaleFallback | Scenario::InFlightToFallback) {
@@ -380,8 +381,9 @@ impl World {
         self.messages.retain(|message| message.from != node_index && (message.to != node_index || !message.sent));
     }
 
-    /// Simulates an owner catching up after a rollback. The owner forgets a version if another owner lacks it and its
-    /// stamp is at or before that other owner's frontier, because garbage collection must have removed such a version.
+    /// Simulates an owner catching up after a rollback. The owner discards the versions that garbage collection must
+    /// have removed elsewhere. Such a version is missing on another owner, and its stamp is at or before that owner's
+    /// frontier (the latest stamp that it has collected).
     fn catch_up(&mut self, node_index: usize) {
         self.restart(node_index);
         let first_key = storage_key();
@@ -407,8 +409,8 @@ impl World {
         }
     }
 
-    /// Lets half of the grace period pass. An abandoned message arrives or is lost within two halves. Operations in
-    /// progress survive, because their duration is unbounded.
+    /// Lets half of the grace period pass. A message that its sender has abandoned arrives or is lost within one full
+    /// grace period. Operations in progress are unaffected, because their duration is unbounded.
     fn wait(&mut self) {
         self.messages.iter_mut().filter(|message| !message.open).for_each(|message| message.age += 1);
         while let Some(index) = self.messages.iter().position(|message| message.age >= 2) {
@@ -565,8 +567,8 @@ impl Model {
     }
 }
 
-/// Runs one history. The key is twice written, deleted and garbage collected, and a store may be rolled back at the
-/// end. Returns whether the final state is correct, and the number of replicas purged.
+/// Runs one history, in which the key goes through two cycles of write, delete and garbage collection. A store may be
+/// rolled back at the end. Returns whether the final state is correct, and the number of replicas purged.
 fn run_history(seed: u64, omission: Omission) -> (bool, usize) {
     let model = Model(RefCell::new(World::new(seed, omission)));
     for _ in 0..2 {

@@ -1,9 +1,10 @@
 //! Delivers bucket hints. A bucket hint records that its target may lack any of the records that this node holds in
 //! that bucket.
 //!
-//! Trees that both nodes own are compared, and only the missing records are sent. Records held as a fallback node are
-//! delivered as if each had its own hint. The bucket hint is removed last, and only if it was not renewed meanwhile, so
-//! an interrupted delivery starts over. The write path decides when to use bucket hints.
+//! If both nodes own a hash tree, they compare it and only the missing records are sent. Records that this node holds
+//! as a fallback node are delivered as if each had its own hint. The bucket hint is removed last, so an interrupted
+//! delivery starts over. It is kept if a new write renewed it during the delivery. The write path decides when to use
+//! bucket hints.
 
 use std::sync::Arc;
 
@@ -71,8 +72,8 @@ async fn deliver_unowned(
     let mut walk = repairer.replica.walk(tree.partition, page).paced(&repairer.pace, &repairer.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
-        // Under a newer layout, this node may own these records. The guard delays the confirmation of that layout until
-        // the page has been delivered.
+        // Under a newer layout, this node may own these records and must not delete them. The guard keeps this node
+        // from confirming a newer layout until the page has been delivered.
         let layout_guard = repairer.layout_users.begin();
         if repairer.view().version() != view.version() {
             return Err("ownership is changing".to_owned());

@@ -88,8 +88,8 @@ pub(super) async fn deliver_page(
     counts
 }
 
-/// Loads the records for a page of hints, in order. A corrupt hint is rewritten. A corrupt record is left to
-/// anti-entropy on an owner, and dropped on a fallback node.
+/// Loads the records for a page of hints, in order. A corrupt hint is rewritten. If a record is corrupt, an owner
+/// leaves it for anti-entropy to repair, and a fallback node discards it.
 async fn load_deliveries(
     base: &Base,
     target: NodeId,

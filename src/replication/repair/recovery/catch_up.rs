@@ -1,8 +1,8 @@
 //! Catches up a store that has lost writes or was rolled back.
 //!
-//! 1. For each tree, the node asks every other owner which of the local versions it has removed by garbage collection
-//!    (see `replica::dropped`), and discards those. Until then the node sends no record of the tree to any peer. A
-//!    version that no owner reports as removed stays, because it may be an acknowledged write that the others lost.
+//! 1. For each tree, the node asks every other owner which of the node's versions that owner has garbage collected
+//!    (see `replica::dropped`), and discards those versions. Until then the node sends no record of the tree to any
+//!    peer. All other versions are kept, because they may be acknowledged writes that the other owners lost.
 //! 2. The node makes the other owners reject the consensus ballots on which it may have voted (fencing).
 //! 3. The node runs one anti-entropy exchange per tree with every other owner. Later writes reach the node as they
 //!    reach any owner. It does not wait for equal roots, which are rare under heavy writes.
@@ -80,7 +80,7 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
     Ok(())
 }
 
-/// Ends the consensus rounds in which this node may have cast a vote that it has lost.
+/// Makes the other owners reject the consensus ballots on which this node may have voted before it lost data.
 async fn fence(base: &Base, began: Instant, start_id: u64) -> Result<(), String> {
     loop {
         check_same_start(&base.replica, start_id)?;
@@ -218,7 +218,8 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
     }
 }
 
-/// Returns the trees that have not been checked, among those that this node owns or holds records of.
+/// Returns the trees that have not yet been checked for garbage-collected versions. Only trees that this node owns or
+/// holds records of are considered.
 async fn unchecked(base: &Base, start_id: u64) -> Result<Vec<TreeId>, String> {
     let view = base.view();
     let mut trees = Vec::new();

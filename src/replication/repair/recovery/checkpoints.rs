@@ -1,5 +1,5 @@
-//! Decides at startup whether the store can be trusted, by asking the other members what they last saw of it.
-//! Afterwards it sends them this node's checkpoints, and stores theirs.
+//! Decides at startup whether the store can be trusted, by asking the other members for the last checkpoint and writes
+//! that they saw in it. Afterwards, this node sends its checkpoints to the other members and stores their checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -181,14 +181,15 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
 
-    // If this store is an older copy, this node may have assigned dots in this epoch that the copy does not contain. A
-    // new dot in the same epoch would supersede those versions and remove them from every replica. The epoch therefore
-    // changes unless a rollback is ruled out. Ruling it out requires a response from every member, and after a crash
-    // every response must report a write.
+    // If this store is an older copy, it may lack dots that this node has already assigned in this epoch. A new dot in
+    // the same epoch would supersede the versions with those dots and remove them from every replica. The node
+    // therefore starts a new epoch unless it is certain that there was no rollback. To be certain, it needs a response
+    // from every member. After a crash, each member must also report at least one write that it saw in this store.
     let may_be_rolled_back =
         reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.had_unclean_shutdown());
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.served) {
-        // Check for free space first, because a renewal that fails on a full disk would also stop reads.
+        // Write the checkpoint first to find out whether the disk is full. If starting the new epoch failed on a full
+        // disk, the node could not even serve reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;
         let renewal_reason = reason.unwrap_or("not every member could confirm that the store is current");
         epoch = base.replica.renew(epoch, renewal_reason).await?;
@@ -217,7 +218,8 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
         Some(reason) => {
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
             base.meters.catch_ups.increment();
-            // This keeps the failing disk visible to `doctor` after the records have been repaired.
+            // Count the loss as corruption, so that `doctor` still reports the failing disk after the records have been
+            // repaired.
             base.meters.records_corrupt.count(usize::from(has_lost_records));
             base.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
         }
@@ -225,7 +227,8 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     Ok(())
 }
 
-/// Stores the startup checkpoint. If the disk is full, a trusted store serves reads in the meantime.
+/// Stores the startup checkpoint. If the disk is full but the store is trusted, the node serves reads until the
+/// checkpoint can be stored.
 async fn store_startup_checkpoint(base: &Base, own: OwnCheckpoint, is_trusted: bool) -> Result<(), StoreError> {
     base.replica.write_own_checkpoint(own).await.inspect_err(|error| {
         let is_full = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
@@ -312,8 +315,8 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
     }
 }
 
-/// Advances this node's checkpoint beyond `known`, which a member received from another process with the same node
-/// name. Such a checkpoint is no evidence that this store has lost data, even though it is newer.
+/// Advances this node's checkpoint beyond `known`. A member received `known` from another process that used this node's
+/// name, so it does not indicate that this store has lost data, even though it is newer.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let GateSnapshot { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();

@@ -21,7 +21,8 @@ pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWr
         .collect();
 
     if let Some(storage_key) = coordinated {
-        // The peer certainly stored its own dots. It may not have received those of other nodes.
+        // The peer has certainly stored the dots that it assigned itself. It may not have received the dots of other
+        // nodes.
         let context = base.replica.context(&storage_key).await?.unwrap_or_default();
         let peer_entries = context.entries().iter().filter(|(actor, _)| actor.node == node);
         let dots = peer_entries.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();

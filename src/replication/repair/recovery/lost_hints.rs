@@ -15,7 +15,8 @@ use crate::wire::sync::TreeId;
 /// Creates hints for all owners of each record that this node holds but does not own.
 pub(super) async fn recreate(base: &Base) -> Result<(), ServeError> {
     let view = base.view();
-    // After an ownership change, the cleanup hands over every unowned record, and there may be very many.
+    // Once ownership has changed, hints are not needed: the cleanup task hands over every record that this node does
+    // not own. There may also be too many such records to create hints for.
     if view.version() > 0 {
         return Ok(());
     }

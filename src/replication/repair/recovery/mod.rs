@@ -2,8 +2,9 @@
 //! deleted keys and reuse the dots of lost writes.
 //!
 //! An older copy is intact, so checksums cannot reveal it. Instead, each node sends a checkpoint of its store to the
-//! other members. They persist it, and remember the last writes that they saw since ([`last_seen_writes`]). A starting
-//! node compares its store with those observations before it serves reads or assigns dots ([`checkpoints`]).
+//! other members. They persist the checkpoint, and also remember the latest writes that they know the node has stored
+//! ([`last_seen_writes`]). A starting node compares its store with these checkpoints and writes before it serves reads
+//! or assigns dots ([`checkpoints`]).
 //!
 //! A store that is behind, or that may have lost writes, gets a new epoch and *catches up* ([`catch_up`]). It discards
 //! the versions that the other owners have removed, keeps those that they lack, and synchronizes its trees with theirs.

@@ -26,7 +26,7 @@ use crate::replication::repair::sync::refill;
 use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery};
 use crate::wire::consensus::Fenced;
 
-/// How long a promise may stay open before its proposer is assumed to be gone.
+/// The time after which a promise that no proposal has fulfilled counts as abandoned by its proposer.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// Runs the loop that recovers whenever promises may have been forgotten or abandoned.
@@ -97,7 +97,7 @@ pub(super) async fn fence_lost_votes(base: &Base, owners: &BTreeSet<NodeId>) -> 
     base.replica.inherit(Fenced { highest, open: None }).await.map_err(|error| error.to_string())
 }
 
-/// Fences a ballot at other nodes, and returns the highest ballot that any of them knows.
+/// Makes `nodes` reject all ballots up to `ballot`, and returns the highest ballot that any of them knows.
 async fn fence(base: &Base, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> Result<Ballot, String> {
     let options = CallOptions::internal(limits::FENCE_TIMEOUT);
     let replies = join_all(nodes.iter().map(|node| base.peers.fence(*node, ballot, options))).await;

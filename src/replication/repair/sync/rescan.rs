@@ -1,5 +1,6 @@
-//! Scans the store to maintain the hash trees. Unknown partitions are scanned immediately. Known partitions are
-//! rescanned slowly and continuously, to detect incorrect trees and corrupt records.
+//! Scans the store to maintain the hash trees. Partitions without valid trees (unknown partitions) are scanned
+//! immediately. All other partitions are rescanned slowly and continuously, to detect incorrect trees and corrupt
+//! records.
 //!
 //! This module reads the pages, paces the scan and reports the results. [`crate::replication::merkle`] interprets the pages.
 

@@ -121,7 +121,8 @@ fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeErr
     Err(ServeError::Unavailable(format!("partition {} is busy with another exchange", tree.partition)))
 }
 
-/// Rejects a tree that this node does not own. The peer need not be an owner, since it may be a future or former one.
+/// Rejects a tree that this node does not own. The peer's ownership is not checked, because the peer may be a future or
+/// former owner.
 fn check_owned(base: &Base, tree: TreeId) -> Result<(), ServeError> {
     base.locator.check_partition(tree.partition)?;
     if Owners::of(&base.view(), tree).contains(base.id) {

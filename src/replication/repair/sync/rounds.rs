@@ -163,7 +163,8 @@ async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
     }
 }
 
-/// Logs a failed exchange. Rejected records may persist across retries, so they produce a warning, but only once.
+/// Logs a failed exchange. If records were rejected, retries may keep failing, so this logs a warning, but only once
+/// per peer and tree.
 fn log_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
     let TreeId { partition, copies } = tree;
     if let SyncError::Records(count, _) = error {

@@ -26,8 +26,8 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 #[derive(Debug, Clone, Copy)]
 struct Comparison {
     verified: Option<Instant>,
-    /// The latest time for which this node has received every record that the peer held then. It is tracked separately
-    /// from `verified`, because a tree with a constantly written key may never be found equal.
+    /// This node has received every record that the peer held at this time. The time is tracked separately from
+    /// `verified`, because a tree with a constantly written key may never be found equal.
     received_at: Option<Instant>,
     /// The root when the trees were last equal. `None` forces a comparison even if the local tree is unchanged.
     root: Option<u128>,
@@ -275,7 +275,7 @@ mod tests {
         );
     }
 
-    /// Scanning all comparisons in each of these steps would take billions of operations.
+    /// If each step of this test scanned all comparisons, the test would take billions of operations.
     #[tokio::test(start_paused = true)]
     async fn expediting_scales_to_the_maximum_partition_count() {
         let now = Instant::now();

@@ -106,8 +106,8 @@ impl SyncState {
         self.schedule().has_received_all_since(since)
     }
 
-    /// Records whether any records were rejected in an exchange. Returns `true` only if they were and no rejection was
-    /// already recorded for this peer and tree, so that the caller warns once instead of on every retry.
+    /// Records whether an exchange had rejected records. Returns `true` only for the first rejection of this peer and
+    /// tree since the pair was last cleared. The caller uses the result to warn once instead of on every retry.
     pub(super) fn record_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
         let mut pairs = self.rejected.lock();
         if rejected {
