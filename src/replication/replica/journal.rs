@@ -45,8 +45,8 @@ struct JournalState {
     bytes: usize,
     /// The time until which changes are recorded. `None` if there is no watcher.
     watched_until: Option<Instant>,
-    /// This node's watermark from before the batch that is being written. A watermark marks the point up to which a
-    /// watcher has been given all writes that this node coordinated.
+    /// This node's watermark from before the batch that is being written. A watermark is a position in the sequence of
+    /// writes that this node has coordinated.
     in_flight: Option<Watermark>,
     /// The watermark from before a batch with an unknown outcome, and the time until which that batch may still appear.
     uncertain: Option<(Watermark, Instant)>,

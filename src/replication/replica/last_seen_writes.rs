@@ -46,7 +46,7 @@ impl LastSeenWrites {
         self.update(node, |writes| writes.acknowledged = Some((storage_key.detached(), dot)));
     }
 
-    /// Records that this node stored a record from an owner that may have coordinated the write.
+    /// Records that this node stored a record that the owner `node` sent. That owner may have coordinated the write.
     pub(crate) fn record_coordinated(&self, node: NodeId, storage_key: &StorageKey) {
         self.update(node, |writes| writes.coordinated = Some(storage_key.detached()));
     }

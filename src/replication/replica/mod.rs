@@ -185,7 +185,8 @@ impl Replica {
 
     /// Returns the epoch and the counter floor of the dots that this node currently assigns.
     fn dot_origin(&self) -> (Epoch, u64) {
-        // Read the epoch first: a version minted in a later epoch is then later than any watermark given for this one.
+        // Read the epoch first. If the epoch changes before the floor is read, the resulting watermark has the old
+        // epoch, and still sorts before every version that is minted in the new epoch.
         let epoch = self.epoch();
         (epoch, self.gate.start_floor())
     }
@@ -226,8 +227,8 @@ impl Replica {
         join_all(parts).await.into_iter().flatten().collect()
     }
 
-    /// Checks whether this request was applied and then replaced on this replica. If the request is marked as a retry,
-    /// also queues its retry marker for the next batch.
+    /// Checks whether this replica applied the request and a later write then replaced its version. If the request is
+    /// flagged as a retry, also queues a retry marker (see `dedup`) to be stored with the next batch.
     pub(crate) fn was_replaced(&self, storage_key: &StorageKey, request: RequestId) -> Result<bool, ServeError> {
         let hash = self.locator.hash();
         let mut dedup = self.dedup.lock();
@@ -257,13 +258,14 @@ impl Replica {
         targets.iter().map(hint_key).collect()
     }
 
-    /// Stores hints that these targets lack a local record.
+    /// Stores a hint for each target, to record that the target lacks this local record.
     pub(crate) async fn store_hints(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
         let hint_keys = self.hint_keys(&storage_key, targets);
         self.write_hints(storage_key, hint_keys).await
     }
 
-    /// Like [`Self::store_hints`], but only logs a failure. Used for writes that are acknowledged in any case.
+    /// Like [`Self::store_hints`], but only logs a failure. Used for writes whose acknowledgement does not depend on
+    /// the hints being stored.
     pub(crate) async fn store_hints_or_log(&self, storage_key: StorageKey, targets: Vec<NodeId>) {
         if targets.is_empty() {
             return;

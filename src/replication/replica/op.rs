@@ -14,7 +14,8 @@ use crate::wire::rpc::ServeError;
 
 /// The maximum number of storage keys that one operation touches.
 pub(crate) const KEYS_MAX: usize = 128;
-/// The maximum number of records in a purge. One storage key is reserved for the purge's frontier.
+/// The maximum number of records in a purge. One storage key is reserved for updating the garbage collection frontier
+/// (see `dropped`).
 pub(crate) const PURGED_KEYS_MAX: usize = KEYS_MAX - 1;
 /// The maximum number of records that one operation strips.
 pub(crate) const STRIPPED_KEYS_MAX: usize = KEYS_MAX;
@@ -99,7 +100,8 @@ pub(crate) struct Cleanup {
 /// Dead records of one namespace and partition, which all members have agreed to remove.
 #[derive(Debug)]
 pub(crate) struct Purge {
-    /// The key of the frontier that covers the records.
+    /// The storage key of the frontier, which holds the latest stamp that was collected in this namespace and
+    /// partition.
     pub(crate) frontier: StorageKey,
     /// At most [`PURGED_KEYS_MAX`] keys, each with the digest of its dead record. The record is kept if its digest has
     /// changed.
@@ -126,8 +128,9 @@ pub(crate) struct Mint {
     pub(crate) was_replaced: bool,
     /// Whether the other owners' records were read and merged first.
     pub(crate) has_read_peers: bool,
-    /// Whether to reject the write if the store has lost data by the time the write loop processes the write.
-    /// Replicating such a record could resurrect versions that the other owners have garbage-collected.
+    /// Whether to reject the write if the store has lost data by the time the write loop processes the write. The local
+    /// record may then be stale, and replicating it could resurrect versions that the other owners have
+    /// garbage-collected.
     pub(crate) needs_caught_up: bool,
     /// The hint keys for the owners, if this node is a fallback node for all of them.
     pub(crate) hints: Vec<StorageKey>,
@@ -171,8 +174,9 @@ pub(crate) struct Merged {
 pub(crate) enum MintResult {
     /// The version was stored, or the write was a duplicate.
     Done(Minted),
-    /// No dot was assigned, and the coordinator must read from the other owners first. Either the client has seen a
-    /// version that this replica lacks, or the write is a late overwrite, which replaces only versions stored here.
+    /// No dot was assigned, and the coordinator must read from the other owners first. There are two causes. The client
+    /// may have seen a version that this replica lacks. Or the write is an overwrite that has missed its cutoff, and
+    /// can therefore replace only versions that are stored on this replica.
     Behind(Box<Mint>),
 }
 
@@ -181,8 +185,8 @@ pub(crate) enum MintResult {
 pub(crate) struct Minted {
     /// The version's dot. If the write was already replaced, the dot of a current version.
     pub(crate) dot: Dot,
-    /// Whether the write may also replace versions on other replicas. False for a late write, and for a duplicate that
-    /// has been superseded.
+    /// Whether the write may also replace versions on other replicas. False for an overwrite that has missed its
+    /// cutoff, and for a duplicate of a write that has since been superseded.
     pub(crate) may_replace: bool,
     /// The encoded record to replicate.
     pub(crate) record: Bytes,
@@ -243,7 +247,7 @@ pub(crate) struct RemoveHint {
     /// The hint's digest when the record was read for delivery. A hint that was renewed since then is kept.
     pub(crate) hint_digest: u64,
     /// The digest of the delivered record, or `None` if there was no record. If the record has changed since its
-    /// delivery and this is its last hint, both are kept.
+    /// delivery and this is its last hint, the record and the hint are both kept.
     pub(crate) delivered: Option<u64>,
     /// The record's owners, if this node is a fallback node that may delete the record. The record is then deleted with
     /// its last hint, even if the record is corrupt.

@@ -1,8 +1,8 @@
 //! Throttles background work: partition transfer and cleanup, anti-entropy, hinted handoff and hash tree builds.
 //!
-//! All background work shares one fraction of the time, however many tasks run at once. After each step, a task sleeps
-//! in proportion to the time that the step took. The share adapts to foreground latency (Dynamo §6.5) every half
-//! second, or every few seconds if there are few requests:
+//! All background tasks together may use a certain fraction of the time, called the share, however many tasks run at
+//! once. After each step, a task sleeps in proportion to the time that the step took. The share adapts to foreground
+//! latency (Dynamo §6.5) every half second, or every few seconds if there are few requests:
 //!
 //! 1. While there are no requests, the share doubles until it is 100%.
 //! 2. When requests appear, or background work starts on a busy node, the share drops to its floor, which still
@@ -43,7 +43,7 @@ const WINDOW: Duration = Duration::from_millis(500);
 const WINDOW_MAX: Duration = Duration::from_secs(2);
 /// The minimum number of samples for a percentile.
 const SAMPLES_MIN: u64 = 100;
-/// The latency is acceptable if at most one request in this many is slow.
+/// The latency is acceptable if no more than 1 in `SLOW_ONE_IN` requests is slow.
 const SLOW_ONE_IN: u64 = 100;
 /// Background work is negligible if it takes less than the elapsed time divided by this number.
 const NEGLIGIBLE_ONE_IN: u32 = 100;
@@ -147,9 +147,9 @@ impl Pace {
         }
     }
 
-    /// Runs a step on behalf of a remote caller, after waiting for the sleeps that earlier steps incurred. The result
-    /// is returned at once, and the sleep for this step delays the next step instead. A caller that rotates between
-    /// nodes can therefore work with one node while the others sleep.
+    /// Runs a step of background work for a remote caller. The throttling sleep comes before the next step instead of
+    /// after this one, so the result is returned at once. A caller that rotates between nodes can therefore work with
+    /// one node while the other nodes sleep.
     pub(crate) async fn run_throttled<T>(&self, meters: &Meters, work: impl Future<Output = T>) -> T {
         let sleep_ends = self.state().sleep_ends[0];
         if let Some(sleep_ends) = sleep_ends {

@@ -144,7 +144,7 @@ impl ReadGate {
         }
     }
 
-    /// Returns the lower bound on dot counters for this process start. An earlier start from the same copy of the store
+    /// Returns the lower bound on dot counters for this run of the process. Earlier runs on the same copy of the store
     /// used only lower counters.
     pub(super) fn start_floor(&self) -> u64 {
         self.state().checkpoint.starts.saturating_sub(1).min(limits::STARTS_MAX) << limits::COUNTS_PER_START_BITS
@@ -162,7 +162,8 @@ impl ReadGate {
             }
     }
 
-    /// Marks trees as free of records that other owners have collected. Ignored if `start_id` is outdated.
+    /// Marks trees as free of records that other owners have garbage collected. The call is ignored if `start_id` is no
+    /// longer that of the current checkpoint, because the store has then lost data again since the check.
     pub(crate) fn mark_checked(&self, start_id: u64, trees: impl IntoIterator<Item = TreeId>) {
         let mut state = self.state();
         if state.checkpoint.start_id == start_id {
@@ -223,7 +224,7 @@ impl ReadGate {
         self.changed.notify_waiters();
     }
 
-    /// Advances the checkpoint, unless it belongs to another start.
+    /// Advances the checkpoint. The call is ignored if the new checkpoint's `start_id` differs from the current one.
     pub(crate) fn advance(&self, checkpoint: Checkpoint, batches_at_checkpoint: u64) {
         let mut state = self.state();
         if state.checkpoint.start_id == checkpoint.start_id {

@@ -42,7 +42,7 @@ impl Replica {
         self.engine.memory_report()
     }
 
-    /// Returns whether the store has lost records that are neither repaired nor accepted by an operator.
+    /// Returns whether the store has lost records, and the loss has been neither repaired nor accepted by an operator.
     pub(crate) fn has_lost_records(&self) -> bool {
         self.engine.has_lost_records()
     }

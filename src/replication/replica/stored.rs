@@ -136,8 +136,8 @@ pub(crate) fn decode_one(
     if is_checked { record::decode_checked(record) } else { record::decode(hash, key, record) }
 }
 
-/// Counts the corrupt records. Overwriting one loses the dots that this node assigned in it, so the caller must renew
-/// the epoch first.
+/// Counts the corrupt records. Overwriting a corrupt record erases which dots this node has assigned for its key. The
+/// caller must therefore start a new epoch first, so that no dot is reused.
 pub(crate) fn count_corrupt(stored: &[StoredRecord]) -> usize {
     let is_corrupt =
         |stored: &&StoredRecord| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));

@@ -1,7 +1,7 @@
 //! The keys and encoding of a node's system records. They share the system bucket with hints, and each has a checksum.
 //!
-//! System records are rolled back together with the store, while the peers' copies are not. That difference is how a
-//! rollback is detected.
+//! If a store is rolled back, its checkpoint record is rolled back with it, but the copies of the checkpoint on its
+//! peers are not. Comparing them reveals the rollback.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
@@ -20,7 +20,8 @@ const DOMAIN: &[u8] = b"past";
 const FLOOR: &[u8] = b"floor";
 /// The key tag of garbage collection frontiers.
 const FRONTIER_TAG: &[u8] = b"frontier";
-/// The key tag of deduplication entries. It sorts after all other tags, so that counting can stop there.
+/// The key tag of deduplication entries. It sorts after all other tags, so a scan that counts the other system records
+/// can stop at the first deduplication entry.
 const DEDUP_TAG: &[u8] = b"twice";
 
 /// A store's record of its own progress.
@@ -83,7 +84,8 @@ pub(crate) fn is_frontier_of(key: &[u8], keyspace: &Keyspace) -> bool {
     key.get(8 + FRONTIER_TAG.len() + 4..) == Some(keyspace.as_str().as_bytes())
 }
 
-/// Returns the key of the catalog version up to which the data of dropped namespaces has been deleted.
+/// Returns the key under which this node stores a catalog version. The data of all namespaces that were dropped up to
+/// that version has been deleted.
 pub(super) fn discarded_key(node: NodeId) -> StorageKey {
     storage_key(node, b"discarded", b"")
 }

@@ -41,7 +41,7 @@ pub(crate) struct TestReplica {
     pub(crate) sequence: u64,
     pub(crate) send_times: SendTimes,
     pub(crate) floor: DotFloor,
-    /// Tracks the writes of all keys as those of `gc::TREE`.
+    /// The garbage collection bookkeeping. All keys are treated as belonging to the tree `gc::TREE`.
     pub(crate) garbage: Garbage,
     pub(crate) dedup: DedupTable,
     /// Whether the deduplication table is updated.
@@ -521,7 +521,8 @@ fn oversized_context_is_rejected() {
     }
 }
 
-/// A fallback node's last hint is removed in the same batch that brings the record for another owner.
+/// One batch both removes a record's last hint from a fallback node and stores the same record with a hint for another
+/// owner.
 #[test]
 fn new_hint_keeps_record_when_old_hint_is_removed() {
     let (mut owner, mut replica) = (TestReplica::new(1), TestReplica::new(9));

@@ -30,8 +30,8 @@ use crate::replication::replica::stored::PreviousRecord;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::sync::TreeId;
 
-/// The minimum time between rebuilds of a partition that are caused by corruption. Both the rebuild and the repair take
-/// a while.
+/// The minimum time between two rebuilds of a partition's trees after corruption is found. It gives the previous
+/// rebuild, and the repair that follows it, time to finish.
 const REBUILD_INTERVAL_MIN: Duration = Duration::from_secs(60);
 /// How long a batch whose outcome is unknown may still take effect.
 const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -141,8 +141,8 @@ impl Trees {
         access(&mut self.state.lock().garbage)
     }
 
-    /// Starts tracking writes for a round of garbage collection. Returns `false` if an earlier batch could still take
-    /// effect unnoticed.
+    /// Starts tracking writes for a round of garbage collection. Returns `false` if a recent batch had an unknown
+    /// outcome, because that batch could still take effect without being tracked.
     pub(crate) fn open_window(&self, token: u64) -> bool {
         let mut state = self.state.lock();
         let can_open = state.unknown_outcome.is_none_or(|at| at.elapsed() >= UNKNOWN_OUTCOME_TIMEOUT);

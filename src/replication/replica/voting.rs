@@ -1,4 +1,5 @@
-//! The replica's side of per-key consensus: votes go through the write loop, and confirmations bypass it.
+//! The replica's side of per-key consensus. Votes go through the write loop. Confirmations, which check that no ballot
+//! above a record's own has been promised, bypass the loop.
 
 use std::time::Duration;
 
@@ -121,7 +122,7 @@ impl Replica {
         vote.unwrap_or_else(|| Err(ServeError::Internal("a proposal has no vote".to_owned())))
     }
 
-    /// Rejects all ballots up to this one from now on. Returns once the proposals that were accepted before are stored.
+    /// Rejects all ballots up to `ballot` from now on. Returns once all previously accepted proposals are stored.
     pub(crate) async fn fence(&self, ballot: Ballot) -> Result<Fenced, ServeError> {
         self.acceptor.fence(ballot);
         // The fence must survive a restart, or this node could promise one of these ballots afterwards.

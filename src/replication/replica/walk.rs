@@ -31,7 +31,7 @@ pub(crate) struct Walk<'a> {
     after: Option<Bytes>,
     has_ended: bool,
     pace: Option<(&'a Pace, &'a Meters)>,
-    /// The start time of the page that has not been throttled yet.
+    /// The time at which the most recent page began. `None` once the walk has slept for that page.
     began: Option<Instant>,
 }
 

@@ -33,7 +33,8 @@ use crate::wire::rpc::ServeError;
 
 /// A batch is closed once its operations reach this size.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// A batch is closed once it touches this many keys, which leaves capacity for its last operation.
+/// A batch is closed once it touches this many keys. The value leaves enough of the store's limit for the operation
+/// that crosses the threshold and for the deduplication entries.
 const KEYS_MAX: usize = limits::STORE_CALL_MAX - op::KEYS_MAX - dedup_store::MUTATIONS_MAX;
 /// The number of times the loop yields to other tasks before it closes a batch that is not full.
 const GATHER_YIELDS: usize = 3;
@@ -62,7 +63,7 @@ pub(super) struct Writer {
     pub(super) floor: DotFloor,
     pub(super) dedup: SharedDedupTable,
     pub(super) acceptor: Arc<Acceptor>,
-    /// Whether the floor and the ceiling were read.
+    /// Whether the dot counter floor and the ballot ceiling have been loaded from the store.
     pub(super) floor_known: bool,
     /// The epoch in which the deduplication entries were loaded.
     pub(super) dedup_epoch: Option<Epoch>,
@@ -78,7 +79,7 @@ impl Writer {
             tracing::debug!(%error, "failed to load the deduplication table; will retry on the first write batch");
         }
 
-        // Reads need the ceiling, too.
+        // Load the ballot ceiling before the first write, because linearizable reads need it too.
         if let Err(error) = self.load_floor_and_ceiling().await {
             tracing::debug!(%error, "failed to read the ballot ceiling; will retry on the first write batch");
         }
@@ -169,7 +170,8 @@ impl Writer {
             }
         }
 
-        // Ballots start at the wall clock, so a ballot well ahead of it is the best substitute for a corrupt ceiling.
+        // If the stored ceiling is corrupt, substitute a ballot that is very likely higher. Ballots are initialized
+        // from the wall clock, so a ballot far ahead of the clock is the best guess.
         let substitute = || self.acceptor.highest().plus(1024 * CEILING_MARGIN);
         let ceiling =
             ceiling.map_or(Ballot::NONE, |stored| system::decode(&self.hash, &stored).unwrap_or_else(substitute));

@@ -1,4 +1,5 @@
-//! Tracks the recently written key with the most siblings, which indicates clients that write without reading.
+//! Tracks the recently written key with the most siblings. Many siblings indicate that clients write without reading
+//! first.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::wire::examine::SiblingWarning;
 
-/// The sibling count from which a key is tracked. Occasional concurrent writes leave only two or three.
+/// The minimum number of siblings for a key to be tracked. Occasional concurrent writes leave only two or three
+/// siblings.
 pub(crate) const MANY_SIBLINGS: usize = 8;
 /// How long a key is reported after its last write. A key that is no longer written does no harm.
 const RETENTION: Duration = Duration::from_secs(600);

@@ -105,9 +105,9 @@ impl Rebalancer {
             let mut state = self.ownership.state();
             state.was_member |=
                 layout.members().contains_key(&own_name) || previous_view.layout().members().contains_key(&own_name);
-            // This node may have lost its disk, and with it a vote on the next version, so it must abstain for a while.
-            // It cannot have lost a vote if it had been running for some time when version 1 arrived, or if it is only
-            // now joining.
+            // This node may have lost its disk, and with it a vote that it cast on the next layout version. It must
+            // then abstain from voting for a while. There is no such risk if the node is only now joining, or if it had
+            // already been running for some time when version 1 arrived.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
             let may_have_voted = layout.current.has(&own_name);
             if previous_view.version() == 0 && state.vote == SavedVote::default() && is_late && may_have_voted {

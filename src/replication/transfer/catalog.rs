@@ -39,7 +39,8 @@ impl Rebalancer {
         change: &CatalogChange,
         deadline: Instant,
     ) -> Result<Result<CatalogOutcome, CatalogError>, ServeError> {
-        // A stale node would reject valid changes. Failing here also leaves no proposal that could be decided later.
+        // Catch up first, because a node with an outdated catalog would reject valid changes. If catching up fails,
+        // nothing has been proposed yet, so the change cannot take effect later.
         if !self.catch_up(deadline.min(Instant::now() + CATCH_UP_TIMEOUT)).await {
             return Err(self.no_majority());
         }
@@ -122,8 +123,8 @@ impl Rebalancer {
 
     /// Sends the catalog to the connected members, and returns the members that have not adopted it.
     ///
-    /// Fails unless a majority of the voters has adopted the catalog. A node catches up by asking a majority, so only
-    /// then is it certain to learn the catalog.
+    /// Fails unless a majority of the voters has adopted the catalog. A lagging node catches up by asking a majority of
+    /// the voters, so it is certain to learn the new catalog only once a majority has adopted it.
     async fn send_to_members(&self, deadline: Instant) -> Result<Vec<NodeName>, ServeError> {
         let view = self.view();
         let layout = view.layout();

@@ -26,8 +26,8 @@ use crate::wire::sync::TreeId;
 /// The delay after a round that made progress. It is short because the remaining trees were usually blocked only
 /// briefly, by another exchange. Without further progress, the delay doubles up to the polling interval.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The grace period between the end of an ownership change and the first deletion. Coordinators that learn of the
-/// layout late still find the data on the previous owners.
+/// The grace period between the end of an ownership change and the first deletion. During this period, coordinators
+/// that have not learned the new layout yet still find the data on the previous owners.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Runs the cleanup loop.
@@ -53,7 +53,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             pause = RETRY_DELAY;
         }
 
-        // Confirming rejects new requests under earlier layouts and waits for those in flight.
+        // Confirm the layout, which makes this node reject new requests that use earlier layouts and wait for those in
+        // flight.
         if let Err(error) = rebalancer.confirm(view.version()).await {
             tracing::debug!(%error, "failed to confirm the layout; postponing cleanup");
             continue;
@@ -162,8 +163,8 @@ async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: 
     let mut walk = rebalancer.replica.walk(tree.partition, page).paced(&rebalancer.pace, &rebalancer.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
-        // Under a newer layout, this node may own these records again. The guard delays the confirmation of that layout
-        // until the page has been deleted.
+        // Under a newer layout, this node may own these records again. The guard keeps this node from confirming a
+        // newer layout until the page has been deleted.
         let _layout_guard = rebalancer.layout_users.begin();
         if rebalancer.view().version() != view.version() {
             return Err("the layout has changed".to_owned());

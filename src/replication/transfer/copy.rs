@@ -1,6 +1,7 @@
 //! Fetches the data that this node gains in an ownership change. In the `Copying` stage, the node:
 //!
-//! 1. Confirms the layout, locally and on the current owners, so that all later writes also reach the next owners.
+//! 1. Confirms the layout, locally and on the current owners. A node that has confirmed it rejects requests that use an
+//!    older layout, so all later writes also reach the next owners.
 //! 2. Takes over the current owners' open consensus promises.
 //! 3. Synchronizes the hash tree of each gained partition with the current owners.
 //! 4. Flushes its store and records the layout version as copied.
@@ -178,8 +179,8 @@ fn least_write_quorum(view: &ClusterView, copies: Copies) -> usize {
     matching.map(|(_, policy)| policy.w.needed(policy.n).map_or(1, usize::from)).min().unwrap_or(1)
 }
 
-/// Asks the current owners to confirm the layout, and returns those that did. They now reject writes from coordinators
-/// that do not also write to this node.
+/// Asks the current owners to confirm the layout, and returns those that did. From then on, those owners accept writes
+/// only from coordinators that also write to this node.
 async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
     let owners: BTreeSet<NodeId> = gained.iter().flat_map(|target| target.owners.iter().copied()).collect();
     let mut ready = BTreeSet::new();

@@ -21,7 +21,7 @@ impl TestReplica {
             .map(|bucket_hint| hint_record::HintRecord::decode(bucket_hint).unwrap().digest)
     }
 
-    /// Removes a bucket hint whose records were all delivered while it had this digest.
+    /// Removes a bucket hint after its delivery. `hint_digest` is the digest that the hint had when the delivery began.
     fn remove_bucket_hint(&mut self, target: NodeId, hint_digest: u64) {
         let storage_key = hint_record::whole_bucket(key("a").bucket);
         let removal = RemoveHint { storage_key, target, hint_digest, delivered: None, deletable_owners: None };
@@ -54,7 +54,7 @@ fn bucket_hint_covers_all_records_and_survives_renewal() {
     replica.remove_bucket_hint(OWNERS[0], hint_digest);
     assert!(
         replica.bucket_hint_digest(OWNERS[0]).is_some_and(|renewed| renewed != hint_digest),
-        "a write was forgotten"
+        "the bucket hint was removed although a write renewed it during the delivery"
     );
     replica.remove_bucket_hint(OWNERS[0], replica.bucket_hint_digest(OWNERS[0]).unwrap());
     assert_eq!(replica.bucket_hint_digest(OWNERS[0]), None);
@@ -229,13 +229,15 @@ impl World {
     fn deliver(&mut self, storage_key: &StorageKey, to: usize) {
         let Some(hint) = self.fallback.stored.get(&hint_record::storage_key(OWNERS[to], storage_key)) else { return };
         let hint_digest = hint_record::HintRecord::decode(hint).unwrap().digest;
-        // Deliveries to several owners take turns.
+        // Only one owner receives deliveries at a time, so skip this hint while a bucket is being delivered to the
+        // other owner.
         if self.walk.as_ref().is_none_or(|walk| walk.to == to) {
             self.hand_over(storage_key, to, hint_digest);
         }
     }
 
-    /// Checks that every owed version was delivered, or is still stored with a hint.
+    /// Checks that every version that an owner must receive was delivered, or is still stored on the fallback node with
+    /// a hint.
     fn check(&self) {
         for (to, storage_key, dot) in &self.owed {
             let has = |replica: &TestReplica| {

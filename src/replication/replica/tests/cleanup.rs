@@ -57,7 +57,8 @@ fn hinted_record_is_kept_until_delivered() {
     let hint = Op::Hint(storage_key.clone(), replica.hint_keys(&storage_key, &OTHERS[..1]), oneshot::channel().0);
     replica.stored.remove(&hint_record::storage_key(OTHERS[1], &storage_key));
     replica.run(&[hint, clean_up(&storage_key, digest)]);
-    // All owners have the record by now, so the hint may be deleted with it, but must not outlive it.
+    // All owners have the record by now, so it is fine to delete both the record and the hint. The hint must not remain
+    // without the record.
     assert_eq!(
         replica.stored.contains_key(&storage_key),
         replica.stored.contains_key(&hint_record::storage_key(OTHERS[0], &storage_key))

@@ -30,7 +30,8 @@ enum Bug {
     NoPeerCheck,
     /// Requests carry no send time.
     NoSendTimes,
-    /// A coordinator replaces versions that it has missed without merging them first.
+    /// The coordinator of an overwrite replaces the versions that only a peer held without first merging that peer's
+    /// record.
     NoMergeOfMissed,
     /// The persisted deduplication entries are lost in a restart.
     NoPersistence,
@@ -73,8 +74,8 @@ struct World {
     has_send_times: bool,
     /// Whether nodes restart and lose their in-memory state.
     restarts: bool,
-    /// Whether the number of retried requests stays within what a record can list, and the second attempt always
-    /// succeeds. In that case no read ever returns a replaced value.
+    /// Whether the history has no more retried requests than a record can list, and the second attempt of a request
+    /// always succeeds. Under these conditions no read may ever return a replaced value.
     few_retries: bool,
     retries: usize,
     /// Delayed attempts, each with its node.
@@ -263,8 +264,8 @@ impl World {
         was_replaced
     }
 
-    /// Mints a write, unless the node is behind its client. `peer_result` is the result of `read_peers`, if it was
-    /// called.
+    /// Mints a write, unless the node lacks a version that the client has seen. `peer_result` is the result of
+    /// `read_peers`, or `None` if that function was not called.
     fn mint(
         &mut self,
         at: usize,
@@ -416,7 +417,8 @@ fn injected_bugs_are_detected() {
     assert_eq!(undetected.collect::<Vec<_>>(), [], "these injected bugs were not detected");
 }
 
-/// An isolated node replaces an acknowledged write and then loses the record, so that write is the only value left.
+/// An isolated node overwrites an acknowledged write, and then its record is corrupted. The acknowledged write is now
+/// the only value left, so deduplication must not remove it.
 #[test]
 fn corrupt_record_invalidates_its_dedup_entries() {
     let mut world = World::new(0, Bug::None);

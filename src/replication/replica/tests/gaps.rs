@@ -1,4 +1,5 @@
-//! Tests of deduplication on a store that has lost a batch from the middle of its log.
+//! Tests of deduplication on a store whose log has a gap, which means that a batch in the middle of the log was lost to
+//! corruption.
 
 use super::unsynced::replica;
 use super::*;
@@ -34,7 +35,7 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
     apply(&before, &storage_key, second).await;
     assert!(before.was_replaced(&storage_key, request.sent_twice()).unwrap());
     write_another(&before).await;
-    // Recovery copies the last batch, so the gap has to come before it.
+    // Crash recovery copies the last batch of the log, so write another batch to put the gap before the last one.
     write_another(&before).await;
 
     disk.kill();
@@ -44,7 +45,7 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
 
     let is_deduplicated = after.was_replaced(&storage_key, request).unwrap();
     let is_stored = after.dedup().lock().persisted.entries() > 0;
-    assert_eq!(is_stored, is_deduplicated, "a stored entry would become valid again once the gap is compacted away");
+    assert_eq!(is_stored, is_deduplicated, "an invalidated entry must be deleted, or it would become valid again once compaction removes the gap");
 
     let later = RequestId { client: 2, sequence: 1 };
     after.was_replaced(&storage_key, later.sent_twice()).unwrap();
@@ -59,8 +60,8 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
     is_deduplicated
 }
 
-/// The replacing version may have existed only here. Once it is lost, deduplication would delete the last remaining
-/// value.
+/// The version that replaced a write may have existed only on this replica. If a gap destroys that version,
+/// deduplicating the replaced write would delete the key's last remaining value.
 #[tokio::test(start_paused = true)]
 async fn dedup_entries_survive_a_crash_but_not_a_gap() {
     assert!(is_deduplicated_after(|_, _| ()).await);

@@ -102,8 +102,8 @@ fn strip_and_purge_need_only_headers() {
     assert_eq!(Some(&replica.stored[&stripped]), record::strip(&replica.hash, &stripped.key, &original).as_ref());
 }
 
-/// Overwriting a key leaves its old entry in the expiry queue. This is common: a web session is overwritten on every
-/// request.
+/// Overwriting a key leaves its old entry in the expiry queue. This case is common. For example, a web application may
+/// overwrite a user's session key on every request.
 #[test]
 fn strip_of_an_overwritten_key_reads_no_value() {
     let mut replica = TestReplica { headers: Some(BTreeMap::new()), ..TestReplica::new(1) };
@@ -206,8 +206,9 @@ fn record_with_an_absurd_count_is_kept() {
 
 #[derive(Debug, Clone)]
 enum Action {
-    /// A put or delete at an owner. It uses the context of the earlier record that `seen` selects, or else the context
-    /// of the owner's current record, or else an empty context.
+    /// A put or delete at an owner. If `seen` is set, the write uses the context of the earlier record that it selects.
+    /// If not, the write uses the context of the owner's current record, or an empty context if the owner has no
+    /// record.
     Write {
         at: usize,
         delete: bool,
@@ -285,7 +286,7 @@ impl World {
                 let [one, two] = &mut self.owners;
                 if one.stored.get(&storage_key) == two.stored.get(&storage_key) && one.purge(&storage_key) {
                     self.expired = self.sent.len();
-                    assert!(!both || two.purge(&storage_key), "they were equal");
+                    assert!(!both || two.purge(&storage_key), "the second owner must be able to purge the same record as the first");
                 }
             }
             Action::Purge { .. } => {}

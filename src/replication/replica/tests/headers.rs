@@ -73,7 +73,8 @@ proptest! {
                 if *swaps {
                     std::mem::swap(&mut one, &mut other);
                 }
-                // A batch that is planned twice has later stamps, but they stay below those of the next batch.
+                // Planning a batch twice advances its stamps. Advance the clock far enough that the next batch still
+                // gets later stamps.
                 one.wall_ms = 10 * number;
                 let ops = action.iter().filter_map(|(is_a, action)| op(&mut one, &other, &key(if *is_a { "a" } else { "b" }), *action));
                 let ops: Vec<Op> = ops.collect();

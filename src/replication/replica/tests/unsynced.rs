@@ -1,4 +1,4 @@
-//! Tests that transferred records may skip the sync, while acknowledged writes are always on disk.
+//! Tests that transferred records may be stored without an fsync, while acknowledged writes are always on disk.
 
 use std::sync::Arc;
 use std::time::Duration;
