@@ -45,7 +45,7 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
 
     let is_deduplicated = after.was_replaced(&storage_key, request).unwrap();
     let is_stored = after.dedup().lock().persisted.entries() > 0;
-    assert_eq!(is_stored, is_deduplicated, "an invalidated entry must be deleted, or it would become valid again once compaction removes the gap");
+    assert_eq!(is_stored, is_deduplicated, "an invalid entry must be deleted, or compaction would make it valid");
 
     let later = RequestId { client: 2, sequence: 1 };
     after.was_replaced(&storage_key, later.sent_twice()).unwrap();

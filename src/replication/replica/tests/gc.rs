@@ -286,7 +286,7 @@ impl World {
                 let [one, two] = &mut self.owners;
                 if one.stored.get(&storage_key) == two.stored.get(&storage_key) && one.purge(&storage_key) {
                     self.expired = self.sent.len();
-                    assert!(!both || two.purge(&storage_key), "the second owner must be able to purge the same record as the first");
+                    assert!(!both || two.purge(&storage_key), "the second owner failed to purge the same record");
                 }
             }
             Action::Purge { .. } => {}
