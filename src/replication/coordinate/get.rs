@@ -84,6 +84,7 @@ pub(crate) async fn get(
         let ring = ring(&view, &request.namespace)?;
         let mut result = read(coordinator, ring, policy, &location.storage_key, level, scope).await;
         if level.is_confirmed() && matches!(result, Err(ServeError::Quorum(_))) {
+            // During a rolling upgrade, the upgraded owners can stop being a majority while the read is in flight. The
             // read is then repeated with the owners that run the older release, as a newly started read would be.
             let owners = Owners::at(&view, &request.namespace, location.position);
             let majority = consensus::majority(&view, &request.namespace, policy, owners);
