@@ -27,7 +27,7 @@ use crate::resp::users::{Login, Users};
 /// The identity name of clients on a listener without authentication.
 const ANONYMOUS_NAME: &str = "redis";
 
-/// The inputs that all connections of a listener share.
+/// The state that the access checks of all connections of a listener share.
 #[derive(Debug)]
 pub(super) struct AccessControl {
     local: Local,
@@ -141,7 +141,8 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// Returns whether [`Access::check`] may have a new result, and clears that state.
+    /// Returns whether [`Access::check`] may have a new result since the last call of this method, and resets the
+    /// signal.
     pub(super) fn take_change(&self) -> bool {
         self.signal.is_raised.load(Ordering::Relaxed) && self.signal.is_raised.swap(false, Ordering::Acquire)
     }

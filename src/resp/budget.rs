@@ -22,8 +22,9 @@ pub(super) struct MemoryBudget {
     server: Arc<Server>,
     /// The size of the in-flight commands and of the replies.
     buffered_bytes: AtomicUsize,
-    /// The size of the input. It counts only towards the server's total. Input is freed by running its commands, so it
-    /// must not use up the connection's budget and keep them from starting.
+    /// The size of the unparsed input. It counts towards the server's total but not towards the connection's budget.
+    /// Input is freed only by running the commands in it, and those commands could not start if the input had used up
+    /// the connection's budget.
     input_bytes: AtomicUsize,
     /// The size of the output, which is part of `buffered_bytes`.
     output_bytes: AtomicUsize,

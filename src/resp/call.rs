@@ -19,7 +19,7 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn begin(server: &Server, command: &'static Command, args: &[Bytes]) -> Self {
         let excerpt = match command.run {
-            // These commands never wait, and the arguments of some are passwords.
+            // No arguments are kept for `SLOWLOG`: these commands are never slow, and some of them take passwords.
             Run::Immediate(_) | Run::Keyless(_) => Excerpt::default(),
             _ => server.slowlog.excerpt(args),
         };

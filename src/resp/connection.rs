@@ -1,7 +1,8 @@
 //! One client connection. Commands start as they arrive, and their replies are sent in the same order.
 //!
-//! Commands run concurrently within this one task, as far as [`Claim`] allows. The task keeps reading while it waits to
-//! write, because many clients send a whole pipeline before they read a reply, and both sides would otherwise deadlock.
+//! Commands run concurrently within the connection's task, unless their [`Claim`] values conflict. The task keeps
+//! reading while it waits to write. Many clients send a whole pipeline before they read a reply, so client and server
+//! would deadlock if the task stopped reading.
 //! If the client does not read, the connection buffers replies, then buffers unparsed input, and finally closes.
 
 use std::collections::VecDeque;
@@ -168,7 +169,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 progress = transfer(stream, input, mode, output) => {
                     if progress? == Progress::Sent {
                         if self.session.subscriber.is_some() {
-                            // Writing has priority, and a busy channel could otherwise keep a command unread.
+                            // The socket is read only when nothing can be written. Without this extra read, a steady
+                            // stream of published messages could keep the client's next command from being read.
                             self.read_available()?;
                         }
                         // A client that reads, however slowly, is not stuck.
@@ -223,7 +225,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Closes the connection if the client has lost its access, or the grants for its subscriptions.
     fn check_access(&mut self) {
         if let Err(error) = self.session.check_access().and_then(|()| pubsub::check_subscriptions(&self.session)) {
-            // The mailbox may hold messages that were published after the client lost its access.
+            // Discard the subscriber's queued messages, because some may have been published after the client lost its
+            // access.
             self.session.subscriber = None;
             self.close_with(error);
         }
@@ -239,7 +242,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         (command.subscribes() && !pubsub::prepare_subscription(&mut self.session)).then_some(Stall::NeedsCoverage)
     }
 
-    /// Moves messages from the mailbox to the output, until the output has this size.
+    /// Moves published messages from the subscriber's mailbox to the output, until the output reaches `output_max`
+    /// bytes.
     fn queue_messages(&mut self, output_max: usize) {
         let Some(subscriber) = &self.session.subscriber else { return };
         while self.output.len() < output_max
@@ -529,7 +533,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Queues a completed reply for sending, together with any later replies that are also ready.
     async fn on_completed(&mut self, mut completed: CompletedReply) -> io::Result<()> {
-        // Client libraries resend a whole pipeline after `TRYAGAIN`, which would repeat its other writes.
+        // Reply with `TRYAGAIN` only if the command is not part of a pipeline. Client libraries resend the whole
+        // pipeline after `TRYAGAIN`, which would repeat the other writes in it.
         if let Reply::Error(error) = &mut completed.reply
             && let Some(try_again) = error.as_try_again()
             && self.is_only_command().await?
@@ -601,7 +606,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Charges the input and output to the memory budget. Closes the connection if the rest of a command does not fit
     /// within the node's limit.
     fn charge_buffers(&mut self, stall: Stall) {
-        // The buffers of a client that is not authenticated are small, and must not use up the budget of the others.
+        // The input of an unauthenticated client is not charged. It is small, and it must not use up the memory budget
+        // that authenticated clients need.
         let input = if self.is_authenticated() { self.input.chargeable_bytes() } else { 0 };
         let has_input_grown = self.budget.set_buffers(input, self.output.chargeable_bytes());
         if has_input_grown && stall == Stall::NeedsInput && self.budget.is_server_overdrawn() {

@@ -1,7 +1,7 @@
 //! Maps Redis's numbered databases to namespaces.
 //!
-//! A database that the configuration does not list is a namespace that is created on first use, with the policy of
-//! database 0. Until then it costs nothing, and nodes of older releases do not need to know it.
+//! If the configuration does not list a database, its namespace is created on first use, with the policy of database 0.
+//! An unused database therefore costs nothing, and nodes of older releases do not need to know about it.
 
 use crate::common::limits;
 use crate::model::types::Namespace;

@@ -90,7 +90,7 @@ pub(super) struct ScriptReport {
     /// The messages to publish.
     pub(super) messages: Vec<Message>,
     pub(super) abort: Option<Abort>,
-    /// The first key that the aborted script used, if that was not the key of the transaction.
+    /// The first key that the aborted script accessed. It is set only if it differs from the transaction's key.
     pub(super) first_key: Option<Blob>,
 }
 

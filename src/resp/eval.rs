@@ -1,4 +1,5 @@
-//! `EVAL`, its variants and `SCRIPT` at the listener: grants, the script cache, and the choice of a script's key.
+//! The listener's part of `EVAL`, its variants and `SCRIPT`: checking grants, maintaining the script cache, and
+//! choosing the key at whose owner a script runs.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -75,7 +76,8 @@ async fn eval_with_restarts(mut scope: CommandScope, mut args: Args, mut restart
             };
         };
         authorize(&scope, Some(&first_key))?;
-        // The connection has ordered the script by its declared keys, so earlier commands on this key may be in flight.
+        // The connection made the script wait only for earlier commands on its declared keys. Earlier commands on
+        // `first_key` may still be in flight, so wait for them before restarting the script.
         scope = scope.after_earlier_commands().await;
         (key, restarts) = (Some(first_key), restarts - 1);
     }
@@ -213,7 +215,8 @@ async fn complete(
         return Ok(replies);
     }
 
-    // Messages must follow the earlier writes and messages of their connection.
+    // Publish only after the connection's earlier commands have finished, so that these messages cannot overtake
+    // earlier writes or messages.
     scope.budget.wait_for_turn(scope.sequence).await;
     let published: Vec<_> = report
         .messages
@@ -221,7 +224,7 @@ async fn complete(
         .map(|message| pubsub::publish(scope, message.kind, &message.channel, &message.payload))
         .collect();
     match join_all(published).await.into_iter().find_map(Result::err) {
-        // Any other prefix would tell the client that nothing was written.
+        // The error must start with `UNCERTAIN`. Any other error code would tell the client that nothing was written.
         Some(CommandError(error)) => {
             Err(CommandError(format!("UNCERTAIN the script was applied, but failed to publish: {error}").into()))
         }

@@ -30,7 +30,8 @@ impl Fields {
 
 type Section = (&'static str, fn(&Server) -> Fields);
 
-/// The sections in Redis's order. `Keyspace`, which may have to wait, follows them.
+/// The sections in Redis's order. The `Keyspace` section comes last and is not listed here, because it is computed
+/// asynchronously.
 const SECTIONS: [Section; 8] = [
     ("Server", server),
     ("Clients", clients),

@@ -36,7 +36,8 @@ pub(super) enum ReadMode {
 pub(super) struct Input {
     parser: Parser,
     buffer: BytesMut,
-    /// The input that follows `buffer`. Arguments are slices of `buffer`, so appending to a long `buffer` would copy it.
+    /// The input that was received after the contents of `buffer`. It is kept in separate blocks because parsed
+    /// arguments share the memory of `buffer`, so growing `buffer` would copy all of its contents.
     backlog: VecDeque<BytesMut>,
     has_ended: bool,
 }

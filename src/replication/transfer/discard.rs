@@ -51,7 +51,8 @@ async fn discard_all(rebalancer: &Rebalancer, catalog: &Catalog) -> Result<(), S
     for (version, keyspace) in catalog.dropped_after(discarded) {
         // A batch that was planned under the previous catalog may still store records in the keyspace.
         replica.barrier().await?;
-        // Hints go first, because their targets reject them, which delays the hints for other namespaces.
+        // Hints are deleted first. Their target nodes reject hints for a dropped namespace, and those rejections delay
+        // the delivery of hints for other namespaces.
         discard_hints(rebalancer, keyspace).await?;
         let records = discard_records(rebalancer, keyspace).await?;
         let frontiers = replica.walk_system(&system::frontier_prefix(rebalancer.id), limits::BACKGROUND_DROP_STEP);

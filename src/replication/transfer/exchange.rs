@@ -1,8 +1,8 @@
 //! Exchanges decided layouts and catalogs with peers.
 //!
-//! Both values only move forward, so a node adopts whichever is newer than its own. They travel together: a node does
-//! not adopt a peer's layout while it lacks that peer's catalog. Only the parts that the receiver lacks are sent.
-//! Releases without a catalog exchange bare layouts.
+//! The versions of the layout and the catalog only increase, so a node adopts a peer's layout or catalog whenever it is
+//! newer than the local one. A node does not adopt a peer's layout until it also has that peer's catalog. Only the
+//! parts that the receiver lacks are sent. With releases that have no catalog, only the layout is exchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,8 +76,9 @@ impl Rebalancer {
         }
     }
 
-    /// Sends what a peer with the `assumed` versions lacks, and adopts what it returns. Returns the peer's versions and
-    /// report, or `None` if the peer runs a release without a catalog.
+    /// Assumes that the peer has the `assumed` versions, and sends it the local layout and catalog if they are newer.
+    /// Then adopts any newer layout or catalog in the reply. Returns the peer's versions and report, or `None` if the
+    /// peer runs a release without a catalog.
     async fn sync(
         &self,
         node: NodeId,
@@ -91,14 +92,16 @@ impl Rebalancer {
                 Ok(Some((versions, report)))
             }
             Ok(other) => Err(unexpected(Reply::Layout(other))),
-            // The protocol is known only after connecting. The request was then rejected without being sent.
+            // The peer's protocol version is known only after connecting. If the peer is too old for `Sync`, the
+            // request has failed locally without being sent.
             Err(_) if self.peer(node).predates_consensus() => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     async fn pull_bare_layout(&self, node: NodeId) -> Result<Versions, PeerError> {
-        // Confirming version 0 would return a smaller reply, but only after the peer's requests in flight have ended.
+        // A `Confirm(0)` request would get a smaller reply than `Show`, but the peer would answer it only after
+        // finishing its in-flight requests.
         let layout = match request_node(&self.peers, node, LayoutRequest::Show, EXCHANGE_TIMEOUT).await? {
             LayoutReply::Show(shown) => shown.layout,
             other => return Err(unexpected(Reply::Layout(other))),

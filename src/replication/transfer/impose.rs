@@ -4,9 +4,10 @@
 //! must request this explicitly. It is allowed only for removing or replacing a member that is down, and only while no
 //! majority is reachable.
 //!
-//! If the administrator was wrong, both sides accept writes until they reconnect. All nodes then adopt the imposed
-//! layout, because its version is higher ([`Layout::imposed_by`]). Like any removed member that returns, the removed
-//! members hand over the data that only they have.
+//! If the majority was in fact still running, both sides of the network partition accept writes until they reconnect.
+//! All nodes then adopt the imposed layout, because its version is higher ([`Layout::imposed_by`]). The members that
+//! this layout removes then send any data that only they have to the current owners, as every removed member does when
+//! it reconnects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

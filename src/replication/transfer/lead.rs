@@ -33,8 +33,9 @@ const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(240);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a member to finish the operations that it started under an earlier layout.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
-/// The delay before confirming a layout version that changes only the catalog. Confirming a version rejects requests
-/// that still use the previous version. Their owners have not changed, so the delay lets them finish first.
+/// The delay before confirming a layout version that changes only the catalog. After a member confirms a version, it
+/// rejects requests that still use the previous version. A catalog change moves no data, so those requests are still
+/// going to the right owners, and the delay gives them time to finish.
 const CATALOG_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The timeout for agreeing on the next stage.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -140,7 +140,8 @@ impl Rebalancer {
         Ok(self.report())
     }
 
-    /// Durably records that the store, in `epoch`, holds all data that this node gains in layout version `copied`.
+    /// Durably records that this node has fetched all the data that layout version `copied` newly assigns to it. The
+    /// record is valid only while the store's epoch is `epoch`.
     async fn record_copied(&self, copied: u64, epoch: Epoch) -> Result<(), ServeError> {
         let copied_in = Some(epoch);
         let guard = self.ownership.write_lock.clone().lock_owned().await;
@@ -263,13 +264,13 @@ struct OwnershipState {
     was_member: bool,
     abstains_until: Option<Instant>,
     obstacles: Vec<Obstacle>,
-    /// The time at which this node learned of the current change, in Unix milliseconds. It is 0 if that was before the
-    /// process started.
+    /// The time at which this node learned of the current change, in Unix milliseconds. It is 0 if the node learned of
+    /// the change before this process started.
     change_began_ms: u64,
     /// The layout version for which cleanup has finished.
     cleaned_up: u64,
-    /// The catalog version up to which the data of dropped namespaces has been deleted, and the store epoch for which
-    /// that holds.
+    /// A store epoch and a catalog version. The data of all namespaces that were dropped up to that version has been
+    /// deleted. The entry is valid only while the store is in that epoch.
     discarded: Option<(Epoch, u64)>,
 }
 

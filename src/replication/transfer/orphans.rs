@@ -12,7 +12,7 @@ use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{RemoveHint, Replica, storage_error};
 use crate::wire::rpc::ServeError;
 
-/// Redirects all hints for removed members to the current owners. Returns whether none is left.
+/// Redirects all hints for removed members to the current owners. Returns `true` if all of them were redirected.
 pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
     let outcome = async {
         for target in targets(&base.replica).await? {
@@ -56,12 +56,12 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
             let Some(storage_key) = hint_record::record_key(&key) else { continue };
             let view = base.view();
             let tree = base.locator.tree_of(&view, &storage_key);
-            // Owners that a later change adds will copy the record from these owners.
+            // If a later ownership change adds more owners, they will copy the record from the owners chosen here.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
-            // If this node is an owner, it needs no new hints, because anti-entropy replicates the record. A bucket
-            // hint needs no replacement either: cleanup synchronizes any records that this node does not own with their
-            // owners before it deletes them.
+            // If this node is an owner, it needs no new hints, because anti-entropy replicates the record. A hint that
+            // covers a whole bucket instead of one record needs no replacement either: before cleanup deletes records
+            // that this node does not own, it synchronizes them with their owners.
             if !owners.contains(&base.id) && !owners.is_empty() {
                 base.replica.store_hints(storage_key.clone(), owners).await?;
             }

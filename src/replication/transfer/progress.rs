@@ -1,4 +1,5 @@
-//! Tracks this node's progress in fetching the trees that it gains and deleting the trees that it loses.
+//! Tracks this node's progress during an ownership change: fetching the data that it gains and deleting the data that
+//! it loses. Progress is counted in trees, where a tree stands for the records that one hash tree covers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

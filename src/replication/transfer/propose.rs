@@ -82,7 +82,7 @@ pub(super) async fn change(
             (Err(ProposeError::Impossible(ChangeError::Busy)), before) if Instant::now() + BACKOFF_MIN < deadline => {
                 marked_dead = before
             }
-            // The member was already leaving, so marking it dead was sufficient.
+            // The member was already leaving. Marking it dead took it out of the layout, so nothing is left to do.
             (Err(ProposeError::Impossible(ChangeError::NotAMember(_))), Some(layout)) => return Ok(layout),
             (outcome, _) => return outcome,
         }
@@ -150,8 +150,8 @@ pub(super) async fn agree<E: Rejection>(
         let mut attempt = Attempt { rebalancer, view: &view, highest, missing: BTreeSet::new(), has_proposed: false };
         let outcome = timeout_at(deadline, attempt.run(desired.clone())).await;
         highest = attempt.highest;
-        // A layout change counts as proposed even if this attempt never sent it, because a concurrent request for the
-        // same change has the same effect.
+        // A change without a catalog counts as proposed even if this attempt never sent it. If a concurrent request
+        // gets the same layout change decided, the result is the same, so this request can report success.
         proposed |= attempt.has_proposed || desired.catalog.is_none();
 
         match outcome {

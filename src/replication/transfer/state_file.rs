@@ -1,7 +1,7 @@
 //! Persistence of the layout, the catalog and this node's vote.
 //!
 //! The catalog is the last field of both files, so it is written atomically with the layout that it belongs to.
-//! Releases without a catalog ignore the trailing bytes, and the files that they write lack them.
+//! Releases without a catalog ignore this trailing field when they read a file, and omit it when they write a file.
 
 use std::io;
 use std::path::Path;
@@ -60,11 +60,12 @@ fn decode_with_trailer<T: DeserializeOwned, U: DeserializeOwned + Default>(body:
 }
 
 /// The write lock. It moves into each write and is held until the write finishes, even if the caller is cancelled.
-/// Otherwise an older vote could overwrite a newer one on disk and break a promise.
+/// If the lock were released earlier, an older vote could overwrite a newer vote on disk and break a Paxos promise.
 pub(super) type WriteGuard = tokio::sync::OwnedMutexGuard<()>;
 
-/// The layout and vote files. The layout file keeps its previous version as a fallback, because a node with a stale
-/// layout catches up. The vote file has no fallback, because a stale vote would break a promise.
+/// The layout and vote files. The previous version of the layout file is kept as a fallback, which is safe because a
+/// node with a stale layout fetches the latest layout from its peers. The vote file has no fallback, because using a
+/// stale vote could break a Paxos promise.
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) layout: StateFile,

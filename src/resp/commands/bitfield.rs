@@ -94,7 +94,7 @@ impl Field {
         let old = self.read(bytes);
         match operation {
             Operation::Get => Some(old),
-            // As in Redis, a negative value counts as a very large one in an unsigned field.
+            // As in Redis, a negative value that is written to an unsigned field is reinterpreted as a `u64`.
             Operation::Set(value, overflow) if !self.is_signed => {
                 self.write(bytes, value.cast_unsigned().into(), overflow).map(|_| old)
             }

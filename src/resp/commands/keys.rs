@@ -20,7 +20,8 @@ use crate::resp::{databases, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
-/// The number of keys that a flush deletes in sequence. The batches of one page run concurrently.
+/// The number of keys in one batch of deletes of `FLUSHDB` or `FLUSHALL`. The keys of a batch are deleted in sequence,
+/// and the batches of one scan page run concurrently.
 const FLUSH_BATCH_KEYS: usize = 128;
 /// The number of keys that `DBSIZE` counts before it extrapolates. At this sample size, the error is usually below 1%.
 const DBSIZE_SAMPLE: usize = 20_000;
@@ -47,7 +48,8 @@ pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResu
                 Err(error) => errors.push(error),
             }
         }
-        // The error must account for the whole batch, including the keys after the first one that failed.
+        // The error must report an uncertain outcome if any key was or may have been deleted, including keys that come
+        // after the failed key in this batch.
         if let Some(error) = errors.into_iter().max_by_key(CommandError::is_uncertain) {
             return Err(error.uncertain_if(deleted > 0));
         }

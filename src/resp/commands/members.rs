@@ -11,7 +11,7 @@ use crate::resp::args::{integer, is};
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::update::{Parsed, Write, update};
 
-/// Returns the update that removes members by name and replies with their number.
+/// Returns an update that removes the named members and replies with the number of members removed.
 pub(super) fn remove(kind: ValueKind, names: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
         let collection = current.collection(kind)?;
@@ -54,7 +54,8 @@ impl End {
     }
 }
 
-/// Returns an edit that removes up to `count` members from one end, and those members, outermost first.
+/// Returns an edit that removes up to `count` members from one end. Also returns the removed members, starting with the
+/// member at that end.
 pub(super) fn pop_from_end(collection: &EncodedValue, end: End, count: usize) -> (Edit<'_>, Vec<Member<'_>>) {
     let span = match end {
         End::Left => collection.span(0..count),

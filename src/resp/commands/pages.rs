@@ -22,7 +22,8 @@ pub(super) struct Pages<'a> {
     /// The cursor of the next page, or `None` at the end.
     next: Option<ScanCursor>,
     started: Instant,
-    /// Whether to stop once a page ends early, as it does after skipping many deleted or expired keys.
+    /// Whether to stop after a page that has fewer keys than requested. A page is cut short when the scan has skipped
+    /// many deleted or expired keys.
     is_single_step: bool,
 }
 

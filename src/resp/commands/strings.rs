@@ -104,7 +104,7 @@ impl SetOptions {
     }
 }
 
-/// Runs `SET`, as a plain write if its outcome does not depend on the current value.
+/// Runs `SET`. If the outcome does not depend on the current value, the key is written without being read first.
 pub(in crate::resp) async fn set(scope: CommandScope, args: Args) -> CommandResult {
     let key = &args[1];
     let value = Value::String(args[2].clone());
@@ -184,7 +184,7 @@ pub(in crate::resp) async fn mset(scope: CommandScope, args: Args) -> CommandRes
     Ok(Reply::OK)
 }
 
-/// The form of `MSET` in which all keys are the same.
+/// Runs `MSET` as an update of a single key. This applies only when every pair names the same key.
 pub(in crate::resp) fn mset_update(args: &[Bytes]) -> Parsed<'_> {
     if args.len().is_multiple_of(2) {
         return Err(CommandError::wrong_arity("mset"));
