@@ -80,7 +80,8 @@ impl Redis {
         self.address
     }
 
-    /// Serves clients of this node in the scope of `env` until it is stopped.
+    /// Starts serving Redis clients on behalf of `node`. The tasks are spawned in `env`, and run until `env` is
+    /// stopped.
     pub fn serve(self, node: Local, settings: Settings, env: &Env) {
         let server = new_server(node, settings, self.address.port(), env);
         env.spawn("redis/accept", accept(self, server));

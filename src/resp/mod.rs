@@ -1,10 +1,15 @@
 //! The Redis protocol (RESP) listener, which translates Redis commands into requests to this node's coordinator.
 //!
-//! `parse` decodes commands, `reply` encodes responses, and `connection` keeps both in order. `table` maps each command
-//! to its handler: `session` has those that concern the connection, and `commands` those that need the store, which
-//! they reach through `scope`. Most commands are pure functions (`update`), which `dispatch` runs against the store.
-//! A read-modify-write command or a `transaction` is sent to an owner of its key (`envelope`), where `interpreter` runs
-//! it in a `workspace`. Scripts take the same path; start at `script`. This module knows nothing about replicas: it is a client of [`crate::node::Local`].
+//! `parse` decodes commands, `reply` encodes replies, and `connection` sends the replies in the order of the commands.
+//! `table` maps each command to its handler. The handlers that act on the connection are in `session`. The handlers
+//! that access the store are in `commands`, and reach it through `scope`.
+//!
+//! Most commands are pure functions with the signatures in `update`, and `dispatch` runs them against the store. A
+//! read-modify-write command or a transaction (see `transaction`) is encoded by `envelope` and sent to an owner of its
+//! key. There, `interpreter` runs it on an in-memory copy of the key (see `workspace`). Scripts take the same path;
+//! start reading at `script`.
+//!
+//! This module knows nothing about replicas: it is a client of [`crate::node::Local`].
 
 mod access;
 mod args;

@@ -17,7 +17,8 @@ const SHARED_MIN: usize = 16 * 1024;
 #[derive(Debug)]
 struct Block {
     bytes: Bytes,
-    /// Whether the bytes belong to a message, whose memory is counted once for all subscribers.
+    /// Whether the bytes belong to a pub/sub message. A message's memory is shared by all subscribers and counted only
+    /// once.
     is_shared: bool,
 }
 

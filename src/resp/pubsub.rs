@@ -24,12 +24,13 @@ use crate::wire::rpc::check_value;
 
 /// An empty reply, for commands that respond by queueing confirmations in the subscriber's mailbox.
 const NO_REPLY: Reply = Reply::Encoded(Bytes::new());
-/// The commands whose name in an error includes the subcommand.
+/// The commands that error messages name together with their subcommand, as in `client|id`.
 const COMMANDS_WITH_SUBCOMMANDS: [&str; 10] =
     ["client", "cluster", "command", "config", "function", "memory", "object", "pubsub", "script", "slowlog"];
 
-/// Checks the length of a channel name or pattern, and that the client has a permission for it. [`Permission::Scan`]
-/// applies to all channels that a pattern can match.
+/// Checks the length of a channel name or pattern, and that the client has a permission for it. If `permission` is
+/// [`Permission::Scan`], `name` is a pattern, and the client needs the permission for every channel that the pattern
+/// can match.
 fn authorize(
     server: &Server,
     state: &ConnectionState,
@@ -150,8 +151,8 @@ pub(super) fn check_publish(scope: &CommandScope, channel: &[u8]) -> Result<(), 
     authorize(&scope.server, &scope.state, Permission::Put, channel)
 }
 
-/// Publishes a message before it returns, so that the order of the calls is the order of delivery. The future returns
-/// the number of receivers in the cluster.
+/// Publishes a message. The message is sent during this call and not when the future is polled, so messages are
+/// delivered in the order of the calls. The future returns the number of receivers in the cluster.
 pub(super) fn publish(
     scope: &CommandScope,
     kind: ChannelKind,

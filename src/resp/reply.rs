@@ -139,7 +139,8 @@ impl From<CommandResult> for Reply {
 impl Reply {
     pub(super) const OK: Self = Self::Simple("OK");
 
-    /// Wraps the reply of the interpreter, and extracts the error if the reply is one.
+    /// Converts a RESP-encoded reply from the interpreter. An error reply becomes `Err`, and any other reply stays
+    /// encoded.
     pub(super) fn from_encoded(encoded: Bytes) -> CommandResult {
         match encoded.strip_suffix(b"\r\n") {
             Some([b'-', text @ ..]) => Err(CommandError(String::from_utf8_lossy(text).into_owned().into())),

@@ -3,7 +3,7 @@
 //! Reads and plain writes are ordinary requests to the local node. A command whose write depends on the current value
 //! goes through [`CommandScope::update`], which runs it atomically at an owner of the key.
 //!
-//! Every error of a write is either `UNCERTAIN` or a guarantee that no key was changed.
+//! If a write fails, either its error starts with `UNCERTAIN`, or no key was changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +72,8 @@ impl CommandScope {
 
     /// Returns the inputs of a read that runs at the listener.
     pub(super) fn context(&self) -> UpdateContext {
-        // A request ID is unique and starts at a random value, and it is much cheaper than a random number generator.
+        // The seed is derived from a request ID, which is unique and starts at a random value. This is much cheaper
+        // than creating a random number generator.
         let id = self.server.local.next_request();
         UpdateContext { now_ms: self.now_ms(), seed: id.client ^ id.sequence, default_expiry: None }
     }
@@ -237,7 +238,8 @@ impl CommandScope {
         reply.into_replies().map(Some).map_err(|error| self.explain(key, error))
     }
 
-    /// Replaces an owner's denial with a message that lists the client's grants, which the owner does not know.
+    /// If `error` is an owner's `NOPERM` reply, replaces it with a message that lists the client's grants. The owner
+    /// cannot write that message itself, because it does not know the grants.
     pub(super) fn explain(&self, key: &[u8], error: CommandError) -> CommandError {
         let permission = match () {
             () if error == envelope::PUT_DENIED => Permission::Put,
@@ -280,7 +282,8 @@ impl CommandScope {
                 Err(ServeError::Condition(_)) => return Ok(None),
                 Err(error) => error,
             };
-            // A second request is a new command, so it is only safe if the first one was certainly not applied.
+            // A retry would run as a new command and not be deduplicated, so retry only if the failed attempt was
+            // certainly not applied.
             if may_have_applied(&error) || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
                 return Err(CommandError::from_write(&error));
             }

@@ -36,8 +36,8 @@ impl ScriptRunner {
         Self { state, started: Instant::now(), resp3, channels: channels.into(), report: ScriptReport::default() }
     }
 
-    /// Runs an `EVAL` command. An inner error is the script's reply, and keeps the script's earlier writes. An outer
-    /// error means that the script was aborted, and that the workspace must be discarded.
+    /// Runs an `EVAL` command. `Ok(Err(_))` means that the script ended with an error reply; the writes that it made
+    /// before the error are kept. `Err(_)` means that the script was aborted, and that the workspace must be discarded.
     pub(super) fn run(
         &mut self,
         workspace: &mut Workspace,
@@ -96,7 +96,8 @@ struct Parsed<'a> {
 
 fn parse(kind: EvalKind, args: &[Bytes]) -> Result<Parsed<'_>, CommandError> {
     let (keys, argv) = script::keys_and_args(args)?;
-    // The listener replaces the ID of every known script with its source code, so a remaining ID is unknown.
+    // The listener replaces the ID of every known script with its source code. If the command still has an ID, the
+    // script is unknown.
     if kind.is_by_id {
         return Err(script::NO_SCRIPT);
     }
@@ -122,7 +123,7 @@ struct CommandHost {
     /// The size of the messages of this script and of earlier scripts in the transaction.
     published_bytes: usize,
     messages: Vec<Message>,
-    /// The key whose use has aborted the script.
+    /// The key that the script tried to use although it is not the workspace's key. That attempt aborted the script.
     other_key: Option<Bytes>,
 }
 

@@ -195,7 +195,8 @@ impl Server {
 
     /// Creates the namespace of a database with the policy of database 0. Concurrent commands share one attempt.
     pub(super) async fn create_database(&self, namespace: &Namespace, deadline: Instant) -> Result<(), ServeError> {
-        // Creation waits for every node that seems to be up, and must leave time for the command itself.
+        // Use only half of the remaining time. Creating a namespace waits for every node that seems to be up, and the
+        // client's command still has to run afterwards.
         let now = Instant::now();
         let deadline = now + deadline.saturating_duration_since(now) / 2;
         let create = async {
@@ -210,7 +211,8 @@ impl Server {
         // The client's command has not run yet, so return only errors that guarantee that nothing was written.
         let explain = |cause: &str| format!("failed to create namespace {namespace} for this database: {cause}");
         match outcome {
-            // This attempt or that of another node may have succeeded despite an error.
+            // The namespace exists, even if this attempt reported an error. Either this attempt or another node created
+            // it.
             _ if !self.is_unused(namespace) => Ok(()),
             Ok(Ok(())) => Ok(()),
             Ok(Err(ServeError::Unavailable(cause))) => Err(ServeError::Unavailable(explain(&cause))),

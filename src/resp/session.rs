@@ -38,7 +38,8 @@ impl Session {
         Arc::make_mut(&mut self.state)
     }
 
-    /// Returns a `MOVED` error for another node's key, if the slot map has changed since the client could have seen it.
+    /// Returns a `MOVED` error if the key's slot belongs to another node and the client's slot map may be outdated.
+    /// That is the case if the map has changed since the client connected or was last redirected.
     pub(super) fn redirection(&mut self, key: &[u8]) -> Option<CommandError> {
         if self.server.settings.mode != Mode::Cluster {
             return None;
@@ -53,7 +54,8 @@ impl Session {
     fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
         let login = match &self.server.settings.users {
             Some(users) => std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)),
-            // As in Redis without a password, the default user accepts any password. The client gains no access.
+            // Without a users file, the default user accepts any password, as in a Redis server that has no password.
+            // The client keeps the access that it already had.
             None if name == users::DEFAULT.as_bytes() && self.state.principal.is_some() => return Ok(()),
             None => None,
         };

@@ -82,7 +82,7 @@ impl Slowlog {
         log.entries.truncate(capacity);
     }
 
-    /// Keeps the part of a command that an entry would show. It copies no bytes.
+    /// Returns the arguments that a log entry for this command would show. Their bytes are shared and not copied.
     pub(super) fn excerpt(&self, args: &[Bytes]) -> Excerpt {
         if self.threshold_us() < 0 {
             return Excerpt::default();

@@ -1,9 +1,9 @@
 //! The slot map that Redis Cluster clients see: the slots are divided evenly among the listeners that are up.
 //!
-//! Slots only spread the load and divide the work of a scan. Every node serves every key, so a client would never
-//! notice that its map is outdated, and its scans would miss the slots of a node that has come back. In cluster mode,
-//! each open connection therefore gets one `MOVED` redirection after the map changes, which makes the client fetch the
-//! new map.
+//! Slots only spread the load and divide the work of a scan. Every node serves every key, so a client with an outdated
+//! map gets no errors that would make it refresh the map. Its scans would then miss the slots of a node that has come
+//! back up. To prevent this, in cluster mode each open connection gets one `MOVED` redirection after the map changes,
+//! which makes the client fetch the new map.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ const TRACK_INTERVAL: Duration = Duration::from_secs(1);
 /// The kind of Redis server that a listener presents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// The listener announces slots, but scans all keys. Both kinds of client can connect.
+    /// The listener announces slots, but scans all keys. Both standalone clients and cluster clients can connect.
     Mixed,
     /// The listener has no cluster support.
     Standalone,
@@ -100,8 +100,9 @@ pub(super) struct Shard {
 pub(super) struct Topology {
     /// The address of this listener.
     own: Address,
-    /// The latest response of each member, with the time of the latest request. The lock is held during a refresh, so
-    /// that concurrent commands share it.
+    /// The Redis address that each member last reported, and the time at which it was last requested. The lock is held
+    /// while the addresses are refreshed, so that concurrent commands wait for one refresh instead of each starting
+    /// their own.
     reported: Mutex<BTreeMap<NodeId, (Instant, RedisAddress)>>,
     /// The slot map that [`Topology::track_changes`] saw last, and the time at which that map replaced another.
     latest: RwLock<(Vec<Shard>, Option<Instant>)>,
@@ -130,7 +131,8 @@ impl Topology {
         // A node that is down may come back with another address.
         reported.retain(|node, _| up.binary_search(node).is_ok());
         let is_fresh = |(requested, address): &(Instant, RedisAddress)| {
-            // A node that has just started opens its listener a little later.
+            // A node that reported no listener is always asked again after `ADDRESS_TTL`. It may have just started and
+            // not have opened its listener yet.
             requested.elapsed() < if *address == RedisAddress::Disabled { ADDRESS_TTL } else { max_age }
         };
         let mut requests = Vec::new();
@@ -157,7 +159,8 @@ impl Topology {
             let redis = match &reported.get(node)?.1 {
                 RedisAddress::At(address) => Address::parse(address)?,
                 RedisAddress::Disabled => return None,
-                // Older releases expect the same offset from the QUIC port on all nodes.
+                // Older releases do not report their Redis address. As those releases do, assume that the difference
+                // between the Redis port and the QUIC port is the same on all nodes.
                 RedisAddress::Unreported => {
                     let offset = own.redis.port.wrapping_sub(own.quic.port);
                     Address { host: quic.host.clone(), port: quic.port.wrapping_add(offset) }

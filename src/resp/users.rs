@@ -128,7 +128,8 @@ impl FromStr for Users {
     fn from_str(text: &str) -> Result<Self, UsersError> {
         let mut users = BTreeMap::new();
         for (index, line) in text.lines().enumerate() {
-            // A key prefix may contain `#`. Cutting the prefix there would grant access to more keys.
+            // `#` starts a comment only at the start of a field, because a key prefix may contain `#`. Truncating the
+            // prefix at that character would grant access to more keys.
             let mut fields = line.split_whitespace().take_while(|field| !field.starts_with('#'));
             let Some(name) = fields.next() else { continue };
             let line_error = |problem: String| UsersError::Line { line: index + 1, problem };

@@ -17,7 +17,7 @@ const OTHER_KEY: CommandError =
 /// The distance between the seeds of consecutive commands. It is odd, so no seed repeats.
 const SEED_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A key, with the changes that a sequence of commands has made to it. Time stands still for these commands.
+/// A key, with the changes that a sequence of commands has made to it. All of these commands see the same current time.
 ///
 /// A clone shares the value, so it is a cheap way to roll back.
 #[derive(Debug, Clone)]
@@ -66,7 +66,7 @@ impl Workspace {
     /// Returns an upper bound on the number of bytes that a command would scan or copy.
     pub(super) fn cost(&self, command: &Command) -> usize {
         let is_collection = self.state.value.as_ref().is_some_and(|value| value.kind() != ValueKind::String);
-        // A read shares the bytes of a string, and only `BITCOUNT` and `BITPOS` scan them.
+        // Reading a string does not copy it. The only reads that process its bytes are `BITCOUNT`, `BITPOS` and `DUMP`.
         let scans = is_collection
             || command.access == KeyAccess::Write
             || matches!(command.name, "bitcount" | "bitpos" | "dump");
@@ -86,7 +86,7 @@ impl Workspace {
         if command.run.is_pure() && command.keys_of(args).any(|key| Some(key) != self.key.as_ref()) {
             return Err(OTHER_KEY);
         }
-        // A command such as `SUNION` can name the key many times, and then processes the value as often.
+        // A command such as `SUNION` can name the key many times, and then processes the value once per occurrence.
         if matches!(command.run, Run::ReadAll(_) | Run::Store(_))
             && command.keys_of(args).count().saturating_mul(self.state.size()) > limits::REDIS_REPLY_MAX
         {

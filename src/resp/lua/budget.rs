@@ -16,7 +16,8 @@ pub(super) const CHECK_INTERVAL: u32 = 100;
 pub struct ScriptLimits {
     /// The maximum running time.
     pub timeout: Duration,
-    /// The maximum size of the script's Lua values in bytes. Buffers of library functions may use as much again.
+    /// The maximum size of the script's Lua values in bytes. The buffers of library functions have a separate limit of
+    /// the same size.
     pub memory: usize,
 }
 
@@ -41,7 +42,8 @@ pub(in crate::resp) enum Abort {
 #[derive(Debug)]
 pub(super) struct Budget {
     deadline: Cell<Instant>,
-    /// A limit of one step per nanosecond, which takes effect only in a simulation, where the clock stands still.
+    /// The number of steps that the script may still run. A script gets one step per nanosecond of its timeout. This
+    /// limit is reached only in a simulation, where the clock does not advance while a script runs.
     steps_left: Cell<u128>,
     unchecked_steps: Cell<usize>,
     /// The memory that is left for buffers outside the Lua heap.

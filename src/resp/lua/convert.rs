@@ -11,7 +11,8 @@ use crate::resp::reply::{CommandError, Reply, format_score};
 /// The size that every element adds to a reply, besides its contents.
 const ELEMENT_SIZE: usize = 16;
 
-/// Returns a table with one field, which is how Lua represents the reply types that it lacks.
+/// Returns a table with one field. Scripts use such tables, for example `{ok = "OK"}`, for the reply types that have no
+/// equivalent in Lua.
 pub(super) fn tagged(lua: &Lua, field: &str, value: impl IntoLua) -> mlua::Result<Value> {
     let table = lua.create_table_with_capacity(0, 1)?;
     table.raw_set(field, value)?;
@@ -75,7 +76,8 @@ impl<'a> ReplyBuilder<'a> {
         Self { budget, script_resp3, client_resp3, size: 0 }
     }
 
-    /// Limits the size of the reply. A small table can have a huge reply, because tables can share their elements.
+    /// Adds `size` to the size of the reply, and aborts the script if the total exceeds the limit. The Lua memory limit
+    /// is not enough: a table can refer to the same element many times, and each reference is copied into the reply.
     pub(super) fn charge(&mut self, size: usize) -> mlua::Result<()> {
         self.size += size;
         if self.size > limits::SCRIPT_OUTPUT_MAX { Err(self.budget.abort(Abort::Output)) } else { self.budget.spend(1) }

@@ -73,7 +73,7 @@ pub(super) fn is_out_of_memory(error: &Error) -> bool {
     matches!(root_cause(error), Error::MemoryError(_))
 }
 
-/// Fails if a caught error must keep unwinding, because the script has exceeded a limit.
+/// Fails if the script is not allowed to catch `error` because it has been aborted, for example for exceeding a limit.
 pub(super) fn check_catchable(budget: &Budget, error: &Value) -> mlua::Result<()> {
     match error {
         Value::String(text) if *text.as_bytes() == *OUT_OF_MEMORY => Err(budget.abort(Abort::Memory)),
@@ -82,7 +82,8 @@ pub(super) fn check_catchable(budget: &Budget, error: &Value) -> mlua::Result<()
     }
 }
 
-/// Returns the line of the script that is running or that has called the running function.
+/// Returns the current line number in the user's script. If a library function is running, this is the line that called
+/// it.
 pub(super) fn current_line(lua: &Lua) -> Option<usize> {
     (0..FRAMES_SEARCHED).find_map(|level| {
         let line = lua.inspect_stack(level, |frame| {

@@ -34,7 +34,7 @@ enum Kind {
 struct Field {
     kind: Kind,
     size: usize,
-    /// The number of bytes before the field that align it.
+    /// The number of padding bytes that are inserted before the field to align it.
     padding: usize,
 }
 

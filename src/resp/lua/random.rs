@@ -1,4 +1,4 @@
-//! `math.random` and `math.randomseed`, on a generator that every run of a script seeds again.
+//! `math.random` and `math.randomseed`. The random number generator is reseeded for every run of a script.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

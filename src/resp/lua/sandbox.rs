@@ -24,7 +24,7 @@ use crate::resp::reply::{CommandError, CommandResult, Reply};
 pub(in crate::resp) const COMPILE_ERROR: &str = "ERR Error compiling script (new function): ";
 
 thread_local! {
-    /// The state of this thread. It is taken out while a script runs, so a panic discards it.
+    /// The Lua state of this thread. It is taken out of the cell while a script runs, so a panic discards it.
     static IDLE: Cell<Option<Box<Sandbox>>> = const { Cell::new(None) };
 }
 
@@ -67,7 +67,8 @@ fn with_sandbox(
     let memory_limit = sandbox.lua.used_memory().saturating_add(limits.memory);
     let result = sandbox.lua.set_memory_limit(memory_limit).and_then(|_| action(&mut sandbox));
 
-    // A state is reused only after a regular result. Any other outcome may have left data of the script behind.
+    // The Lua state is reused only if the script returned a value or raised an ordinary error. After any other outcome,
+    // such as an abort, the state may still contain data from the script.
     match (sandbox.budget.aborted(), result) {
         (Some(reason), _) => Err(reason),
         (None, Err(error)) if errors::is_out_of_memory(&error) => Err(Abort::Memory),
@@ -92,7 +93,7 @@ struct Sandbox {
     /// The message handler of a script, which records the line of an error in `error_line`.
     on_error: Function,
     error_line: Rc<Cell<Option<usize>>>,
-    /// Lua's parser does not protect the chunk name from garbage collection (CVE-2025-49844), so this reference does.
+    /// Keeps the chunk name alive, because Lua's parser does not protect it from garbage collection (CVE-2025-49844).
     _chunk_name: LuaString,
     /// The compiled scripts by source code.
     compiled: BTreeMap<Box<[u8]>, RegistryKey>,
@@ -173,7 +174,7 @@ impl Sandbox {
 
         let (succeeded, value): (bool, Value) = self.run_script.call((function, &self.on_error))?;
         self.session.host.take();
-        // The fields stay in the table, so that its size never changes.
+        // Set the globals to `false` instead of removing them, so that the size of the globals table never changes.
         self.globals.raw_set("KEYS", false)?;
         self.globals.raw_set("ARGV", false)?;
 
@@ -216,7 +217,9 @@ impl Sandbox {
 /// Defines the functions that only `sandbox.lua` can call.
 fn define_host_functions(host: &Library<'_>) -> mlua::Result<()> {
     host.define("check_limits", |call| call.budget.check())?;
-    // Errors from Rust are userdata, which scripts must not see, and positions in `sandbox.lua` would only confuse.
+    // `caught` converts an error before a script sees it. Errors from Rust are userdata, which scripts must not see, so
+    // they become strings or tables. Line numbers in `sandbox.lua` are removed, because they mean nothing to the
+    // script's author.
     host.define("caught", |call| {
         let error = call.value(1);
         errors::check_catchable(call.budget, &error)?;

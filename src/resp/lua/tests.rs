@@ -43,7 +43,7 @@ fn eval(source: &str) -> String {
     String::from_utf8_lossy(&encoded).trim_end().replace("\r\n", " ")
 }
 
-/// Checks that a script is aborted, however it tries to catch the error.
+/// Checks that a script is aborted, no matter how it tries to catch the error.
 fn assert_aborted(body: &str, limits: ScriptLimits, reason: Abort) {
     for source in [
         body.to_owned(),
@@ -119,7 +119,7 @@ fn no_state_outlives_a_run() {
 
     let is_killed = Arc::new(AtomicBool::new(false));
     assert!(run(Invocation { is_killed: is_killed.clone(), ..invocation(observe, GENEROUS) }).is_ok());
-    assert_eq!(Arc::strong_count(&is_killed), 1, "SCRIPT KILL would take the idle state for a running script");
+    assert_eq!(Arc::strong_count(&is_killed), 1, "the idle Lua state still holds the kill flag, so SCRIPT KILL would see a running script");
     assert_ne!(run(Invocation { seed: 2, ..invocation(observe, GENEROUS) }), run(invocation(observe, GENEROUS)));
 }
 

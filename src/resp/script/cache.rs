@@ -9,8 +9,8 @@ use crate::common::limits;
 use crate::resp::lua::sha1;
 use crate::wire::script::ScriptId;
 
-/// The command that added a script. Scripts from `EVAL` are evicted first, because their client has the source code at
-/// hand, and because some clients generate a new script for every call.
+/// The command that added a script to the cache. Scripts from `EVAL` are evicted first, because a client that sends
+/// `EVAL` has the source code and can send it again, and because some clients generate a new script for every call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::resp) enum Origin {
     Eval,

@@ -31,8 +31,8 @@ impl QueuedBytes {
         Charge { total: self.clone(), bytes }
     }
 
-    /// Copies bytes into a buffer that is charged until its last reference is dropped. A slice of the original would
-    /// keep a larger, uncounted buffer alive.
+    /// Copies bytes into a new buffer, which counts towards this total until its last reference is dropped. Sharing the
+    /// original buffer instead would keep it alive, and it may be larger and is not counted.
     pub(super) fn copy(&self, bytes: &[u8]) -> Bytes {
         Bytes::from_owner(ChargedBuffer { bytes: bytes.into(), _charge: self.charge(bytes.len()) })
     }
@@ -77,7 +77,8 @@ impl Frame {
     }
 }
 
-/// A bounded queue of frames. Once it is closed it accepts no more, so a subscriber never sees a message after a gap.
+/// A bounded queue of frames. A mailbox is closed when a message is lost, and then accepts no more frames. A subscriber
+/// therefore never receives a message that follows a lost message.
 #[derive(Debug)]
 pub(in crate::resp) struct Mailbox {
     queue: Mutex<Queue>,
@@ -144,7 +145,8 @@ impl Mailbox {
         self.changed.notify_one();
     }
 
-    /// Closes the mailbox because messages may be missing. The queued frames precede the gap, and are still sent.
+    /// Closes the mailbox because messages may have been lost. The frames that are already queued are older than the
+    /// lost messages, so they are still sent.
     pub(super) fn close_at_gap(&self) {
         self.queue.lock().closed.get_or_insert(DisconnectReason::MissedMessages);
         self.changed.notify_one();

@@ -108,7 +108,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Adds a subscription if it is new, and returns the connection's count.
+    /// Adds a subscription if it is new, and returns the connection's number of subscriptions.
     fn add(&mut self, id: u64, mailbox: &Arc<Mailbox>, topic: Topic, name: &Bytes) -> usize {
         let member = self.members.entry(id);
         let member = member.or_insert_with(|| Member { mailbox: mailbox.clone(), names: Default::default() });
@@ -123,7 +123,7 @@ impl Tables {
         member.count(topic)
     }
 
-    /// Removes a subscription if it exists, and returns the connection's count.
+    /// Removes a subscription if it exists, and returns the connection's number of subscriptions.
     fn remove(&mut self, id: u64, topic: Topic, name: &[u8]) -> usize {
         let Some(member) = self.members.get_mut(&id) else { return 0 };
         let table = &mut self.mailboxes[topic as usize];
@@ -193,7 +193,8 @@ impl Registry {
         self.tables.lock().names(id, topic)
     }
 
-    /// Subscribes a connection to all names or to none, and queues the confirmations.
+    /// Subscribes a connection to all of `names`, and queues the confirmations. If that would exceed a limit, no
+    /// subscription is added.
     pub(super) fn subscribe(
         &self,
         id: u64,
@@ -241,7 +242,8 @@ impl Registry {
         mailbox.push(&Frame::new(vec![label(kind), Reply::bulk_or_null(name), Reply::count(count)], &self.queued));
     }
 
-    /// Disconnects the subscribers with the largest backlogs until the node's limit holds.
+    /// Disconnects the subscribers with the largest backlogs until the total size of all mailboxes is within the node's
+    /// limit.
     fn enforce_total(&self, tables: &Tables) {
         if self.queued.get() <= limits::PUBSUB_QUEUED_BYTES {
             return;

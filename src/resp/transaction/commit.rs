@@ -1,4 +1,5 @@
-//! Runs the units of a transaction at the owners of their keys, and assembles the reply of `EXEC`.
+//! Runs a transaction and assembles the reply of `EXEC`. The commands on one key form a unit, and each unit runs at an
+//! owner of its key.
 //!
 //! Every error is either `EXECABORT`, which guarantees that no key was changed, or `UNCERTAIN`.
 
@@ -67,7 +68,8 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
         }
     }
 
-    // The connection would replace an oversized reply with an error that says that nothing was applied.
+    // Report an oversized reply here. If it were left to the connection, the client would get an `ERR` reply, which
+    // wrongly implies that nothing was applied.
     if size > limits::REDIS_REPLY_MAX {
         return Err(CommandError::from_static("UNCERTAIN the transaction was applied, but its reply is too large"));
     }
@@ -171,7 +173,7 @@ async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitR
     Ok(committed)
 }
 
-/// Builds the reply to a command that was split from the replies for its keys.
+/// Combines the per-key replies of a multi-key command, such as `MGET`, into the reply to the whole command.
 fn combined(combine: Combine, parts: Vec<Reply>) -> Result<Reply, CommandError> {
     if let Some(Reply::Error(error)) = parts.iter().find(|part| matches!(part, Reply::Error(_))) {
         let is_partial = parts.iter().any(|part| !matches!(part, Reply::Error(_)));

@@ -71,7 +71,7 @@ impl Transaction {
         command: &'static Command,
         args: Args,
     ) -> Action {
-        // `EXEC` is a barrier, so its outcome is known by now.
+        // Commands after an `EXEC` start only once it has finished, so `is_committed` has its final value here.
         if let Some(Undo { state, is_committed }) = self.undo.take()
             && !is_committed.load(Ordering::Relaxed)
         {
@@ -208,7 +208,7 @@ impl Queue {
 
     fn try_push(&mut self, command: &'static Command, args: Args) -> Result<(), CommandError> {
         plan::check_allowed(command, &args)?;
-        // As in Redis, a failed transaction still acknowledges its commands.
+        // As in Redis, commands are still answered with `QUEUED` after the transaction has failed.
         let Ok(commands) = &mut self.commands else { return Ok(()) };
 
         let added: usize = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();

@@ -113,7 +113,8 @@ pub(super) fn check_allowed(command: &Command, args: &[Bytes]) -> Result<(), Com
 }
 
 impl Plan {
-    /// Plans a transaction. Commands that concern the connection run now, because they affect the commands after them.
+    /// Plans a transaction. Commands that act on the connection, such as `SELECT`, run during planning, because they
+    /// affect the commands after them.
     pub(super) fn new(
         session: &mut Session,
         commands: Vec<(&'static Command, Args)>,

@@ -34,7 +34,8 @@ pub(super) struct Watched {
 pub(super) enum WatchState {
     #[default]
     Nothing,
-    /// `WATCH` has started. It is a barrier, so a later command finds the cell empty only if the read has failed.
+    /// `WATCH` has started, and stores the result of its read in the cell. Later commands wait for `WATCH` to finish,
+    /// so they find the cell empty only if the read has failed.
     Started(Arc<OnceLock<Watched>>),
     /// `WATCH` was given a second key.
     SeveralKeys,
@@ -54,7 +55,7 @@ impl WatchState {
             return Action::Reply(Reply::Error(OTHER_KEY));
         }
         if watched.is_some() {
-            // As in Redis, the first `WATCH` of a key counts.
+            // As in Redis, watching the same key again has no effect.
             return Action::Reply(Reply::OK);
         }
 
@@ -68,9 +69,9 @@ impl WatchState {
             Box::pin(async move {
                 let started = Instant::now();
                 let watch = scope.watch(&key).await?;
-                // If the key has no record, the condition cannot detect that the key was created and deleted once the
-                // tombstone has been removed. That takes at least the garbage collection grace period, so the watch is
-                // valid only for a limited time.
+                // A key without a record could be created and deleted again before `EXEC`. After its tombstone is
+                // garbage collected, the key looks unchanged. Tombstones are kept for at least the garbage collection
+                // grace period, so a watch on such a key is valid only for a limited time.
                 let valid_until =
                     watch.context.request_ids.is_empty().then(|| started + limits::REDIS_WATCH_ABSENT_MAX);
                 cell.get_or_init(|| Watched { state: scope.state, key, watch, valid_until });
@@ -80,8 +81,8 @@ impl WatchState {
         Action::Submit(task, receipt)
     }
 
-    /// Returns the watched key, if any. Fails if `WATCH` has failed, because a client that pipelines its commands has
-    /// not seen that error yet, and relies on the condition.
+    /// Returns the watched key, if any. Fails if `WATCH` has failed: a client that pipelines its commands sends `EXEC`
+    /// before it sees that error, and its transaction must not run without the condition.
     pub(super) fn into_watched(self) -> Result<Option<Watched>, CommandError> {
         let failed = CommandError::from_static("ERR the preceding WATCH failed");
         match self {
