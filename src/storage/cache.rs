@@ -1,8 +1,8 @@
 //! An in-memory cache of recently read or written values. The engine must update it whenever a record changes.
 //!
-//! Lookups are dominated by CPU cache misses, so each touches only a hash table and one allocation that holds both key
-//! and value. An overwrite reuses that allocation. Eviction uses the second-chance (CLOCK) policy: the oldest entry is
-//! evicted unless it has been read since it was last considered.
+//! The cost of a lookup is dominated by CPU cache misses, so a lookup touches only a hash table and one allocation that
+//! holds both key and value. An overwrite reuses that allocation. Eviction uses the second-chance (CLOCK) policy: the
+//! oldest entry is evicted, unless it has been read since the eviction pass last visited it.
 
 #![expect(clippy::disallowed_types, reason = "the iteration order of the hash tables is never observed")]
 
@@ -24,8 +24,8 @@ const OVERHEAD: usize = 112;
 const ALLOCATION_STEP: usize = 64;
 /// The number of hash tables. Sharding keeps each resize short.
 const TABLES: usize = 64;
-/// The most entries that get a second chance in one eviction pass. Without a limit, a pass over a cache in which every
-/// entry has been read would visit all of them.
+/// The maximum number of entries that get a second chance in one eviction pass. Without a limit, a pass over a cache in
+/// which every entry has been read would visit all entries.
 const SECOND_CHANCES_MAX: usize = 64;
 /// The bytes that [`Cache::shrink_step`] evicts at a time.
 const SHRINK_STEP: usize = 256 * 1024;
@@ -123,7 +123,8 @@ impl Cache {
 
         self.bytes += bytes.len() + OVERHEAD;
         table.insert(hash, Entry { bytes, bucket, key_end, value_end, is_valid: true, is_checked, was_read });
-        // Evicting twice the inserted size makes an oversized cache shrink faster than the index grows.
+        // Evict up to twice the inserted size. A cache that is over its capacity then shrinks faster than the same
+        // writes make the engine's index grow.
         self.evict(2 * (capacity + OVERHEAD), Some(hash));
     }
 
@@ -138,8 +139,8 @@ impl Cache {
         *self = Self::new(self.bytes_max);
     }
 
-    /// Evicts entries until the cache is within its capacity or has shrunk by `max_bytes`. The entry `latest` is
-    /// kept, even if its reused allocation alone exceeds the capacity.
+    /// Evicts entries until the cache is within its capacity or has shrunk by `max_bytes`. The entry with the hash
+    /// `latest` is never evicted, even if its reused allocation alone exceeds the capacity.
     fn evict(&mut self, max_bytes: usize, latest: Option<u64>) {
         let target = self.bytes_max.max(self.bytes.saturating_sub(max_bytes));
         let mut second_chances = 0;
@@ -163,7 +164,7 @@ impl Cache {
     }
 }
 
-/// Selects a table by the middle bits of the hash, because the tables use the bits at both ends.
+/// Selects a table by the middle bits of the hash, because each `HashMap` uses the highest and lowest bits itself.
 fn table_index(hash: u64) -> usize {
     (hash >> 32) as usize % TABLES
 }

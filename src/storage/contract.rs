@@ -170,7 +170,7 @@ async fn unchecked_values_are_not_marked_checked(engine: &Engine) {
         stored.iter().map(|stored| stored.is_checked).collect::<Vec<_>>()
     };
     engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true).await.unwrap();
-    // An engine without a cache has already lost the flag.
+    // The `is_checked` flag is kept only in the cache, so an engine without a cache reports `false` here already.
     let before = checked().await;
     engine.write(engine.epoch(), vec![put(42, "b", "y")]).await.unwrap();
     assert_eq!(checked().await, [before[0], false]);
@@ -217,9 +217,9 @@ async fn scans_are_ordered_and_paged(engine: &Engine) {
     assert!(page.more && total_bytes(&page.items) >= 900, "the page ended before it was full");
     assert!(total_bytes(&page.items[..page.items.len() - 1]) < 900, "the page continued after it was full");
     let page = engine.scan(Bucket(10), b"p/", Some(b"a"), 1, usize::MAX).await.unwrap();
-    assert_eq!(page.items[0].0, key(0), "a cursor before the prefix");
+    assert_eq!(page.items[0].0, key(0), "a cursor that sorts before the prefix must start at the first matching key");
     let page = engine.scan(Bucket(10), b"p/", Some(b"q"), 10, usize::MAX).await.unwrap();
-    assert_eq!(page, ScanPage::default(), "a cursor after the prefix");
+    assert_eq!(page, ScanPage::default(), "a cursor that sorts after the prefix must give an empty page");
     assert_eq!(scan_all(engine, 10, b"", 100, usize::MAX).await.len(), 302);
     assert_eq!(engine.scan(Bucket(12), b"", None, 10, 10).await.unwrap(), ScanPage::default());
 }
@@ -258,15 +258,15 @@ async fn batches_are_atomic(engine: &Engine) {
             engine.write(engine.epoch(), batch).await.unwrap();
         }
     };
-    // The eight reads of one call may straddle a batch. But once any key of a batch has been observed, the next call
-    // must observe the batch for all of its keys.
+    // A batch may be committed between the eight reads of one `get_many` call, so that call may see only part of it.
+    // But once a call has seen the batch for any key, the next call must see it for all keys.
     let reader = async {
         let mut floor = None;
         for _ in 0..60 {
             let values = engine.get_many(&storage_keys).await.unwrap();
             assert!(
                 values.iter().all(|value| *value >= floor),
-                "a key went back in time: {values:?} is below {floor:?}"
+                "a read returned an older value than an earlier read: {values:?} is below {floor:?}"
             );
             floor = values.into_iter().max().unwrap_or_default();
         }

@@ -1,7 +1,7 @@
 //! Applies the [memory policy](crate::storage::memory_limit) to the index and the cache.
 //!
 //! Memory is measured by periodic maintenance, and also whenever the index has grown by a small fraction of the limit.
-//! A burst of writes therefore cannot outrun the measurements.
+//! A burst of writes therefore cannot use much memory between two measurements.
 
 use parking_lot::Mutex;
 
@@ -98,8 +98,9 @@ fn log_pressure(pressure: MemoryPressure, usage: MemoryUsage, index_bytes: u64) 
 
 /// Keeps recovery within the memory limit.
 ///
-/// If the index does not fit, recovery continues with a sample of the buckets. Keys are spread evenly over the buckets,
-/// so the sample gives a good estimate of the memory that the whole index needs.
+/// If the index does not fit, the store cannot be opened, but recovery continues with a sample of the buckets to
+/// estimate how much memory the whole index needs. The estimate is good because keys are spread evenly over the
+/// buckets.
 pub(super) struct RecoveryBudget {
     probe: Option<MemoryProbe>,
     next_sample: u64,

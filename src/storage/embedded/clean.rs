@@ -1,7 +1,7 @@
 //! The log cleaner. It copies the live records of the oldest file to the newest, a few with each batch.
 //!
 //! A deletion entry exists only to hide older versions of its record. The cleaner always works on the oldest file, so
-//! no file with such versions remains, and it can drop the deletion entries that it finds.
+//! no earlier file can still hold such a version. The cleaner can therefore drop the deletion entries that it finds.
 
 use std::io;
 
@@ -46,8 +46,8 @@ struct CleanBatch {
 }
 
 impl CleanBatch {
-    /// Reserves space for a record and returns whether it fits. The first record always fits, because it can start a
-    /// new file.
+    /// Reserves space for a record and returns whether it fits. The first record of a batch is always accepted, because
+    /// a new log file is started if the current file has no room for it.
     fn try_reserve(&mut self, bytes: u64) -> bool {
         self.is_full = bytes > self.space && !self.relocated.is_empty();
         self.space = self.space.saturating_sub(bytes);
@@ -217,7 +217,8 @@ fn read_for_relocation(
         Lookup::Absent => return Ok(None),
         Lookup::InMemory(value, _) => Ok(Some(value)),
         Lookup::Lost => Ok(None),
-        // Unlike a normal read, giving up here loses the value permanently, so even a media error gets all its retries.
+        // `read_strictly` returns a media error instead of treating the value as corrupt, so that the read is retried.
+        // Unlike in a normal read, giving up here would lose the value permanently.
         Lookup::OnDisk(location, file) => location.read_strictly(&*file),
     };
 

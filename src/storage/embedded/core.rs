@@ -43,9 +43,10 @@ pub(crate) struct EngineCore {
     pub(super) opens: u64,
     /// A digest of the gaps that recovery found in the log, if there were any.
     pub(super) gaps: Option<u64>,
-    /// Whether the previous session ended uncleanly.
+    /// Whether the store was not closed cleanly the last time that it was open.
     pub(super) had_unclean_shutdown: bool,
-    /// Whether the store has lost records that are neither repaired nor accepted. See [`super::loss`].
+    /// Whether the store has lost records, and the loss has been neither repaired nor accepted by an operator. See
+    /// [`super::loss`].
     pub(super) has_lost_records: AtomicBool,
     pub(super) budget: MemoryLimiter,
     /// The machine's boot ID. See [`epoch::next_position_on_disk`].
@@ -164,8 +165,8 @@ impl EngineCore {
     }
 
     /// Removes the key file of a log file that has a corrupt record, so that maintenance rebuilds the key file. The old
-    /// key file still has the record's header. The next start would load that header, although the hash trees already
-    /// count the record as unreadable.
+    /// key file still contains the record's header. If it were kept, the next start would load that header and treat
+    /// the record as intact, although the hash trees count the record as unreadable.
     fn remove_key_file(&self, number: u32) {
         let mut index = self.shared.write();
         let Some(log_file) = index.files.get_mut(&number).filter(|log_file| log_file.has_key_file) else { return };
@@ -260,7 +261,8 @@ impl EngineCore {
             }
         };
 
-        // The disk is full. Only deletes and the empty batch that renews the epoch may use the reserve.
+        // The disk is full. Only deletes, and the empty batch that renews the epoch, may use the space that is reserved
+        // for this situation.
         let index = self.shared.read();
         let is_admitted = batch.mutations.is_empty()
             || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
@@ -322,7 +324,8 @@ impl EngineCore {
     }
 
     fn clean_step(&self, log: &mut Log, is_full: bool) -> Result<(), StoreError> {
-        // Files are filled to the end; otherwise cleaning could use more space than it frees.
+        // Copy only as much as fits in the current file. If the ends of files were left unused, cleaning could use more
+        // space than it frees.
         let space = log.space_in_current();
         let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space);
         if relocated.is_empty() {
@@ -340,8 +343,8 @@ impl EngineCore {
         self.append(log, &relocated, Batch::default(), options, Purpose::Maintenance)
     }
 
-    /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once the spare files are complete and
-    /// all unsynced frames have been rewritten and synced.
+    /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once enough spare files have been
+    /// preallocated and all unsynced frames have been rewritten and synced.
     pub(super) fn recover_from_fault(&self) {
         if self.monitor.fault().is_none() || self.closed.load(Ordering::Acquire) {
             return;
@@ -434,7 +437,8 @@ impl EngineCore {
         self.shared.write().clear();
         log.current = None;
         log.spares.clear();
-        // Unlock explicitly: a child process that has been forked but not yet executed shares the file descriptor.
+        // Unlock explicitly. Closing the file is not enough if a child process has been forked and has not called
+        // `exec` yet, because that child shares the file descriptor.
         let lock = self.lock.lock().take();
         let unlocked = lock.map_or(Ok(()), |lock| lock.unlock());
         closed.and(unlocked).map_err(|error| unavailable(&error))

@@ -41,8 +41,8 @@ pub(crate) trait Disk: Send + Sync + 'static {
 pub(crate) trait DiskFile: Send + Sync {
     /// Returns the length in bytes.
     fn length(&self) -> io::Result<u64>;
-    /// Returns the bytes that the disk has allocated to the file, at most its length. A copy of a store may have holes
-    /// in place of the preallocated zeros, and writing to a hole fails on a full disk.
+    /// Returns the number of bytes that the disk has allocated to the file, at most its length. If a store was copied,
+    /// its files may be sparse, with holes in place of the preallocated zeros. Writing to a hole fails on a full disk.
     fn allocated(&self) -> io::Result<u64> {
         self.length()
     }
@@ -179,8 +179,8 @@ impl DiskFile for File {
 
 /// Reads a range without the page cache.
 ///
-/// Linux caches files in folios of many blocks, and one bad block makes every cached read of its folio fail. A direct
-/// read can still recover the neighboring blocks.
+/// Linux caches files in groups of pages (folios) that span many blocks, and one bad block makes every cached read of
+/// its folio fail. A direct read can still recover the neighboring blocks.
 #[cfg(target_os = "linux")]
 fn read_direct(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     use std::os::fd::AsRawFd;

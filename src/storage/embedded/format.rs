@@ -11,7 +11,7 @@ use crate::storage::epoch::{BatchTrailer, StoragePosition};
 /// The offset of the first frame in a file of the current format. The two blocks before it each hold a copy of the file
 /// head.
 pub(crate) const FIRST_FRAME_OFFSET: u64 = 2 * BLOCK as u64;
-/// The unit in which disks and the page cache fail.
+/// The size of a block in bytes. A disk or page cache error affects whole blocks.
 pub(crate) const BLOCK: usize = 4096;
 /// The length of a frame's head.
 pub(crate) const FRAME_HEAD_LEN: usize = 64;
@@ -29,27 +29,27 @@ pub(crate) const VERSION: u8 = 3;
 const UNSALTED_VERSION: u8 = 2;
 const FILE_MAGIC: &[u8; 7] = b"DMSTORE";
 const UNSALTED_MARKER: [u8; 4] = *b"DMF2";
-/// Format 2 appends this text to the owner of a file.
+/// Format 2 appends this text to the store identity (`owner`) in a file head.
 pub(crate) const UNSALTED_OWNER_SUFFIX: &str = ", storage format 2";
 /// The length of the fixed fields at the start of a file head. The salt follows them in format 3, and the owner follows
 /// them in format 2.
 const FILE_HEAD_LEN: usize = 44;
 const SALT_LEN: usize = 16;
-/// With these limits a file head fits into one sector, which a disk writes atomically.
+/// `GAPS_MAX` and `OWNER_MAX` keep a file head within one 512-byte sector, which a disk writes atomically.
 const GAPS_MAX: usize = 8;
 const OWNER_MAX: usize = 512 - FILE_HEAD_LEN - SALT_LEN - GAPS_MAX * GAP_LEN;
 const GAP_LEN: usize = 16;
 const FLAG_CLEAN: u32 = 1;
 const FLAG_SYNCED: u32 = 2;
 
-/// A range of missing frames: the numbers of the frames before and after it. Recording both lets recovery tell a known
-/// gap from one that has grown.
+/// A range of missing frames, given as the numbers of the frames before and after it. With both numbers, recovery can
+/// detect that more frames have gone missing next to a gap that it already knows.
 pub(crate) type Gap = (u64, u64);
 
 /// A random secret, drawn each time a log file is started. It never leaves the node.
 pub(crate) type Salt = [u8; SALT_LEN];
 
-/// The method that distinguishes a file's own frames from other bytes.
+/// The way in which a file's frames are told apart from other bytes, such as stale frames or the contents of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Framing {
     /// Format 2: a plain checksum. A value can contain bytes that pass as a frame.
@@ -94,8 +94,8 @@ impl Framing {
         head_and_entries.len() >= FRAME_HEAD_LEN && stored == Some(self.checksum(offset, &head_and_entries[8..]))
     }
 
-    /// Returns the marker that starts each frame. The marker is secret, so a value cannot contain a fake frame head
-    /// that makes recovery checksum a large range.
+    /// Returns the marker that identifies a frame head. In format 3 the marker is secret, so a client cannot store a
+    /// value with a fake frame head, which would make recovery compute a checksum over a large range.
     fn marker(self) -> [u8; 4] {
         match self {
             Self::Unsalted => UNSALTED_MARKER,

@@ -75,8 +75,8 @@ pub(super) struct UnsyncedFrame {
 }
 
 pub(crate) struct Index {
-    /// One table per bucket, with the system bucket last. The headers in them let a record be overwritten without being
-    /// read.
+    /// One table per bucket, with the system bucket last. The tables hold each record's header, so a record can be
+    /// overwritten without reading it from disk.
     buckets: Vec<Table>,
     pub(crate) files: BTreeMap<u32, LogFile>,
     /// The unsynced frames, in order. They all belong to the newest file.
@@ -218,8 +218,8 @@ impl Index {
         self.memory_bytes
     }
 
-    /// Drops half of the indexed buckets, unless only one is left. Afterwards the index is only good for
-    /// [`Self::extrapolated_memory_bytes`].
+    /// Drops half of the indexed buckets, unless only one is left. Afterwards the index is incomplete, and must be used
+    /// only for [`Self::extrapolated_memory_bytes`].
     pub(super) fn halve_sample(&mut self) {
         if self.stride >= self.buckets.len() - 1 {
             return;
@@ -361,8 +361,8 @@ impl Index {
         (found, false)
     }
 
-    /// Visits at most `max_rows` rows from `cursor` on, and returns the keys of those that lie in `file`. After the
-    /// last row, the cursor returns to the start.
+    /// Visits at most `max_rows` rows, starting at `cursor`, and returns the keys of the records that are stored in
+    /// `file`. After the last row, the cursor returns to the start.
     pub(super) fn keys_in(&self, file: u32, cursor: &mut IndexCursor, max_rows: usize) -> Vec<(Bucket, Key)> {
         let IndexCursor { table: first_table, key: first_key } = std::mem::take(cursor);
         let system = self.buckets.len() - 1;

@@ -1,8 +1,10 @@
-//! Key files: a copy of the keys and headers of a sealed log file, which recovery reads instead of the whole file. They
-//! are only an optimization. Recovery ignores a key file that is missing, stale or corrupt.
+//! Key files. A key file is a copy of the keys and headers of a sealed log file (a file that is no longer appended to),
+//! and recovery reads it instead of the whole log file. Key files are only an optimization. Recovery ignores a key file
+//! that is missing, stale or corrupt.
 //!
 //! For each frame, a key file holds the frame's offset (8 bytes), head and entries. If any of the frame's values has a
-//! header, a checksum (8 bytes) and the headers follow. Both are zeros if one of those values was corrupt.
+//! header, a checksum (8 bytes) and the headers follow. If one of those values was corrupt, the checksum and all the
+//! headers are written as zeros.
 
 use std::io;
 
@@ -50,7 +52,7 @@ pub(super) fn write(disk: &dyn Disk, log_name: &str, file: &dyn DiskFile, chain:
     keys.write(written, &buffer)
 }
 
-/// Validates a key file, and then calls `each` with the offset, head, metadata and headers of every frame. Returns
+/// Validates a key file, and then calls `on_frame` with the offset, head, metadata and headers of every frame. Returns
 /// false if the key file does not cover the whole log file.
 pub(super) fn read(
     disk: &dyn Disk,

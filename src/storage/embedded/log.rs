@@ -1,8 +1,8 @@
 //! The log writer. Frames are appended to one file at a time, and cleaned files are reused.
 //!
-//! A file is never appended to after a failed write or sync, because the kernel may have marked pages as clean that
-//! never reached the disk. Its unsynced frames are still in memory, and the next file starts with a copy of them. The
-//! store resumes after a crash in the same way.
+//! A file is never appended to after a failed write or sync, because the kernel may have marked pages as clean although
+//! they never reached the disk. The file's unsynced frames are still in memory, and the next file starts with a copy of
+//! them. After a crash, the store likewise starts a new file with a copy of the frames that may not have been synced.
 
 use std::io;
 use std::io::ErrorKind;
@@ -294,7 +294,8 @@ impl Log {
         shared.read().files.range(self.cleaned_through + 1..).next().map_or(self.file_number, |(oldest, _)| *oldest)
     }
 
-    /// Moves cleaned files to the spares. The newest head on disk must already exclude them.
+    /// Moves cleaned files to the spares. The `oldest` field in the newest file's head must already be updated on disk,
+    /// so that recovery no longer reads these files.
     fn retire_cleaned(&mut self, index: &mut Index) {
         while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned_through) {
             let LogFile { name, file, .. } = first.remove();
@@ -339,8 +340,8 @@ impl Log {
     }
 }
 
-/// Writes the unsynced frames and the head to a new file. The head comes last, because it makes recovery ignore the
-/// unsynced frames in the previous file.
+/// Writes the unsynced frames and the head to a new file. The head is written last: once it is on disk, recovery
+/// ignores the original unsynced frames in the previous file, so their copies must already be durable.
 fn initialize_file(spare: &SpareFile, head: &FileHead, unsynced: &[UnsyncedFrame]) -> io::Result<()> {
     let mut offset = FIRST_FRAME_OFFSET;
     for UnsyncedFrame { frame, .. } in unsynced {

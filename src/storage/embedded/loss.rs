@@ -13,7 +13,8 @@ use crate::storage::files::remove_file;
 
 pub(crate) const FILE_NAME: &str = "lost.mark";
 
-/// Checks whether the embedded store in `directory` has lost records that are neither repaired nor accepted.
+/// Checks whether the embedded store in `directory` has lost records, and that loss has been neither repaired nor
+/// accepted by an operator.
 ///
 /// # Errors
 /// Fails if there is no store in `directory`, or if it cannot be read.

@@ -14,8 +14,9 @@ use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, SpareFile};
 use crate::storage::embedded::walk::{Chain, Evidence};
 
-/// The size of each write when a file is filled with zeros. Linux caches a file in folios as large as the writes that
-/// created it, and processes a whole folio for each batch. With 1 MiB, a batch takes a sixth more CPU time.
+/// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages (folios) as large as
+/// the writes that created it, and every later write to the log processes a whole folio. With 1 MiB chunks, writing a
+/// batch takes a sixth more CPU time.
 const ZERO_FILL_CHUNK: usize = 128 * 1024;
 
 impl EngineCore {
@@ -35,7 +36,8 @@ impl EngineCore {
 
             match self.add_spare(length) {
                 Ok(()) => {}
-                // Existing spare files of other lengths are sufficient.
+                // No file of the preferred length fits on the disk, but the existing spare files together reach the
+                // target size.
                 Err(error) if is_full(&error) && self.has_spares(Log::spare_target) => return Ok(()),
                 Err(error) if is_full(&error) => return self.secure_reserve(length).and(Err(error)),
                 Err(error) => return Err(error),
@@ -43,8 +45,9 @@ impl EngineCore {
         }
     }
 
-    /// Fills the rest of the reserve with files shorter than `length`. If that fails, the store is treated as full,
-    /// because new records would use up the space that deletes need.
+    /// Preallocates spare files shorter than `length` until they cover the reserve, which is the space kept for deletes
+    /// on a full disk. If that fails, the store is treated as full, because new records would use up the space that
+    /// deletes need.
     fn secure_reserve(&self, mut length: u64) -> io::Result<()> {
         let file_min = self.writer().file_min;
         length = (length / 2).max(file_min);

@@ -1,8 +1,8 @@
 //! The embedded engine: an append-only log in reusable files, with an in-memory index of all keys.
 //!
 //! Each batch becomes one frame. The frame is appended to the newest file, synced if [`Durability`] requires it, and
-//! only then applied to the index. A cleaner copies the live records of the oldest file forward, a few with each batch,
-//! until that file can be reused. `docs/design/stored-form.md` explains the design and the format.
+//! only then applied to the index. With each batch, a cleaner copies a few live records from the oldest file to the
+//! newest, until the oldest file can be reused. `docs/design/stored-form.md` explains the design and the format.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -403,7 +403,7 @@ fn run_maintenance(core: &EngineCore) {
 }
 
 fn prepare(core: &EngineCore) {
-    // Save the position first, so that the loss of the new file would be detected.
+    // Save the position first, so that the next start can detect it if the newly started log file goes missing.
     save_position(core);
     if let Err(error) = core.trim() {
         tracing::warn!(%error, "failed to truncate a log file; will retry");

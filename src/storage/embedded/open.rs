@@ -1,4 +1,5 @@
-//! Opening the embedded engine: recovers the log, decides on the epoch and starts a new session.
+//! Opens the embedded engine: recovers the log, decides on the epoch and starts a new session. A session lasts from
+//! opening the store until it is closed or the process dies.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};

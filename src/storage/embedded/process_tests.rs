@@ -50,7 +50,8 @@ async fn acknowledged_writes_survive_sigkill() {
         for number in numbers {
             acknowledged = number;
             if number == goal {
-                // The lines that remain in the pipe after the kill were acknowledged too.
+                // The loop keeps reading after the kill, because lines that are still in the pipe report acknowledged
+                // writes too.
                 let error = try_open(dir.path(), Durability::EveryBatch).await.unwrap_err();
                 assert!(matches!(error, OpenError::InUse { .. }), "{error}");
                 child.kill().unwrap();

@@ -56,8 +56,9 @@ use crate::storage::embedded::{format, key_file, watermark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};
 use crate::storage::memory_limit::MemoryProbe;
 
-/// File numbers to skip when a file head cannot be read. That file may be the newest one, and if it becomes readable
-/// again, its number must not have been given to another file.
+/// The count of file numbers to skip when a file's head cannot be read. That file may be the newest one, so its number
+/// may be higher than all known numbers. Skipping ensures that no new file has the same number if the file becomes
+/// readable again.
 const SKIPPED_NUMBERS: u32 = 1024;
 
 /// The state that recovery has rebuilt from the log.

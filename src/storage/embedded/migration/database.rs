@@ -41,7 +41,8 @@ pub(super) type Record = (Bucket, Vec<u8>, fjall::UserValue);
 
 impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
-        // A seek before the start of a file causes this error, which means that the file is truncated.
+        // `InvalidInput` counts as corruption because a truncated file makes fjall seek to before the start of the
+        // file.
         use ErrorKind::{AlreadyExists, InvalidData, InvalidInput, NotFound, UnexpectedEof};
 
         match error.kind() {
@@ -79,7 +80,8 @@ impl FjallStore {
         Self::open_or_create(directory, intact).map(Some)
     }
 
-    /// Creates a database that contains only an owner. Old releases refuse to open it if the owner is not theirs.
+    /// Creates a database that contains only the store identity `owner`. Old releases refuse to open a database whose
+    /// identity differs from the one that they expect.
     pub(super) fn create(directory: &Path, owner: &str) -> Result<(), ReadError> {
         let new = Self::open_or_create(directory, true)?;
         new.records.insert(metadata_key(IDENTITY), owner)?;

@@ -284,7 +284,8 @@ impl Migration<'_> {
     }
 }
 
-/// Converts a record to a log entry. Writers trust headers without validation, so only a valid record gets one.
+/// Converts a record to a log entry. The write path trusts a header in the index without validating the record, so the
+/// entry gets a header only if the record is valid.
 fn entry<'a>(hash: &ClusterHash, (bucket, key, value): &'a Record) -> Entry<'a> {
     let state = (*bucket != Bucket::SYSTEM)
         .then(|| record::decode(hash, key, &Bytes::from_owner(value.clone())).ok())

@@ -91,7 +91,8 @@ async fn only_valid_records_get_headers() {
     assert_eq!(stored_values[1], Some(stored).into());
 }
 
-/// Covers the state of the directory after each step.
+/// Recreates the directory as it is after each step of the migration, and checks that opening the store completes the
+/// migration.
 #[tokio::test]
 async fn interrupted_migration_resumes() {
     let original = tempfile::tempdir().unwrap();
