@@ -119,7 +119,7 @@ fn no_state_outlives_a_run() {
 
     let is_killed = Arc::new(AtomicBool::new(false));
     assert!(run(Invocation { is_killed: is_killed.clone(), ..invocation(observe, GENEROUS) }).is_ok());
-    assert_eq!(Arc::strong_count(&is_killed), 1, "the idle Lua state still holds the kill flag, so SCRIPT KILL would see a running script");
+    assert_eq!(Arc::strong_count(&is_killed), 1, "SCRIPT KILL would treat the finished script as still running");
     assert_ne!(run(Invocation { seed: 2, ..invocation(observe, GENEROUS) }), run(invocation(observe, GENEROUS)));
 }
 
