@@ -1,6 +1,7 @@
 //! The common format of a node's small files: a magic number, a checksum and a body.
 //!
-//! The released file types use different checksums, so the caller supplies the checksum function.
+//! The file formats that have been released use different checksum algorithms, so the caller supplies the checksum
+//! function.
 
 /// Encodes a file with the given body.
 pub(crate) fn wrap<const N: usize>(magic: &[u8; 8], body: &[u8], checksum: impl Fn(&[u8]) -> [u8; N]) -> Vec<u8> {

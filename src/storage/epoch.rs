@@ -28,7 +28,7 @@ pub(crate) struct StoragePosition {
 /// The content of the position file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedPosition {
-    /// The position when the file was written. Its commit number is a lower bound.
+    /// The store's position when the file was written. The store may have made more commits since then.
     pub(crate) position: StoragePosition,
     /// Whether the store was closed cleanly at this position.
     pub(crate) clean: bool,
@@ -58,8 +58,8 @@ pub(crate) enum EpochDecision {
     Renew(&'static str),
 }
 
-/// Decides whether the epoch can be kept. `is_complete` is true if the engine's own checks found no data loss since the
-/// start of the session that the position file describes.
+/// Decides whether the epoch can be kept. `is_complete` is true if the engine's own checks found that no data has been
+/// lost since the store was last opened, which is the session that the position file describes.
 pub(crate) fn decide(
     position: Option<&StoragePosition>,
     saved: Option<&SavedPosition>,
@@ -113,8 +113,8 @@ pub(crate) fn next_position(
 
 /// Like [`next_position`], for a store on a local disk. `intact` is true if recovery found no lost frames.
 ///
-/// `run_id` is the machine's boot ID. A process crash loses no synced write. After a reboot that guarantee is gone,
-/// because disks may acknowledge syncs that they have not completed.
+/// `run_id` is the machine's boot ID. If only the process crashed, every synced write is still there. If the machine
+/// rebooted, even synced writes may be lost, because disks may acknowledge syncs that they have not completed.
 pub(crate) fn next_position_on_disk(
     env: &Env,
     trailer: Option<BatchTrailer>,
@@ -122,7 +122,7 @@ pub(crate) fn next_position_on_disk(
     run_id: &str,
     intact: bool,
 ) -> (StoragePosition, EpochDecision) {
-    // An unknown boot ID does not rule out a reboot.
+    // If the boot ID is unknown, assume that the machine may have rebooted.
     let same_boot = saved.is_some_and(|saved| saved.run_id == run_id && !run_id.is_empty());
     let is_complete = intact && trailer.is_some_and(|trailer| trailer.clean || (trailer.synced && same_boot));
     next_position(env, trailer.map(|trailer| trailer.position), saved, is_complete)

@@ -62,7 +62,8 @@ pub enum OpenError {
         /// The identity of this node.
         expected: String,
     },
-    /// The stored data is unreadable. The node cannot know whether other replicas have it.
+    /// The stored data is unreadable. The operator must decide what to do, because the node cannot know whether other
+    /// nodes have replicas of the data.
     #[error(
         "the store in {directory} is corrupt: {reason}. If other nodes have replicas of its data, run mv \
              '{directory}' '{directory}.damaged' and restart the node, which then refills from them. With a single \

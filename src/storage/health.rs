@@ -55,7 +55,7 @@ pub(crate) struct HealthMonitor {
 struct State {
     average: Duration,
     in_flight: usize,
-    /// The last time that a call finished, or started while no other call was in flight.
+    /// The last time that a call finished or that the idle store started a call. Stalls are measured from this time.
     last_progress: Option<Instant>,
     fault: Option<Fault>,
 }

@@ -1,5 +1,5 @@
-//! An advisory file lock that gives one process exclusive use of a directory. The kernel releases the lock however the
-//! process exits, so a leftover lock file is harmless.
+//! An advisory file lock that gives one process exclusive use of a directory. The kernel releases the lock when the
+//! process exits, even after a crash, so a leftover lock file is harmless.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -38,7 +38,8 @@ impl Lock {
         }
         file.set_len(0)?;
         if let Err(error) = writeln!(file, "{}", std::process::id()) {
-            // The process ID only improves another process's error message, so a full disk must not prevent locking.
+            // The process ID is only used in the error message of another process that finds the lock held. Failing to
+            // write it, for example on a full disk, must not prevent locking.
             tracing::debug!(%error, path = %path.display(), "failed to write the process ID to the lock file");
         }
         Ok(Self(file))

@@ -18,7 +18,8 @@ const CACHE_PERCENT: u64 = 70;
 const HIGH_PERCENT: u64 = 80;
 const CRITICAL_PERCENT: u64 = 90;
 const RECOVERY_PERCENT: u64 = 95;
-/// Usage must fall this far below a threshold before the pressure drops, so that it does not flap.
+/// The pressure level drops only when usage is this many percentage points below the level's threshold. This keeps the
+/// level from flapping.
 const HYSTERESIS_PERCENT: u64 = 2;
 /// Memory that the index has freed counts as available, up to this percentage of the limit. This is needed because the
 /// allocator may keep freed memory resident for reuse, in which case deleting keys does not lower the measured usage.
@@ -79,7 +80,7 @@ impl MemoryUsage {
         levels.into_iter().find(is_reached).map_or(MemoryPressure::Normal, |(level, _)| level)
     }
 
-    /// Returns the growth of the index after which memory must be measured again.
+    /// Returns the number of bytes by which the index may grow before memory usage must be measured again.
     pub(super) fn sample_interval(self) -> u64 {
         self.limit / SAMPLES_PER_LIMIT
     }

@@ -76,7 +76,7 @@ pub struct StorageKey {
     pub key: Bytes,
 }
 
-/// The former name of [`StorageKey`]. The fields of [`Mutation`] and of wire messages still use it.
+/// The former name of [`StorageKey`]. Fields of this type in [`Mutation`] and in wire messages are still called `slot`.
 #[deprecated(note = "use `StorageKey`")]
 pub type Slot = StorageKey;
 
@@ -137,8 +137,8 @@ impl ScanPage {
     }
 }
 
-/// The value that an engine returns for a corrupt record. No valid record is empty, so the caller's validation fails as
-/// it does for any other corruption. Overwriting the record repairs it.
+/// The value that an engine returns in place of a corrupt record. It is empty, and a valid record never is, so the
+/// caller's validation rejects it like any other corrupt record. Overwriting the record repairs it.
 pub const UNREADABLE: Bytes = Bytes::new();
 
 /// The result of reading one key, with flags that tell the caller how far to trust it.
@@ -190,7 +190,7 @@ pub struct StoreSize {
     pub bytes: u64,
 }
 
-/// The owner of a store. A store with a different identity is not opened.
+/// The node and cluster that a store belongs to. Opening a store fails if it has recorded a different identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreIdentity {
     pub cluster: ClusterName,
@@ -267,15 +267,16 @@ impl Engine {
     /// Returns the current storage epoch. It changes when the store is wiped, is rolled back or may have lost
     /// acknowledged writes, so that no dot (node, epoch, counter) ever identifies two writes.
     ///
-    /// Background tasks can change the epoch between any two calls. For a read-modify-write, take the epoch before the
-    /// read. To distinguish a wiped store from a missing key, compare the epoch after the read.
+    /// Background tasks can change the epoch between any two calls. For a read-modify-write, get the epoch before the
+    /// read. If a read finds no record, check that the epoch is still the same afterwards: a different epoch means that
+    /// the store may have been wiped.
     pub fn epoch(&self) -> Epoch {
         dispatch!(self, engine => engine.epoch())
     }
 
-    /// Returns a digest of the gaps in the log, or `None` if there are none. A gap is a range of batches that were
-    /// lost, including their keys, while later batches survived. Every other kind of loss removes a suffix of the
-    /// history.
+    /// Returns a digest of the gaps in the log, or `None` if the log has no gaps. A gap is a range of lost batches that
+    /// is followed by batches that survived. The keys in the lost batches are unknown. Every other kind of data loss
+    /// removes only the most recent batches.
     pub(crate) fn gaps(&self) -> Option<u64> {
         if let Self::Embedded(engine) = self { engine.gaps() } else { None }
     }
@@ -356,8 +357,8 @@ impl Engine {
     /// Reads records for a read-modify-write. To save a disk read, the engine may return just the header of a record
     /// for which `is_header_enough` returns true.
     ///
-    /// The flag is true if the records came from the Redis engine's cache. The caller must then follow up with
-    /// [`Engine::write`] or [`Engine::confirm`], which verify that the server still has them.
+    /// The returned flag is true if the records came from the Redis engine's cache. The caller must then call
+    /// [`Engine::write`] or [`Engine::confirm`], both of which verify that the Redis server still has those records.
     pub(crate) async fn get_for_update(
         &self,
         storage_keys: &[StorageKey],
@@ -376,7 +377,8 @@ impl Engine {
         Ok((self.read(storage_keys).await?, false))
     }
 
-    /// Verifies that cached results of [`Engine::get_for_update`] are still valid, when there is nothing to write.
+    /// Verifies that the cached records that [`Engine::get_for_update`] returned are still valid. Call this if the
+    /// update turns out to have nothing to write.
     ///
     /// # Errors
     /// See [`Engine::write`].
@@ -630,7 +632,8 @@ fn check_mutation(mutation: &Mutation, buckets: Partitions) -> Result<(), StoreE
     check_storage_key(mutation.storage_key(), buckets)
 }
 
-/// Returns the smallest key that is greater than all keys starting with `prefix`, if there is one.
+/// Returns the smallest key that is greater than all keys starting with `prefix`. Returns `None` if `prefix` is empty
+/// or consists only of `0xff` bytes, because no such key exists then.
 #[cfg(any(test, feature = "redis"))]
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;

@@ -11,8 +11,8 @@ use crate::wire::replica::Fetched;
 /// A backup or restore request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum BackupRequest {
-    /// Return the lineage, the ID by which the node's store identifies its cluster. A store without a lineage adopts
-    /// the given one, if any.
+    /// Return the lineage, which is the ID by which the node's store identifies its cluster. If the store has no
+    /// lineage yet and the request contains a lineage, the store adopts it.
     Lineage(Option<u128>),
     /// Read a page of a namespace, including tombstones and expired values.
     Page(RecordsPageRequest),
@@ -73,7 +73,8 @@ pub enum BackupReply {
         /// The cursor for the next page, or `None` at the end.
         next: Option<ScanCursor>,
     },
-    /// The records for a prefix of the requested keys: as many as fit in one reply, and at least one.
+    /// The records of the first requested keys, in request order. The reply holds as many records as fit, and at least
+    /// one.
     Read(Vec<Fetched>),
     /// All records were merged, except for those that were skipped.
     Merged {

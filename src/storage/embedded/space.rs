@@ -1,8 +1,9 @@
 //! The disk space policy: when to clean, how many spare files to keep, and which batches a full disk still accepts.
 //!
-//! Freeing space takes space: a delete appends a tombstone, and the cleaner copies the live records of the oldest file
-//! before it can release that file. New records therefore leave a *reserve* of preallocated spare files untouched.
-//! Once the disk is full, the reserve is divided as follows:
+//! Freeing disk space itself needs free space: a delete appends a tombstone, and the cleaner copies the live records of
+//! the oldest file before it can release that file. Writes of new records therefore may not use the *reserve*, a set of
+//! preallocated spare files. The reserve covers the cleaner's needs plus some *headroom* for deletes. Once the disk is
+//! full, the reserve is divided as follows:
 //!
 //! | write | must leave free |
 //! |---|---|
@@ -91,8 +92,8 @@ impl Log {
         self.reserve_for(index, current.min(self.file_length(index)))
     }
 
-    /// Returns the target size of all spare files: one file to write next, plus the reserve that is needed once that
-    /// file has been filled.
+    /// Returns the target for the total size of the spare files. It covers the next file to be written, plus the
+    /// reserve that will be needed when that file is full.
     pub(super) fn spare_target(&self, index: &Index) -> u64 {
         let length = self.file_length(index);
         length + self.reserve_for(index, length)
@@ -103,9 +104,9 @@ impl Log {
         self.spare_bytes() - spare.capacity >= self.reserve_for(index, spare.capacity)
     }
 
-    /// Returns the length of a file that is created on demand for new records. Cleaning that file later takes spare
-    /// space, so the length is capped at what the spare files can cover. The cap is never below the live bytes of the
-    /// fullest existing file, which the cleaner must handle anyway.
+    /// Returns the length of a file that is created on demand for new records. Cleaning that file later will need space
+    /// in the spare files, so its length is limited by their total size. The limit is never lower than the live bytes
+    /// of the fullest existing file, because the cleaner needs that much space anyway.
     pub(super) fn covered_file_length(&self, index: &Index) -> u64 {
         let spare = self.spare_bytes();
         let covered = spare.saturating_sub(self.file_min.max(spare / 3));
@@ -117,7 +118,7 @@ impl Log {
         self.current.as_ref().map_or(0, CurrentFile::remaining).saturating_sub(FRAME_OVERHEAD)
     }
 
-    /// Checks whether more spare files of the current length are needed.
+    /// Checks whether the spare files that have a suitable length add up to less than `spare_target`.
     pub(super) fn lacks_spares(&self, index: &Index) -> bool {
         let well_sized = self.spares.iter().filter(self.size_filter(index));
         well_sized.map(|spare| spare.capacity).sum::<u64>() < self.spare_target(index)
@@ -197,7 +198,8 @@ impl Log {
 
     /// Checks whether a full disk has garbage to reclaim, and enough free space to finish the oldest file.
     fn cleaning_can_help(&self, index: &Index) -> bool {
-        // Cleaning writes frames of its own. Counting their heads as garbage would make the cleaner run forever.
+        // The cleaner writes frames too, and each frame has some overhead. If that overhead counted as reclaimable
+        // garbage, the cleaner would run forever.
         let frames = 2 * index.files.len() as u64 + index.live_bytes() / limits::STORE_CLEAN_PIECE;
         let threshold = frames * FRAME_OVERHEAD + self.headroom(self.max_live_bytes(index)) / 8;
         let oldest = index.files.values().next().map_or(0, LogFile::live_bytes);

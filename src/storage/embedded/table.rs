@@ -32,7 +32,7 @@ pub(super) struct Row<'a> {
 
 #[derive(Clone, Default)]
 pub(super) struct Table {
-    /// Pages by the lower bound of their keys. The first page, if there is any, has the empty key as its bound.
+    /// The pages, indexed by the lower bound of their keys. The lower bound of the first page is the empty key.
     pages: BTreeMap<Key, Box<[u8]>>,
     len: usize,
     /// The total length of the pages.
@@ -164,7 +164,7 @@ fn split(page: &mut Box<[u8]>) -> Option<(Key, Box<[u8]>)> {
         offset += lower.bytes();
         offset + upper.bytes() > page.len() / 2
     })?;
-    // The shortest prefix that separates the halves is more likely to be stored inline.
+    // Use the shortest key prefix that separates the halves as the bound, because a short `Key` needs no allocation.
     let shared = lower.key.iter().zip(upper.key).take_while(|(lower, upper)| lower == upper).count();
     let split_off = (Key::from_slice(&upper.key[..=shared]), page[offset..].into());
     *page = page[..offset].into();

@@ -25,7 +25,8 @@ pub(super) async fn open(path: &Path, durability: Durability) -> Engine {
     try_open(path, durability).await.unwrap().0
 }
 
-/// Copies the directory as a killed process would leave it. No write may be in flight.
+/// Copies the directory of an open store, which gives the state that killing the process would leave. No write may be
+/// in flight.
 fn crash_copy(path: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_directory(path, copy.path());
@@ -149,7 +150,8 @@ async fn restarts_do_not_waste_whole_files() {
     for start in 0..STARTS {
         let engine = open(dir.path(), INTERVAL).await;
         engine.write(engine.epoch(), vec![put(1, [start], "x")]).await.unwrap();
-        // Without a spare file, the next start would create a short file, which needs no truncation.
+        // Wait for a spare file. Without a spare file, the next start would create a short log file, and the test would
+        // not exercise truncation.
         contract::eventually("the next file is ready", async || count_full_length_files(dir.path()) >= 2).await;
         engine.close().await.unwrap();
     }

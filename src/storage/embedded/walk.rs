@@ -16,9 +16,10 @@ const CHUNK: u64 = 256 * 1024;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Chain<'a> {
     pub(super) framing: Framing,
-    /// The last frame before the file.
+    /// The number of the frame that precedes this file's first frame.
     pub(super) follows: u64,
-    /// The file's last frame, according to the next file. `None` in the newest file, which may end in a torn write.
+    /// The number of this file's last frame, as recorded in the next file. `None` for the newest file, which may end in
+    /// a torn write.
     pub(super) last: Option<u64>,
     pub(super) evidence: Evidence<'a>,
 }
@@ -30,9 +31,9 @@ pub(super) struct Evidence<'a> {
     pub(super) watermark: u64,
     /// The epoch in the position file.
     pub(super) saved_epoch: Option<Epoch>,
-    /// The last frame that the position file shows to have been synced.
+    /// The number of the last frame that was synced, according to the position file.
     pub(super) saved_frame: u64,
-    /// The gaps that an earlier start has recorded.
+    /// The gaps (ranges of lost frames) that recovery recorded during earlier starts of the node.
     pub(super) gaps: &'a [Gap],
 }
 
@@ -41,14 +42,14 @@ pub(super) struct Evidence<'a> {
 pub(super) struct WalkOutcome {
     /// The last frame that was accepted.
     pub(super) last: u64,
-    /// The epoch of that frame, if it is in this file.
+    /// The epoch of the frame `last`, or `None` if that frame is not in this file.
     epoch: Option<Epoch>,
     pub(super) gaps: Vec<Gap>,
     /// Whether a format 2 file seems to continue after corruption, with frames that cannot be authenticated.
     pub(super) has_unverified_tail: bool,
 }
 
-/// Calls `on_frame` with the offset and head of every frame in the chain, until it returns false.
+/// Calls `on_frame` with the offset and head of every frame in the chain. Stops early if `on_frame` returns false.
 pub(super) fn walk(
     reader: &mut Reader<'_>,
     chain: Chain<'_>,
@@ -79,9 +80,9 @@ pub(super) fn walk(
         outcome.epoch = Some(head.trailer.position.epoch);
         offset += head.length();
 
-        // A frame that records a clean shutdown ends the log. The exception is a copy of such a frame at the start of a
-        // new file, after which the log continues. A copy was first written before this file was started, so its
-        // `durable` number is at most `chain.follows`.
+        // A frame that records a clean shutdown ends the log, unless it is a copy at the start of a new file. The log
+        // continues after such a copy. The original frame was written before this file was started, so a copy can be
+        // recognized by a `durable` number of at most `chain.follows`.
         if chain.last.is_none() && head.trailer.clean && head.durable > chain.follows {
             break;
         }
@@ -130,8 +131,9 @@ impl Chain<'_> {
         self.contains(head, outcome.last) && hole_was_synced && is_from_this_store
     }
 
-    /// Checks whether a frame that was found by searching may be applied. In a file without a salt, the frame could be
-    /// part of a value, so there must be evidence from outside the file that the log extends this far.
+    /// Checks whether a frame that `search` found may be applied. In a file without a salt, bytes that look like a
+    /// frame could be part of a user's value. Such a frame is applied only if evidence from outside the file shows that
+    /// the log reached the frame's number.
     fn is_authentic(&self, head: &FrameHead, last: u64) -> bool {
         self.framing != Framing::Unsalted
             || self.last.is_some()

@@ -18,7 +18,8 @@ const MAGIC: &[u8; 8] = b"DMMARK01";
 /// The magic, the checksum and the frame number.
 const LENGTH: usize = 24;
 
-/// The writer of the watermark. Its failures only weaken the detection of corruption, so they never fail a batch.
+/// The writer of the watermark. A failure to write the watermark only weakens the detection of corruption, so it never
+/// causes a batch to fail.
 #[derive(Default)]
 pub(super) struct Watermark {
     file: Option<Arc<dyn DiskFile>>,

@@ -1,4 +1,4 @@
-//! Connections to the server, and the sessions in which commands are valid.
+//! Connections to the Redis server, and sessions. Every command belongs to a session and is valid only in that session.
 //!
 //! A session starts with a handshake:
 //!
@@ -118,7 +118,7 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
     client.map_err(invalid)
 }
 
-/// The state of `WATCH` on the meta hash.
+/// The state of `WATCH` on the meta hash, which is the Redis hash that holds the sentinel and the write count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Watch {
     /// The hash is not watched, or its state is unknown.
@@ -130,7 +130,7 @@ pub(super) enum Watch {
     Unavailable,
 }
 
-/// A connection, and the sentinel under which its commands are valid.
+/// A connection, and the sentinel that the database must hold for the connection's commands to be valid.
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) connection: MultiplexedConnection,
@@ -209,7 +209,7 @@ pub(super) struct Link {
 
 /// The state that outlives a session.
 pub(super) struct ReconnectState {
-    /// The sentinel of the last handshake, whether or not it was written successfully.
+    /// The sentinel that the last handshake tried to write. The write may have failed.
     pub(super) sentinel: Sentinel,
     pub(super) highest_commits: Arc<AtomicU64>,
     pub(super) server: ServerInfo,
@@ -235,7 +235,8 @@ impl Link {
         Ok(self.start_session(Some(from)).await?.epoch)
     }
 
-    /// Ends a session unless it has already been replaced. The next handshake invalidates its commands in flight.
+    /// Ends a session, unless a newer session has already replaced it. The next handshake invalidates any commands of
+    /// the ended session that are still in flight.
     pub(super) fn end_session(&self, session: &Session) {
         let mut current = self.session.lock();
         if current.as_ref().is_some_and(|current| current.fencing_token == session.fencing_token) {
@@ -306,7 +307,8 @@ impl Link {
                     self.monitor.report(None);
                 }
                 *self.session.lock() = Some(session.clone());
-                // A caller that renews the epoch assumes that the data is unchanged, so it must learn of a loss.
+                // A caller that asks for a new epoch assumes that the data is unchanged. If the handshake found that
+                // data was lost, return an error to tell the caller.
                 if has_lost_data && renew.is_some() { Err(StoreError::EpochChanged) } else { Ok(session) }
             }
             Err(failure) => {
@@ -319,7 +321,7 @@ impl Link {
         }
     }
 
-    /// Starts a session. The flag is true if the database has lost data since the previous session.
+    /// Starts a session. The returned flag is true if the database has lost data since the previous session.
     async fn handshake(
         &self,
         state: &mut ReconnectState,
@@ -350,7 +352,8 @@ impl Link {
             new.epoch = epoch::generate(&self.env, &[Some(new.epoch), found]);
         }
 
-        // Use up the fencing token even if the write fails, because the write may still be applied later.
+        // Never reuse this fencing token, even if writing the sentinel fails, because the server may still apply that
+        // write later.
         state.sentinel.fencing_token = new.fencing_token;
         let claimed = claim(&mut connection, &self.scripts, &meta, &new, highest_commits).await;
         let (sentinel, writable, commits) = match claimed {
@@ -411,7 +414,8 @@ pub(super) async fn query_meta(connection: &mut MultiplexedConnection, scripts: 
     scripts::read_meta(response).ok_or_else(Failure::malformed)
 }
 
-/// Replaces the sentinel if it is still `found`. Returns the new write count, which is above `min_commits`.
+/// Writes the sentinel `new` if the database still holds the sentinel in `found`. Returns the new write count, which is
+/// greater than `min_commits`.
 pub(super) async fn claim(
     connection: &mut MultiplexedConnection,
     scripts: &Scripts,
@@ -464,7 +468,7 @@ mod tests {
         let user: String = redis::cmd("ACL").arg("WHOAMI").query_async(&mut connection).await.unwrap();
         assert_eq!(user, "node");
 
-        // The error code of a failed command must survive in a pipeline.
+        // When a command in a pipeline fails, its error code must still be used to classify the failure.
         let mut pipeline = redis::pipe();
         pipeline.cmd("SET").arg("text").arg("x").cmd("LPUSH").arg("text").arg("y");
         let error = pipeline.query_async::<()>(&mut connection).await.unwrap_err();

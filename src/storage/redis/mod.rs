@@ -53,7 +53,8 @@ use crate::storage::{
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that [`Redis::risks`] waits for a handshake in progress.
 const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
-/// The number of sessions that one call may use: the current one, and a new one if that turns out to be stale.
+/// The number of sessions that one call may use. A call tries the current session, and retries in a new session if the
+/// current session turns out to be stale.
 const SESSIONS_PER_CALL: usize = 2;
 
 /// An open Redis store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
@@ -87,7 +88,8 @@ impl Redis {
         Ok((Self { link, buckets: identity.buckets, scope: Arc::new(StopOnDrop(scope)) }, warnings))
     }
 
-    /// Returns the warnings from the last server check, or none if a handshake is taking too long.
+    /// Returns the warnings from the last check of the server. Returns an empty list if a handshake holds the lock for
+    /// longer than `RISKS_TIMEOUT`.
     pub(super) async fn risks(&self) -> Vec<Warning> {
         let state = tokio::time::timeout(RISKS_TIMEOUT, self.link.state.lock()).await;
         state.map(|state| state.server.warnings()).unwrap_or_default()
@@ -117,8 +119,8 @@ impl Redis {
         Ok(values.into_iter().map(|value| StoredValue::from(value).into()).collect())
     }
 
-    /// Returns the records if all of them are cached. Only the next write, or an empty [`Redis::get_many`], verifies
-    /// that the server still has them.
+    /// Returns the records if all of them are cached. This does not verify that the server still has them. The next
+    /// write verifies that, and so does a call to [`Redis::get_many`] with no keys.
     pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
         self.link.get_cached(storage_keys)
     }
@@ -226,7 +228,7 @@ impl Link {
     }
 
     /// Runs a script that checks the sentinel, and returns its result and the session. If the session is stale, the
-    /// script has no effect and is retried in a new session. Without an `epoch`, the call uses the current one.
+    /// script has no effect and is retried in a new session. If `epoch` is `None`, the current epoch is used.
     async fn run_guarded<T>(
         &self,
         epoch: Option<Epoch>,

@@ -123,8 +123,8 @@ fn next_sentinel(
     let position = found.map(|found| StoragePosition { epoch: found.epoch, opens: found.opens, commits: meta.commits });
 
     // No write can have been lost if the server has not restarted, or if it syncs every write. After a clean close, the
-    // position file has the exact number of writes, so comparing the positions is enough. An unknown run ID does not
-    // rule out a restart.
+    // position file has the exact number of writes, so comparing the positions reveals any loss. If the run ID is
+    // unknown, assume that the server may have restarted.
     let same_run = |saved: &SavedPosition| !saved.run_id.is_empty() && saved.run_id == server.run_id();
     let is_complete =
         saved.is_some_and(|saved| saved.clean || same_run(saved) || (saved.synced && server.syncs_every_write()));

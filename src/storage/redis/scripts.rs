@@ -71,8 +71,8 @@ if gone > 0 then redis.call('HINCRBY', KEYS[1], 'keys', -gone) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1), gone}
 ";
 
-/// Replaces the sentinel `ARGV[1]` (empty if there is none) with `ARGV[2]`. Raises the write count above both its old
-/// value and `ARGV[3]`.
+/// Replaces the sentinel with `ARGV[2]` if it currently equals `ARGV[1]`. An empty `ARGV[1]` means that the database
+/// must have no sentinel. Also raises the write count above both its old value and `ARGV[3]`.
 const CLAIM: &str = r"
 if (redis.call('HGET', KEYS[1], 'id') or '') ~= ARGV[1] then return {1} end
 local seq = math.max(tonumber(redis.call('HGET', KEYS[1], 'seq') or '0'), tonumber(ARGV[3])) + 1
@@ -207,8 +207,8 @@ impl Scripts {
         cmd
     }
 
-    /// Runs commands atomically if the meta hash is unchanged since this connection last watched it. Then watches the
-    /// hash again and reads it.
+    /// Builds a pipeline that runs `commands` atomically, provided that the meta hash has not changed since this
+    /// connection last sent `WATCH` for it. The pipeline then watches the meta hash again and reads it.
     pub(super) fn transaction(&self, commands: Vec<Cmd>) -> Pipeline {
         let mut pipeline = Pipeline::with_capacity(commands.len() + 5);
         pipeline.cmd("MULTI");
@@ -278,8 +278,8 @@ pub(super) fn read_meta(value: Value) -> Option<Meta> {
     Some(Meta { sentinel, commits: read_number(&commits)?, keys: read_number(&keys)? })
 }
 
-/// Parses the response to [`Scripts::transaction`]. Returns for each command whether it added a field (`None` if the
-/// transaction was aborted), and the watched meta hash.
+/// Parses the response to [`Scripts::transaction`]. Returns one flag per command, which is true if the command added a
+/// new field, and the content of the meta hash. The list of flags is `None` if the transaction was aborted.
 pub(super) fn read_transaction(mut responses: Vec<Value>) -> Option<(Option<Vec<bool>>, Meta)> {
     let meta = read_meta(responses.pop()?)?;
     let _watched = responses.pop()?;

@@ -2,7 +2,8 @@
 //!
 //! Every read and write is conditional on the sentinel that the engine last wrote. The sentinel contains the owner and
 //! the epoch, which reveal a flushed or replaced database. It also contains a fencing token that increases with each
-//! connection, so that an abandoned write that lingers in a socket cannot be applied after later writes.
+//! connection. The token keeps the server from applying a delayed write from an abandoned connection after newer
+//! writes.
 
 use std::fmt;
 
@@ -128,7 +129,7 @@ mod tests {
         assert_eq!(
             compare(|found| found.fencing_token = 4, 11),
             Comparison::Intact,
-            "a fence that was never written is not a loss"
+            "failing to write a new fencing token does not count as data loss"
         );
         assert!(matches!(compare(|_| {}, 9), Comparison::Lost(_)));
         assert!(matches!(compare(|found| found.epoch = Epoch(1), 11), Comparison::Lost(_)));

@@ -113,7 +113,8 @@ impl ServerInfo {
         Ok(())
     }
 
-    /// Checks whether `WATCH` detects every replacement of the database. Before Redis 7 it misses diskless replication.
+    /// Checks whether `WATCH` detects every replacement of the database. Before Redis 7, `WATCH` does not notice when
+    /// diskless replication replaces the database.
     pub(super) fn has_reliable_watch(&self) -> bool {
         self.major() >= 7
     }

@@ -263,7 +263,8 @@ async fn abandoned_script_is_fenced() {
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"newer"[..]));
 }
 
-/// Opens an engine and overwrites a record until it uses transactions. Returns the engine and its epoch.
+/// Opens an engine and overwrites a record until the engine switches from scripts to transactions. Returns the engine
+/// and its epoch.
 async fn open_with_transactions(server: &TestServer) -> (Engine, Epoch) {
     let engine = server.open().await;
     for value in ["1", "2", "3"] {

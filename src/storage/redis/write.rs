@@ -55,7 +55,7 @@ impl Link {
         self.current_session().is_some_and(|session| *session.watch() == Watch::On)
     }
 
-    /// Writes a batch. See [`StoredValue`] for `is_checked`. Without an `epoch`, the call uses the current one.
+    /// Writes a batch. See [`StoredValue`] for `is_checked`. If `epoch` is `None`, the current epoch is used.
     pub(super) async fn write(
         &self,
         epoch: Option<Epoch>,
@@ -130,18 +130,21 @@ impl Link {
         self.run_guarded(epoch, true, command, |_| Some(())).await.map(drop)
     }
 
-    /// Starts watching the meta hash if necessary, and returns whether a transaction can rely on it.
+    /// Starts watching the meta hash if necessary. Returns whether the hash is now watched and holds this session's
+    /// sentinel, which a transaction requires.
     async fn ensure_watching(&self, session: &mut Session) -> bool {
         let watch = *session.watch();
         if watch == Watch::Off && self.transact(session, Vec::new()).await.is_err() {
-            // The error is not lost: if it persists, the script that runs instead reports it.
+            // The error can be ignored here. The caller falls back to the script, which reports the error if it
+            // persists.
             *session.watch() = Watch::Unavailable;
         }
         *session.watch() == Watch::On
     }
 
-    /// Runs commands if the watched meta hash is unchanged, and watches it again. Returns for each command whether it
-    /// added a new field, or `None` if the transaction was aborted.
+    /// Runs `commands` in a transaction if the watched meta hash is unchanged, and then watches the hash again. Returns
+    /// one flag per command, which is true if the command added a new field. Returns `None` if the transaction was
+    /// aborted.
     async fn transact(&self, session: &mut Session, commands: Vec<Cmd>) -> Result<Option<Vec<bool>>, Failure> {
         session.stop_watching();
         let min_commits = session.highest_commits();

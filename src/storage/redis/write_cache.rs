@@ -1,4 +1,4 @@
-//! A cache of the values that a session has written. It saves the read before an overwrite.
+//! A cache of the values that a session has written. It avoids reading a record from Redis before overwriting it.
 //!
 //! A value enters the cache when the server acknowledges its write, and leaves it when the next write of its key
 //! starts. A write that gets no response therefore leaves no stale entry.

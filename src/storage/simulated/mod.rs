@@ -82,7 +82,8 @@ struct RecordLocation {
 #[derive(Debug)]
 struct DiskState {
     files: Files,
-    /// The position file as processes see it, and the version that survives a power cut.
+    /// The content of the position file as processes see it. The next field holds the content that survives a power
+    /// cut.
     position_file: Vec<u8>,
     durable_position_file: Vec<u8>,
     owner: Option<StoreIdentity>,
@@ -293,8 +294,8 @@ impl Disk {
             storage_key: StorageKey { bucket, key },
             file: index.files.get(&location.file).map(|log_file| log_file.name.clone()).unwrap_or_default(),
             offset: u64::from(location.offset),
-            // Length 0 keeps `corrupt` away from a value in an unsynced frame, where recovery would mistake the
-            // corruption for a torn write.
+            // Report length 0 for a value in an unsynced frame, which makes `corrupt` skip the value. Recovery would
+            // mistake corruption in such a frame for a torn write.
             length: if index.unsynced_value(&location).is_some() { 0 } else { location.bytes() },
         };
 

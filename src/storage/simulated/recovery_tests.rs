@@ -17,7 +17,8 @@ fn trailer(epoch: Epoch, number: u64, clean: bool) -> BatchTrailer {
     BatchTrailer { position: StoragePosition { epoch, opens: 1, commits: number }, clean, synced: true }
 }
 
-/// Encodes an unsealed frame that follows a synced one and stores one value in bucket 1.
+/// Encodes a frame that stores one value in bucket 1 and marks the previous frame as synced. The caller must still seal
+/// the frame, which sets its checksum.
 fn frame(trailer: BatchTrailer, key: &str, value: &[u8]) -> Vec<u8> {
     let entry =
         Entry { bucket: Bucket(1), key: key.as_bytes(), content: Content::Value(value), header: HeaderLength::NONE };
@@ -105,7 +106,7 @@ async fn frames_inside_a_value_are_never_applied() {
         framing.seal(&mut forged, format::FIRST_FRAME_OFFSET);
         value.extend(forged);
     }
-    // A key of 12 bytes aligns the value like a frame.
+    // With a key of 12 bytes, the value starts at an offset that is aligned like the start of a frame.
     engine.write(engine.epoch(), vec![put(1, "uploaded-log", value.clone())]).await.unwrap();
     assert!(locate(&disk, &value).1.is_multiple_of(8));
     engine.write(engine.epoch(), vec![put(1, "later", "kept")]).await.unwrap();
@@ -171,7 +172,7 @@ async fn forged_frames_in_format_2_are_not_applied() {
         (true, EPOCH, 64, true),
         (true, Epoch(78), 64, true),
         (false, Epoch(78), 64, true),
-        // This could also be a genuine frame after corruption, so it is reported as a loss.
+        // Recovery cannot tell this frame from a genuine frame that follows corruption, so it reports data loss.
         (false, EPOCH, 64, false),
     ];
     for case @ (clean, forged_epoch, distance, keeps_epoch) in cases {
@@ -278,7 +279,7 @@ async fn unreadable_block_in_a_value_costs_only_its_record() {
     let engine = open(&disk, SYNCED);
     check(&engine).await;
 
-    // The cleaner gets past the block, too.
+    // The unreadable block must not stop the cleaner from reclaiming space either.
     for _ in 0..500 {
         engine.write(epoch, vec![put(2, "churn", vec![1; 2_000])]).await.unwrap();
     }
@@ -324,7 +325,8 @@ async fn loss_is_remembered_until_repaired_or_accepted() {
     for is_repaired in [true, false] {
         let (disk, _) = killed_after_three_batches().await;
         flip(&disk, b"second key");
-        // On a full disk the marker cannot be created, so the log must not change either.
+        // On a full disk, recovery cannot create the file that marks the loss. It must then leave the log unchanged, so
+        // that the next start detects the loss again.
         disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
         assert!(open(&disk, SYNCED).has_lost_records());
         disk.set_faults(DiskFaults::default());

@@ -10,7 +10,8 @@ use crate::storage::{Engine, Health, Mutation, StoreError};
 const SYNCED: Durability = Durability::EveryBatch;
 const TOMBSTONE: [u8; 60] = [0xdd; 60];
 
-/// Writes tombstones the way the replica does: records that are all header, with bookkeeping in the system bucket.
+/// Writes tombstones the way the replica does: each record consists only of a header, and the batch also writes a
+/// bookkeeping record to the system bucket.
 async fn write_tombstones(engine: &Engine, keys: &[u32]) -> Result<(), StoreError> {
     let mut batch = vec![put(Bucket::SYSTEM.0, "bookkeeping", "x")];
     batch.extend(keys.iter().map(|key| put(1, key.to_be_bytes(), TOMBSTONE)));
@@ -86,7 +87,8 @@ async fn full_disk_rejects_everything_but_deletes() {
     write_tombstones(&engine, &[0, count]).await.unwrap();
 }
 
-// Tombstones that are larger than the values must not use up the space that collecting them needs.
+// When tombstones are larger than the values that they replace, deletes consume disk space. They must leave enough
+// space to garbage-collect the tombstones.
 #[tokio::test(start_paused = true)]
 async fn growing_tombstones_leave_room_for_collection() {
     let (_disk, engine, count) = full_store(SYNCED, 10).await;

@@ -295,7 +295,8 @@ async fn foreign_disk_is_rejected() {
     assert!(matches!(other, Err(OpenError::Foreign { .. })));
 }
 
-/// The process is killed, so the only evidence is the log itself and a slightly outdated position file.
+/// The store is not closed cleanly, so recovery can detect a loss only from the log itself and from a slightly outdated
+/// position file.
 #[tokio::test(start_paused = true)]
 async fn missing_file_or_head_is_detected() {
     let disk = Disk::new([11; 32]);
@@ -436,7 +437,8 @@ impl Model {
             8..12 => tokio::time::sleep(Duration::from_millis(self.rng.random_range(1..3_000))).await,
             12..16 => {
                 if self.engine.flush().await.is_ok() {
-                    // A batch that was rejected later may still appear, because a flush does not overwrite it.
+                    // Keep the states that follow the current state. They come from rejected batches, which may still
+                    // appear after a crash because a flush does not overwrite them.
                     let current_index = self.possible_states.iter().position(|state| *state == self.current).unwrap();
                     self.possible_states.drain(..current_index);
                 }
