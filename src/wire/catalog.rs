@@ -69,11 +69,11 @@ pub struct NamespacesReport {
 pub struct NamespaceInfo {
     /// The namespace's name.
     pub name: Namespace,
-    /// The namespace's settings, with the replication factor that it has after any change in progress.
+    /// The namespace's settings. If the replication factor is being changed, they contain the new replication factor.
     pub policy: NamespacePolicy,
     /// The current and the next replication factor.
     pub copies: Copies,
-    /// The traffic that each node accepts for the namespace.
+    /// The rate limit that each node applies to the namespace's traffic.
     pub rate_limit: RateLimit,
     /// Whether the settings come from the catalog, and not from the node's configuration.
     pub is_in_catalog: bool,
@@ -82,7 +82,8 @@ pub struct NamespaceInfo {
     pub keyspace: Keyspace,
 }
 
-/// Returns the error message for a catalog request while these members run a release without a catalog.
+/// Returns the error message for a catalog request that is rejected because `members` still run a release that has no
+/// catalog.
 pub fn upgrade_incomplete(members: &[NodeName]) -> String {
     let names: Vec<&str> = members.iter().map(NodeName::as_str).collect();
     let verb = if names.len() == 1 { "runs" } else { "run" };

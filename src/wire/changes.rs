@@ -1,8 +1,8 @@
 //! Watch messages. A client long-polls every node for changes, and includes its current position in each request.
 //!
 //! The position is a [`WatchPosition`], which holds one watermark for each node. The client has received all writes
-//! that the node coordinated up to that watermark. That is enough to decide whether any record is new to the client,
-//! regardless of which replica holds the record, when it arrived there, or how old the position is.
+//! that a node coordinated up to that node's watermark. From the watermarks alone, any replica can decide whether a
+//! record is new to the client. It does not matter when the record arrived at that replica, or how old the position is.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +13,8 @@ use crate::wire::blob::Blob;
 use crate::wire::data::{KeyRead, ScanCursor};
 
 /// A watermark in the sequence of writes that one node has coordinated. Writes are ordered by storage epoch, then by
-/// process start, then by timestamp, so new writes sort after the watermark even if the clock is set back while the
-/// node is down.
+/// the node's restart counter, then by timestamp. New writes therefore sort after the watermark even if the clock was
+/// set back while the node was down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Watermark {
     pub epoch: Epoch,
@@ -45,15 +45,15 @@ pub struct JournalOffset {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCursor {
     pub node: NodeId,
-    /// Every write that the node coordinated up to this watermark has been delivered, either itself or as a later write
-    /// that replaced it. `None` until the node has reported a watermark.
+    /// The watch has delivered every write that the node coordinated up to this watermark, or a later write that
+    /// replaced it. `None` until the node has reported a watermark.
     #[serde(rename = "reach")]
     pub watermark: Option<Watermark>,
-    /// The offset at which to continue, if the node's journal still contains it.
+    /// The journal offset at which to continue. It is usable only while the node's journal still contains that offset.
     #[serde(rename = "place")]
     pub offset: JournalOffset,
-    /// Whether a record scan must finish before the journal is read. It is set when the journal no longer reaches back
-    /// to the watch's position.
+    /// Whether the node must scan its stored records before the watch can continue in the journal. This is set when the
+    /// journal no longer contains all changes since the watch's position.
     #[serde(rename = "unread")]
     pub needs_scan: bool,
 }
@@ -98,8 +98,8 @@ impl WatchPosition {
         &self.node_cursors
     }
 
-    /// Updates a node's cursor; its watermark never moves backwards. Once the limit on cursors is reached, further
-    /// nodes are treated as having no cursor.
+    /// Updates a node's cursor, but never moves its watermark backwards. If the position already holds the maximum
+    /// number of cursors, the cursor of a new node is not stored.
     pub fn update(&mut self, node_cursor: NodeCursor) {
         match self.node_cursors.binary_search_by_key(&node_cursor.node, |node_cursor| node_cursor.node) {
             Ok(index) => {
@@ -115,7 +115,7 @@ impl WatchPosition {
         }
     }
 
-    /// Returns whether a write, or its replacement, has already been delivered.
+    /// Returns whether the watch has already delivered this write, or a later write that replaced it.
     pub fn includes(&self, dot: Dot, stamp: Stamp) -> bool {
         match self.cursor(dot.actor.node).and_then(|node_cursor| node_cursor.watermark) {
             Some(watermark) => Watermark::new(dot, stamp) <= watermark,
@@ -141,8 +141,8 @@ pub struct ChangesRequest {
     pub keys_only: bool,
 }
 
-/// The state of a record scan, which a node falls back to when its journal does not reach back to the caller's
-/// position.
+/// The state of a scan over a node's stored records. A node uses such a scan to find changes when its journal no longer
+/// contains all changes since the caller's position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordScan {
     /// The node's cursor once the scan is complete.

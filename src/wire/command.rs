@@ -80,11 +80,12 @@ pub trait Interpreter: Send + Sync {
     /// that serves the network.
     fn is_expensive(&self, command: &[u8]) -> bool;
 
-    /// Serves another node's request to the script cache, and returns the source code that it asks for.
+    /// Serves another node's request to the script cache. Returns the script's source code if the request fetches a
+    /// script that is cached.
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;
 }
 
-/// The condition that a key has neither been written nor expired since a linearizable read.
+/// The condition that a key has not been written and has not expired since an earlier linearizable read of that key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Watch {
     /// The context that the read returned.

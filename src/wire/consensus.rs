@@ -28,7 +28,7 @@ pub struct Prepare {
 pub enum Prepared {
     /// The owner has promised the ballot.
     Promised(Promise),
-    /// The owner promises only ballots above this one.
+    /// The owner has rejected the ballot. It will only promise a ballot that is higher than the ballot in this reply.
     Rejected(Ballot),
 }
 
@@ -37,12 +37,12 @@ pub enum Prepared {
 pub struct Promise {
     /// The encoded record, if the owner has one.
     pub record: Option<Blob>,
-    /// Whether the owner confirms the record, which means that it had not promised any ballot above the record's ballot
-    /// before this request.
+    /// Whether the owner confirms that its record is current. This is true if, before this request, the owner had not
+    /// promised any ballot higher than the record's ballot.
     pub confirmed: bool,
-    /// The requests of the [`Prepare`] that the owner remembers as applied.
+    /// The request IDs from the [`Prepare`] that the owner remembers having applied.
     pub applied: Vec<RequestId>,
-    /// The period, in milliseconds before now, that the owner's history of applied requests covers.
+    /// The length of the owner's history of applied requests: the history covers the last `history_ms` milliseconds.
     pub history_ms: u64,
 }
 
@@ -64,8 +64,9 @@ pub struct Accept {
 pub struct Unprepared {
     /// The age of the proposal's oldest request.
     pub age_ms: u64,
-    /// The IDs of applied requests that the base record lists, but that the proposed record has no space for. Accepting
-    /// the proposal implicitly accepts the base record too, so the owner must add these IDs to its deduplication table.
+    /// The IDs of applied requests that are listed in the base record (the record that the proposal was built on) but
+    /// do not fit in the proposed record. Accepting the proposal implicitly accepts the base record too, so the owner
+    /// must add these IDs to its deduplication table.
     pub displaced: Vec<RequestId>,
 }
 
@@ -88,7 +89,7 @@ pub struct Fenced {
     pub open: Option<Vec<(StorageKeyRef, Ballot)>>,
 }
 
-/// An operation for a key's proposer.
+/// An operation that is submitted to a key's proposer, which is the node that runs consensus rounds for the key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Submission {
     /// The key's namespace.
@@ -130,10 +131,10 @@ pub struct KeyCommand {
 pub struct Write {
     /// The client's ID for the write, which is the same in every retry.
     pub request: RequestId,
-    /// Whether another copy of the request may exist.
+    /// Whether the request may have been sent more than once, in which case another attempt may also be applied.
     pub retry: bool,
-    /// Whether the client ignores a late success of its first attempt once it has sent a retry, and waits for a retry
-    /// to succeed instead. Clients of protocol 1 report success as soon as any attempt succeeds.
+    /// Whether the client, once it has sent a retry, waits for a retry to succeed and ignores a late success response
+    /// to its first attempt. Clients of protocol 1 do not do this: they report success as soon as any attempt succeeds.
     pub resolves_duplicates: bool,
     /// The value; `None` deletes the key.
     pub value: Option<Blob>,
@@ -141,7 +142,7 @@ pub struct Write {
     pub expires_at: Option<u64>,
     /// The condition, if any.
     pub condition: Option<Condition>,
-    /// The context that the writer has read.
+    /// The causal context from the writer's earlier read.
     pub context: KeyContext,
     /// Whether the writer sees only the newest sibling of a key.
     pub sees_newest_only: bool,
@@ -154,7 +155,7 @@ pub enum Applied {
     Read(Option<Blob>),
     /// The write was applied.
     Written {
-        /// The ballot of a chosen proposal that includes the write.
+        /// The ballot of a proposal that includes the write and was chosen, which means that a majority accepted it.
         ballot: Ballot,
         /// Whether that proposal still holds the written value. It is false if a later write has replaced the value.
         is_current: bool,

@@ -45,12 +45,12 @@ pub struct RetryRequest {
     pub replaces: bool,
     /// The expiry as in [`WriteMode::until`].
     pub until: Option<Option<u64>>,
-    /// The time since the first attempt was sent. An owner can rule out that an earlier attempt was applied only if its
-    /// deduplication history covers this period.
+    /// The time since the first attempt was sent. An owner can be sure that no earlier attempt was applied only if its
+    /// deduplication history goes back at least this far.
     pub age_ms: u64,
 }
 
-/// The semantics of a write, which select among `Request::Put`, `Request::Set` and `Request::Until`.
+/// The semantics of a write. They determine whether it is sent as `Request::Put`, `Request::Set` or `Request::Until`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriteMode {
     /// Whether the write overwrites all versions that a quorum of the owners holds.
@@ -88,17 +88,18 @@ pub struct PutAck {
     pub acks: u8,
 }
 
-/// A causal context that is bound to its key. If it were used with another key, it would replace versions that the
-/// client has not read.
+/// A causal context, together with the hash position of the key that it belongs to. A context must not be used with
+/// another key, because it would replace versions that the client has not read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyContext {
     /// The key's position in the hash space.
     pub position: u64,
     /// The dots that have been seen.
     pub context: Context,
-    /// The request IDs of the writes that were read and of the reader's own writes, latest last; at most
-    /// [`limits::SUPERSEDED_MAX`]. A write that was coordinated twice has two dots, and the context may cover only one.
-    /// Listing the request ID supersedes both versions, whichever replicas store them.
+    /// The request IDs of the writes that the client has read or made, oldest first; at most
+    /// [`limits::SUPERSEDED_MAX`]. A retried write may have been coordinated twice. It then exists as two versions with
+    /// different dots, and `context` may cover only one of them. A write that lists the request ID replaces both
+    /// versions, on whichever replicas they are stored.
     #[serde(rename = "wrote")]
     pub request_ids: Vec<RequestId>,
 }

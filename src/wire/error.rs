@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::common::limits;
 use crate::model::types::{NodeName, TraceId};
 
-/// The message prefix that marks a [`ServeError::Overloaded`] as a rate limit error. A separate variant would break
-/// released clients, both when decoding and when compiling, so the message text carries the cause and the retry delay.
+/// The message prefix that marks a [`ServeError::Overloaded`] as a rate limit error. The cause and the retry delay are
+/// part of the message text because a new enum variant would break existing clients: released binaries could not decode
+/// it, and code that matches on the enum would no longer compile.
 const RATE_LIMITED: &str = "rate limit exceeded: ";
 /// The text before the delay in such a message.
 const RETRY_AFTER: &str = "; retry after ";
@@ -47,7 +48,7 @@ pub enum ServeError {
     /// limit, [`ServeError::retry_after`] returns a delay.
     #[error("{}", describe_overload(.0))]
     Overloaded(String),
-    /// The sender uses a layout older than the given version, so the request was not executed.
+    /// The request was not executed, because the sender's layout is older than the given version.
     #[error("the coordinator's layout is older than version {0}; retry the request")]
     OldLayout(u64),
 }

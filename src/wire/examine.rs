@@ -23,7 +23,7 @@ pub enum ExamineRequest {
     Node,
     /// Report the client traffic of the last hour.
     Hour,
-    /// Report the node's record for a key, and the owners for which it holds hints about the key.
+    /// Report the node's record for a key, and list the owners that the node holds a hint for about this key.
     Key {
         /// The namespace of the key.
         namespace: Namespace,
@@ -113,14 +113,15 @@ pub struct NodeReport {
     pub peers: Vec<PeerReport>,
     /// The node's anti-entropy state.
     pub repair: RepairState,
-    /// The recently written key with the most siblings, if that key had many.
+    /// The recently written key that has the most siblings. `None` if no such key had enough siblings for a warning.
     pub siblings: Option<SiblingWarning>,
     /// The number of hints that the node holds for other nodes.
     pub hints: u64,
     /// The node's long-running tasks.
     pub tasks: Vec<Task>,
-    /// The node's tombstones. The encoding of this struct is fixed, so the caller fills the field from the response to
-    /// [`ExamineRequest::Tombstones`]. It stays empty for a node of an older release.
+    /// The node's tombstones. This field is not sent, because the encoding of this struct cannot change. The caller
+    /// fills it in from the response to [`ExamineRequest::Tombstones`]. It stays empty if the node runs an older
+    /// release.
     #[serde(skip)]
     pub gc: GcReport,
 }
@@ -141,8 +142,8 @@ pub struct StorageState {
     /// Records that failed their checksum in the last hour.
     #[serde(rename = "damaged")]
     pub corrupt: u64,
-    /// Problems of the engine, each with a remedy. A description starts with the prefix of a [`StorageAlert`], or else
-    /// describes how the Redis server may lose data.
+    /// Problems of the engine, as pairs of a description and a remedy. A description that starts with the prefix of a
+    /// [`StorageAlert`] is such an alert. Any other description explains how the Redis server may lose data.
     pub risks: Vec<(String, String)>,
 }
 
@@ -155,7 +156,7 @@ pub enum StorageAlert {
     MemoryLow,
     /// The node rejects new keys.
     OutOfMemory,
-    /// The store has lost records that are neither repaired nor accepted.
+    /// The store has lost records. They have not been repaired, and no operator has accepted the loss.
     RecordsLost,
 }
 
@@ -222,7 +223,7 @@ pub struct PeerReport {
     /// The failure to connect to the peer's data plane. `None` if connected or during the first attempt.
     #[serde(rename = "unreached")]
     pub connect_failure: Option<ConnectFailure>,
-    /// The number of times the peer was recently lost.
+    /// The number of times that the node recently lost contact with the peer.
     pub losses: u32,
     /// The number of consecutive probes that succeeded only indirectly, because gossip datagrams did not get through.
     #[serde(rename = "detours")]
@@ -246,7 +247,8 @@ pub struct ConnectFailure {
 /// The state of anti-entropy between a node and the other owners of its partitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairState {
-    /// Milliseconds since the least recent comparison, or `None` if some comparisons have not happened yet.
+    /// Milliseconds since the last comparison of the replicas that have gone longest without being compared. `None` if
+    /// some replicas have not been compared yet.
     pub verified_ms: Option<u64>,
     /// For each peer, the number of partitions that cannot converge because one side rejects the other's records.
     #[serde(rename = "refused")]

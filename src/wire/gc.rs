@@ -8,10 +8,10 @@ use crate::model::types::NodeId;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::sync::TreeId;
 
-/// The first protocol version that has these messages and can read stripped records.
+/// The first protocol version that has these messages and can read records whose expired values have been stripped.
 pub const PROTOCOL: u8 = 3;
 
-/// A request from the coordinator of a round to a member.
+/// A request that the node coordinating a round of garbage collection sends to a member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum GcRequest {
     /// Start tracking writes, and report the trees that have tombstones to collect. This ends the previous round.
@@ -54,14 +54,15 @@ pub enum GcReply {
     Begun {
         /// Identifies this round on the member. A restart invalidates the token.
         token: u64,
-        /// The member's trees that may have tombstones old enough to collect at the end of the round.
+        /// The member's hash trees that may contain tombstones that will be old enough to collect when the round ends.
         due: Vec<TreeId>,
     },
     /// The trees for which [`GcStep::Sync`] succeeded.
     Synced(Vec<TreeId>),
     /// The response to [`GcStep::Confirm`].
     Confirmed {
-        /// One watermark for each tree, in order. Zero allows no record to be removed.
+        /// One watermark for each requested tree, in request order. A watermark of zero means that no record may be
+        /// removed.
         watermarks: Vec<u64>,
         /// The durable checkpoint of the member's store.
         checkpoint: Checkpoint,
@@ -77,7 +78,8 @@ pub enum GcReply {
 pub struct GcReport {
     /// The number of deleted and expired records that the node holds as an owner, as last counted.
     pub tombstones: u64,
-    /// The reason why tombstones that are old enough have not been collected, if there are any.
+    /// The reason why tombstones have not been collected although they are old enough. `None` if collection is not
+    /// blocked.
     pub blocked: Option<String>,
 }
 

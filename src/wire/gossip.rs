@@ -90,7 +90,7 @@ pub struct KeysReport {
     pub keys: Vec<KeyStatus>,
     /// The ID of the key that was added, activated or removed.
     pub subject: Option<[u8; 8]>,
-    /// The members that have the same keyring.
+    /// The members that have the same keyring as the responding node.
     pub agree: Vec<NodeName>,
     /// The live members that could not be updated.
     pub missed: Vec<NodeName>,

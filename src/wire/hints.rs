@@ -15,7 +15,7 @@ pub struct HintsFor {
     pub bytes: u64,
     /// The age of the oldest hint, including bucket hints, in milliseconds.
     pub oldest_ms: u64,
-    /// The number of bucket hints. A bucket is a partition at the cluster's initial partition count. Hints that exceed
-    /// the budget are collapsed into a bucket hint, which covers all records that the node holds in the bucket.
+    /// The number of bucket hints. When the hints for individual keys exceed their space budget, they are collapsed
+    /// into one hint per bucket. Such a hint covers all records that the node holds in that bucket.
     pub marked: u64,
 }

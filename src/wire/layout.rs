@@ -13,7 +13,7 @@ use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Pr
 pub enum LayoutRequest {
     /// Any caller: return the node's layout and what the current change is waiting for.
     Show,
-    /// Nodes only: announce a decided layout to a release without a catalog. The reply is a report.
+    /// Nodes only: announce a decided layout to a node that runs a release without a catalog. The reply is a `Report`.
     #[serde(rename = "Tell")]
     Announce(Box<Layout>),
     /// Nodes only: reply with a report once all work under layouts older than this version has finished. From then on,
@@ -29,8 +29,8 @@ pub enum LayoutRequest {
     },
     /// Administrators only: change the layout.
     Change(ChangeRequest),
-    /// Protocol 3, nodes only: adopt the layout and the catalog in this update if they are newer. The reply carries the
-    /// receiver's layout or catalog if the sender's is older.
+    /// Protocol 3, nodes only: adopt the layout and the catalog in this update if they are newer than the receiver's.
+    /// If the receiver has a newer layout or catalog than the sender, the reply carries it.
     Sync(Update),
     /// Protocol 3, voters only: like [`LayoutRequest::Accept`], for a layout that comes with a new catalog.
     AcceptWithCatalog { ballot: Ballot, layout: Box<Layout>, catalog: Arc<Catalog> },
@@ -44,7 +44,7 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// The versions of a node that lacks nothing.
+    /// The highest possible versions. They stand for a node that needs neither a newer layout nor a newer catalog.
     pub const LATEST: Self = Self { layout: u64::MAX, catalog: u64::MAX };
 }
 
@@ -72,10 +72,10 @@ pub enum Despite {
     Nothing,
     /// Apply the change even if it is unsafe.
     Danger,
-    /// Apply the change without a majority of the data owners, because those nodes are permanently lost. This can only
-    /// remove or replace a member that is down. If the missing nodes turn out to be alive, they are removed as soon as
-    /// they reconnect, and hand over the data that only they hold. Until then, writes that they acknowledge are not
-    /// visible to the rest of the cluster.
+    /// Apply the change without the agreement of a majority of the data owners, because too many nodes are permanently
+    /// lost. This is allowed only for removing or replacing a member that is down. If the missing nodes turn out to be
+    /// alive, they are removed as soon as they reconnect, and they hand over any data that no other node holds. Until
+    /// they reconnect, writes that they acknowledge are not visible to the rest of the cluster.
     NoMajority,
 }
 
@@ -100,8 +100,8 @@ pub enum LayoutReply {
     /// Protocol 3: the reply to [`LayoutRequest::Sync`].
     Synced { update: Update, report: Report },
     /// Protocol 3: the Paxos promise of a voter that has adopted or accepted a catalog. An older release cannot decode
-    /// this variant. That is deliberate: as a proposer, it could otherwise commit a layout without the catalog that
-    /// belongs to it.
+    /// this variant, which is deliberate. If a proposer that runs an older release could use this promise, it might
+    /// commit a layout without the catalog that belongs to that layout.
     PreparedWithCatalog {
         prepared: Prepared,
         /// The catalog that came with the accepted layout.

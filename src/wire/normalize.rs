@@ -44,7 +44,7 @@ pub struct ClientWrite {
     pub put: PutRequest,
     /// The semantics of the write.
     pub mode: WriteMode,
-    /// The time since the first attempt, if this is a retry that reports it.
+    /// The time since the first attempt. `None` unless the write was sent as `Request::Retry`.
     pub age: Option<Duration>,
 }
 

@@ -54,12 +54,13 @@ labels! {
 /// The background operations that must wait for an in-flight request to finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AwaitedBy {
-    /// Nothing waits for the request. It holds no record, and may itself wait for other requests.
+    /// Nothing waits for the request. It keeps no copy of a record while in flight, and it may itself wait for other
+    /// requests.
     Nobody,
-    /// Garbage collection waits for the request, because it may hold a record.
+    /// Garbage collection waits for the request, because the request may keep a copy of a record while in flight.
     GarbageCollection,
-    /// Garbage collection and ownership changes both wait for the request, because it uses the layout that was current
-    /// on arrival.
+    /// Garbage collection and ownership changes both wait for the request, because the request keeps using the layout
+    /// that was current when it arrived.
     OwnershipChanges,
 }
 
@@ -188,8 +189,8 @@ impl Request {
 }
 
 impl Traced {
-    /// Returns the request type for metrics. Replica reads and writes without a trace ID count as upkeep, because no
-    /// client is waiting for them.
+    /// Returns the request type for metrics. Replica reads and writes without a trace ID are background work that no
+    /// client is waiting for, so they are counted as `upkeep`.
     pub fn kind(&self) -> RequestKind {
         match self.request {
             Request::Apply(_) | Request::Fetch { .. } if self.trace == TraceId::NONE => RequestKind::Upkeep,

@@ -24,13 +24,14 @@ pub struct Message {
     pub payload: Blob,
 }
 
-/// A follower's position in the messages that are published through one node.
+/// The position of a follower (a node that reads another node's pub/sub log) in the messages that were published
+/// through that other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cursor {
     /// The follower has no position yet.
     Unknown,
-    /// The beginning of the log that the node creates at its nth process start, where n is this number. No unread
-    /// messages remain from the node's earlier starts.
+    /// The beginning of the log that the node creates when its process starts. The number identifies that start by the
+    /// node's count of starts. The follower has no unread messages from the node's earlier starts.
     Start(u64),
     /// A position in the log of one process.
     At {
@@ -46,7 +47,7 @@ pub enum Cursor {
 pub enum SubscriptionQuery {
     /// The channels that have subscribers and match a pattern.
     Matching(ChannelKind, Blob),
-    /// Those of the given distinct channels that have subscribers.
+    /// The channels in this list that have subscribers. The list contains no duplicates.
     Named(ChannelKind, Vec<Blob>),
     /// The patterns that have subscribers.
     Patterns,

@@ -13,15 +13,16 @@ use crate::wire::replica::StorageKeyRef;
 pub struct ReapRequest {
     /// The digest of the caller's cluster view, which must match the responder's.
     pub view: u64,
-    /// `None` in the first phase, in which each owner confirms that it durably holds exactly this record, and every
-    /// other node confirms that it holds no record of the key. In the second phase, the process epoch in which the
-    /// owner agreed. The owner drops the record only if that epoch is still current.
+    /// `None` in the first phase. In that phase, each owner confirms that it durably holds exactly the given record,
+    /// and every other node confirms that it holds no record of the key. In the second phase, this is the process epoch
+    /// that the owner reported in the first phase. The owner drops the record only if its process epoch has not changed
+    /// since.
     #[serde(rename = "life")]
     pub process_epoch: Option<ProcessEpoch>,
     /// The records.
     pub keys: Vec<DeadRecord>,
-    /// In the second phase, the checkpoints of the members' stores when they agreed. They are persisted before anything
-    /// is dropped, so that a store that is later rolled back can be detected.
+    /// In the second phase, the checkpoints that the members reported in the first phase. They are persisted before
+    /// anything is dropped, so that a store that is later rolled back can be detected.
     #[serde(rename = "landmarks")]
     pub checkpoints: Vec<(NodeId, Checkpoint)>,
 }
@@ -37,7 +38,8 @@ pub struct DeadRecord {
     pub context: Context,
 }
 
-/// Identifies one run of a node's process on one storage epoch. An agreement is valid only within that run and epoch.
+/// Identifies one run of a node's process together with its storage epoch. A node's confirmation from the first phase
+/// is valid only until either of them changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessEpoch {
     /// A random ID chosen at process start.

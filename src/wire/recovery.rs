@@ -1,5 +1,5 @@
-//! Recovery messages. Nodes exchange checkpoints to detect a rolled-back store, and ask which versions have been
-//! dropped.
+//! Recovery messages. Nodes exchange checkpoints to detect a store that was rolled back. They also ask each other which
+//! versions garbage collection has dropped.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,8 @@ pub struct LastSeen {
     /// The last checkpoint that the peer reported, if any.
     #[serde(rename = "landmark")]
     pub checkpoint: Option<Checkpoint>,
-    /// Up to two records that the peer's store has held since that checkpoint. They are not remembered across restarts.
+    /// Up to two records that the peer's store was seen to hold after it reported that checkpoint. The observing node
+    /// forgets them when it restarts.
     #[serde(rename = "held")]
     pub writes: Vec<SeenWrite>,
 }
@@ -67,8 +68,8 @@ pub struct DroppedRequest {
 }
 
 impl DroppedRequest {
-    /// Returns the versions of a record that are no later than `frontier` and so may have been dropped, or `None` if
-    /// there are none.
+    /// Returns the versions of a record that the other owner may have dropped, which are those with a timestamp no
+    /// later than `frontier`. Returns `None` if the record has no such version.
     pub fn candidates(key: Bytes, state: &Siblings, frontier: Stamp) -> Option<KeyVersions> {
         let versions = state.until(frontier);
         (!versions.is_empty()).then(|| (Blob(key), versions))
@@ -78,8 +79,8 @@ impl DroppedRequest {
 /// The versions that an owner has dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedReply {
-    /// The latest timestamp of any version that the responder has dropped in these namespaces, or zero if there is
-    /// none.
+    /// The latest timestamp of any version that the responder has dropped in the namespaces that the request covers.
+    /// Zero if the responder has dropped no version there.
     pub frontier: Stamp,
     /// For each key, in order, the queried versions that were dropped.
     pub dropped: Vec<Vec<Dot>>,

@@ -29,7 +29,8 @@ pub struct ReplicaWrite {
     pub reservation: Option<u64>,
 }
 
-/// The reservation request of releases before protocol 3. It is decoded only to be rejected.
+/// A request to reserve a key for a conditional write, as sent by releases before protocol 3. Current nodes decode it
+/// and always reject it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReserveRequest {
     /// The key.
@@ -42,7 +43,7 @@ pub struct ReserveRequest {
     pub context: Context,
     /// The request IDs of the writer's preceding writes.
     pub after: Vec<RequestId>,
-    /// The request ID of this write, so that its own earlier attempt does not fail the condition.
+    /// The request ID of this write. It keeps an earlier attempt of the same write from making the condition fail.
     pub request: RequestId,
     /// The ID of the reservation.
     pub token: u64,
@@ -68,7 +69,7 @@ pub struct LivePageRequest {
     pub page: PageRequest,
     /// The coordinator's wall clock, in milliseconds since the Unix epoch, which decides whether a value has expired.
     pub wall_ms: u64,
-    /// Whether records with an explicit delete are returned too.
+    /// Whether records that were explicitly deleted, as opposed to expired, are returned too.
     pub with_deletes: bool,
 }
 

@@ -110,8 +110,8 @@ pub enum Request {
     /// Administrators only: return the node's log filters, after setting them if new ones are given. Filters have at
     /// most [`crate::common::limits::LOG_FILTER_MAX`] bytes.
     Log(Option<String>),
-    /// Long-poll for a cluster view with a different digest. If there is none, the node replies with
-    /// [`Reply::Unchanged`] shortly before the deadline.
+    /// Long-poll until the digest of the node's cluster view differs from `digest`. If the view does not change, the
+    /// node replies with [`Reply::Unchanged`] shortly before the deadline.
     Watch {
         /// The digest of the caller's view.
         #[serde(rename = "known")]
@@ -130,7 +130,8 @@ pub enum Request {
     /// Peers only: reply once all work that was in progress when this request arrived has finished.
     #[serde(rename = "Settle")]
     Drain,
-    /// Peers only: return the last known checkpoint of the caller's store, then record the given checkpoint, if any.
+    /// Peers only: return the last known checkpoint of the caller's store. If the request contains a new checkpoint,
+    /// record it afterwards.
     #[serde(rename = "Landmark")]
     Checkpoint(Option<Checkpoint>),
     /// Peers only: report which of the given versions this node has dropped.
@@ -144,7 +145,7 @@ pub enum Request {
     /// Protocol 2, peers only: merge records into this replica, and report the replica's existing versions that the new
     /// records do not supersede.
     Replace(Vec<ReplicaWrite>),
-    /// Protocol 2, peers only: report whether a write was recently replaced on this replica.
+    /// Protocol 2, peers only: report whether this replica recently replaced the given write with a newer version.
     WasReplaced {
         /// The key.
         #[serde(rename = "slot")]
@@ -257,7 +258,8 @@ pub enum Reply {
     /// The reply to a layout request.
     Layout(LayoutReply),
     Tasks(Box<TasksReport>),
-    /// One outcome for each record, in order: the replica's earlier versions that the record does not cover, if any.
+    /// One outcome for each record, in order. A successful outcome holds the versions that the replica already had and
+    /// that the record does not supersede, or `None` if the record supersedes all of them.
     Replaced(Vec<Result<Option<Context>, ServeError>>),
     /// Whether the write was replaced.
     WasReplaced(bool),

@@ -1,4 +1,4 @@
-//! Messages that keep the nodes' caches of Redis scripts in step. The caches are independent, so a lost message only
+//! Messages that synchronize the nodes' caches of Redis scripts. The caches are independent, so a lost message only
 //! causes a cache miss.
 
 use serde::{Deserialize, Serialize};

@@ -107,7 +107,8 @@ pub struct TreeAge {
     pub peers: u32,
     /// The number of other owners with which the tree has been compared since the repair started.
     pub done: u32,
-    /// Milliseconds since the least recent comparison, or `None` if some owner has not been compared yet.
+    /// Milliseconds since the tree was last compared with the owner that has gone longest without a comparison. `None`
+    /// if the tree has not been compared with every other owner yet.
     pub age_ms: Option<u64>,
     /// The number of other owners with which the tree cannot converge, because one side rejected records.
     pub refused: u32,
@@ -130,9 +131,10 @@ pub struct PeerSync {
     pub name: NodeName,
     /// The number of trees that both nodes own.
     pub trees: u64,
-    /// The number of those trees that were found or brought in sync since this node started.
+    /// The number of those trees that, since this node started, were found to be in sync or were repaired.
     pub verified: u64,
-    /// Milliseconds since the least recent comparison, or `None` if some tree has not been compared yet.
+    /// Milliseconds since the last comparison of the tree that has gone longest without being compared. `None` if some
+    /// tree has not been compared yet.
     pub oldest_ms: Option<u64>,
     /// Records received from the peer.
     pub records_in: u64,

@@ -95,7 +95,8 @@ pub(crate) async fn converged(client: &Client, cluster: &Cluster, label: &str) {
     eprintln!("{label}: no hint left and all caught up after {:.1} s", start.elapsed().as_secs_f64());
 }
 
-/// Checks whether all comparisons have completed since the first call, and all hash trees are built.
+/// Starts a repair on each node that has no entry in `since`, and records the start time there. Returns whether every
+/// node has built all of its hash trees and finished the comparisons of that repair.
 async fn all_compared(client: &Client, cluster: &Cluster, since: &mut BTreeMap<usize, u64>) -> bool {
     let mut all_done = true;
     for node in 0..cluster.size() {

@@ -76,7 +76,8 @@ fn files(dir: &Path, run: &str) -> Vec<PathBuf> {
     files
 }
 
-/// A corrupt block interrupts a restore. The second attempt resumes instead of starting over.
+/// Checks that a restore fails at a corrupt block, and that a second attempt with the repaired file resumes instead of
+/// starting over.
 async fn restore_in_two_parts(other: &Cluster, other_client: &Client, dir: &Path) {
     let location = dir.to_str().unwrap();
     let file = files(dir, "0001").remove(0);
@@ -159,7 +160,7 @@ async fn backup_under_load_restores_without_overwriting_newer_data() {
     merged.insert("k6".into(), vec![("newer".into(), None)]);
     assert_same(&contents(&client).await, &merged);
 
-    // Export and import bring the old values back deliberately.
+    // Unlike a restore, exporting from the backup and importing the result does bring deleted values back.
     let export_path = source.dir().join("back.jsonl");
     let export_path = export_path.to_str().unwrap();
     cli(&source, &["export", export_path, "--backup", location, "--prefix", "k5"]).await;
@@ -287,7 +288,8 @@ async fn check_restore_of_dropped_namespace(cluster: &Cluster, backups: &str) {
 }
 
 async fn check_import_of_dump(cluster: &Cluster, file: &str) {
-    // The dump has more keys than one request, so an import without the initial check would write some of them.
+    // The dump has more keys than fit in one request. If the import did not validate the whole file first, it would
+    // write some keys before failing.
     let mut writer = rdb::Writer::default();
     (0..2_000).for_each(|key| writer.key(format!("k{key}").as_bytes(), &collection::Value::String("v".into()), None));
     fs::write(file, [&writer.end()[..], b"*2\r\n$3\r\nDEL\r\n$2\r\nk0\r\n"].concat()).unwrap();

@@ -88,7 +88,7 @@ async fn check_detects_missing_wrong_and_concurrent_values() {
     let (code, check) = bench(&cluster, "bench check").await;
     assert_eq!((code, &check["passes"][0]["right"]), (Some(0), &300.into()), "{check}");
 
-    // Another seed expects different values for the same keys.
+    // With a different seed, the check expects different values for the same keys.
     let (code, check) = bench(&cluster, "bench check --seed 2").await;
     assert_eq!((code, &check["passes"][0]["wrong"]), (Some(1), &300.into()), "{check}");
 }

@@ -145,7 +145,7 @@ async fn node_that_was_down_enforces_all_changes() {
     cluster.wait_until_connected().await;
     let issued = run(&["certs", "--dir", &certificate(&cluster, ""), "client", "web", "--all"]).await;
     assert!(issued.status.success(), "{}", stderr(&issued));
-    // Five replicas keep a strict quorum with one node down and another revoked.
+    // With five replicas, a strict quorum is still available when one node is down and another node is revoked.
     cli(&cluster, "namespace create steady -n 5 --sloppy false").await;
     cli(&cluster, "namespace set filed -w all").await;
     let client = cluster.client().await;

@@ -122,7 +122,8 @@ async fn only_copy_serves_no_reads_until_loss_is_accepted() {
         }
     }
 
-    // Recovery detects the loss only at the first start.
+    // Start the node twice. Recovery detects the loss only at the first start, so the second start checks that the loss
+    // is remembered.
     for is_last_start in [false, true] {
         cluster.launch(0);
         eventually("the node is catching up", async || {

@@ -158,8 +158,8 @@ async fn failed_add_is_rolled_back() {
 async fn survives_nohup_and_binary_replacement() {
     let dir = tempfile::tempdir().unwrap();
     let (binary, out) = (dir.path().join("dynamomini"), dir.path().join("out"));
-    // Copy in a separate process. A process that another test spawns meanwhile would inherit our open file, and a file
-    // that is open for writing cannot be executed.
+    // Copy the binary with `cp`. If this process wrote the copy, a child that another test spawns at the same time
+    // would inherit the open file descriptor, and a file that is open for writing cannot be executed.
     assert!(std::process::Command::new("cp").arg(crate::processes::PROGRAM).arg(&binary).status().unwrap().success());
     let mut command = std::process::Command::new("nohup");
     command.arg(&binary).args(["dev", "--nodes", "1", "--storage", "memory", "--dir"]).arg(dir.path().join("c"));

@@ -66,7 +66,8 @@ async fn check_status_page(address: &str) {
 
 #[tokio::test]
 async fn healthy_cluster_has_no_findings_and_problems_are_reported() {
-    // Use disk storage, because a node that lost its data serves no reads until it has heard from all of its peers.
+    // Use disk storage. With the memory engine, a restarted node would lose its data and serve no reads until it had
+    // heard from all of its peers.
     let mut cluster = Cluster::start(&[]).await;
     cluster.wait_until_connected().await;
     assert_eq!(doctor(&cluster).await, Vec::<Value>::new());

@@ -55,7 +55,7 @@ async fn killed_and_muted_nodes_cause_no_errors() {
     assert!(client.metrics().failovers > 0, "{:?}", client.metrics());
 }
 
-/// The leftover endpoint of a killed node must not interfere with its next incarnation.
+/// The QUIC endpoint that a killed node leaves behind must not interfere with the node after it restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_node_reconnects_after_each_restart() {
     let mut cluster = Cluster::start(Setup::default()).await;
