@@ -8,7 +8,8 @@ use crate::model::types::NodeId;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::sync::TreeId;
 
-/// The first protocol version that has these messages and can read records whose expired values have been stripped.
+/// The first protocol version that has these messages. It is also the first that can read stripped records, which are
+/// deleted or expired records whose values have been removed.
 pub const PROTOCOL: u8 = 3;
 
 /// A request that the node coordinating a round of garbage collection sends to a member.

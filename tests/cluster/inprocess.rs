@@ -233,7 +233,7 @@ impl Cluster {
             settings: TransportSettings::default(),
         };
         let gossip_material = material(&issued, &self.authority.root);
-        // The WAN timeouts keep a slow node on a busy machine from being declared dead.
+        // Use the longer gossip timeouts of the WAN preset, so that a slow node on a busy machine is not declared dead.
         let mut gossip = gossip::on_loopback(swim::Config::wan(), &member.info(), gossip_material);
         if let Some(address) = self.gossip {
             gossip.gossip = address.to_owned();

@@ -117,7 +117,8 @@ async fn siblings_are_limited_in_count_and_size() {
         client.put("heavy", vec![0; limits::VALUE_MAX], long_timeout()).await.unwrap();
     }
     let error = client.put("heavy", "x", long_timeout()).await.unwrap_err();
-    // On a busy machine, an earlier attempt may have timed out, which the error mentions first.
+    // Match only part of the message. On a busy machine, an earlier attempt may have timed out, and the error message
+    // then starts by mentioning that attempt.
     assert!(error.to_string().contains("the key's siblings would total 16777217 bytes"), "{error}");
 }
 
@@ -127,7 +128,8 @@ async fn context_of_another_key_is_rejected() {
     let client = cluster.client().await;
     let other = client.put("one", "v", PutOptions::default()).await.unwrap().context;
     let error = client.put("two", "v", PutOptions::after(&other)).await.unwrap_err();
-    // On a busy machine the client may have sent a second attempt, which the error then mentions first.
+    // Match only the end of the message. On a busy machine the client may have sent a second attempt, and the error
+    // message then starts by mentioning that.
     assert!(error.to_string().ends_with("the causal context belongs to another key: read this key first"), "{error}");
     assert!(!error.is_retryable());
     let parsed = other.to_string().parse().unwrap();

@@ -23,7 +23,8 @@ use crate::resp_client::Connection;
 /// Set for a test process that runs in a network namespace of its own. The value identifies the parent's namespace.
 const PARENT_NAMESPACE: &str = "LINEARIZABLE_PARENT_NAMESPACE";
 const REDIS_CLIENTS: usize = 10;
-/// The lowest percentage of reads, and of writes, with a definite outcome under faults.
+/// The minimum percentage of operations that must have a definite outcome despite the faults. It applies to reads and
+/// to writes separately.
 const DEFINITE_PERCENT: usize = 50;
 /// On a slow machine, a run is extended by up to `EXTENSION_MAX` until this many writes have a definite outcome.
 const DEFINITE_WRITES: usize = 400;
@@ -34,7 +35,8 @@ fn number_from_environment(name: &str, default: u64) -> u64 {
 }
 
 fn options(timeout: Duration) -> Options {
-    // Clients that reconnect often would soon all be waiting for a paused node.
+    // Keep reconnects rare. A client that connects to a paused node has to wait, so with frequent reconnects all
+    // clients would soon be waiting.
     Options { hot_keys: 5, plain: true, tombstones_removable: false, reconnect_probability: 0.005, timeout }
 }
 
@@ -145,7 +147,8 @@ impl Injector<'_> {
         let count = self.rng.random_range(1..=all.len() / 2);
         let victims: Vec<usize> = all.sample(&mut self.rng, count).copied().collect();
         let others: Vec<usize> = all.into_iter().filter(|node| !victims.contains(node)).collect();
-        // The range includes the timeouts for replicas and for idle connections.
+        // Some of these durations are shorter than the timeouts for replicas and for idle connections, and some are
+        // longer.
         let duration = Duration::from_millis(self.rng.random_range(600..2_500));
         let names: Vec<&str> = victims.iter().map(|node| self.cluster.field(*node, "id")).collect();
         self.log.push(format!("{:9.3}  {fault:?} at {names:?} for {duration:?}", self.start.elapsed().as_secs_f64()));

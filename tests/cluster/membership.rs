@@ -63,7 +63,7 @@ async fn killed_node_is_detected_and_rejoins_with_empty_disk() {
     let start = Instant::now();
     wait_for_state(&cluster, &[0, 2], "n2", MemberState::Failed).await;
     let elapsed = start.elapsed();
-    // The target is 3 s. The bound allows for a machine that runs all tests at once.
+    // Detection should take 3 s. The assertion allows much more, because the machine may be running all tests at once.
     assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
     for node in [0, 2] {
         eventually("the death is logged", async || log(&cluster, node).contains("member n2 failed\n")).await;

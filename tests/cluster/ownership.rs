@@ -261,13 +261,13 @@ async fn change_can_be_paused_resumed_and_cancelled() {
 
     // Pin the client, because the paused node would not respond.
     let pinned = cluster.pinned(0).await;
-    // A paused member keeps the change from progressing until the task has been paused.
+    // Stop a member's process with SIGSTOP, so that the change cannot progress before the test has paused its task.
     let paused_pid = cluster.pid(2, "pid");
     send_signal(paused_pid, Signal::STOP);
     let quic = cluster.field(3, "quic").to_owned();
     let join = Change::Join { name: "n4".parse().unwrap(), quic, zone: "default".parse().unwrap(), weight: 100 };
-    // Use the library, because the command would first plan the change, which queries the paused member and waits until
-    // that member is declared dead.
+    // Use the library instead of the CLI. The CLI would first plan the change, and planning would query the stopped
+    // member and wait until that member is declared dead.
     let id = format!("layout-{}", pinned.change_layout(join, Despite::Nothing).await.unwrap().version);
     assert_eq!(cli(&cluster, &format!("tasks pause {id}")).await["id"], *id);
     send_signal(paused_pid, Signal::CONT);

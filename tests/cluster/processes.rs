@@ -82,9 +82,9 @@ pub(crate) fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Builds a command that runs `setup && script` in a new Linux namespace, whose type is the `unshare` flag `kind`. The
-/// script sees `dir` as `$0`, and the caller may append arguments. If creating the namespace or running `setup` fails,
-/// reports the test as skipped and returns `None`.
+/// Builds a command that runs `setup && script` in a new Linux namespace. `kind` is the `unshare` flag that selects the
+/// type of namespace, such as `m` or `n`. The script sees `dir` as `$0`, and the caller may append arguments. If
+/// creating the namespace or running `setup` fails, this function reports the test as skipped and returns `None`.
 pub(crate) fn unshared(kind: char, setup: &str, script: &str, dir: &Path) -> Option<Command> {
     let inside = |flags: &str, script: &str| {
         let mut inside = command("unshare", &[flags, "sh", "-c", &format!("{setup} && {script}")]);

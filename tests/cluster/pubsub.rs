@@ -42,7 +42,8 @@ async fn subscribers_are_served_or_disconnected() {
     let mut publisher = connect(&cluster, 1).await;
     let mut subscriber = subscribe(&cluster, 0, &mut publisher).await;
 
-    // The last message is too large for a lane, and is sent from its shared buffer.
+    // The last message is too large to be sent on a lane, so it tests the path that sends a message from its shared
+    // buffer.
     let payloads: Vec<String> = (0..2_000).map(|number| number.to_string()).chain(["x".repeat(1 << 20)]).collect();
     let commands: Vec<String> = payloads.iter().map(|payload| format!("PUBLISH news {payload}")).collect();
     assert!(!publisher.pipeline(&commands).await.iter().any(Reply::is_error));

@@ -11,7 +11,7 @@ use dynamomini::types::NodeName;
 
 use crate::processes::{Cluster, PROGRAM, output, run, stderr, unshared};
 
-/// The real world with a wall clock that is behind by this duration.
+/// A `World` that behaves like the real one, except that its wall clock is behind by this duration.
 struct SlowClock(Duration);
 
 impl World for SlowClock {
@@ -130,7 +130,8 @@ async fn read_only_key_mount_gets_no_chmod_advice() {
     assert_contains(&text, &["n1.key", "defaultMode for a Kubernetes secret"]);
     assert!(!text.contains("chmod"), "{text}");
 
-    // With `fsGroup` and with systemd, the key belongs to root and is group-readable. In the namespace, we are root.
+    // Kubernetes (with `fsGroup`) and systemd provide a key file that belongs to root and is group-readable. The test
+    // runs as root inside the namespace, so its key file belongs to root too.
     std::fs::set_permissions(node_dir.path("n1.key"), std::fs::Permissions::from_mode(0o440)).unwrap();
     let mut check = unshared('m', mount, "exec \"$@\"", node_dir.dir.path()).unwrap();
     check

@@ -19,7 +19,7 @@ fn key_name(key: usize) -> String {
     format!("k{key}")
 }
 
-/// A load of increasing counters, with the last acknowledged value of each.
+/// A workload that increments one counter per key, and remembers the last acknowledged value of each counter.
 struct Counters {
     acknowledged: RefCell<Vec<u64>>,
     stopped: Cell<bool>,

@@ -122,7 +122,8 @@ impl Comparison {
         }
     }
 
-    /// Like [`Self::compare`], but runs the command in a transaction if it may be part of one.
+    /// Like [`Self::compare`], but runs the command inside a transaction, unless the node does not allow that command
+    /// in transactions.
     fn compare_in_transaction(&mut self, line: &str) {
         self.call("multi");
         let [ours, _] = self.call(line.trim_start_matches('~'));
@@ -167,7 +168,8 @@ async fn replies_match_redis_except_documented_differences() {
     }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path().to_owned());
-    // Scans visit every partition, and `DBSIZE` extrapolates if its scan is slow.
+    // Use few partitions to keep scans fast. A scan visits every partition, and `DBSIZE` returns only an estimate if
+    // its scan is slow.
     let arguments = ["--storage", "memory", "--", "--set=redis.transactions=per-key", "--set=cluster.partitions=64"];
     let cluster = Cluster::start(&arguments).await;
     for hello in ["hello 2", "hello 3"] {

@@ -65,7 +65,8 @@ async fn split_under_load(storage: &[&str]) {
 
 /// Runs the split and kills a node during it. Returns the task ID.
 async fn split(cluster: &mut Cluster) -> String {
-    // A paused member keeps the split from progressing until the other node has been killed.
+    // Stop one member's process with SIGSTOP, so that the split cannot progress before the test has killed another
+    // node.
     let stopped = cluster.pid(3, "pid");
     send_signal(stopped, Signal::STOP);
     let started = cli(cluster, "cluster split --yes --force").await;

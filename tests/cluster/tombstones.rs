@@ -134,7 +134,8 @@ async fn tombstones_are_kept_until_down_node_returns() {
 }
 
 /// Rolls a node's Redis back to a dump that was taken before the keys were deleted and their tombstones collected. If
-/// `running` is set, the node keeps running. If not, it is stopped first and its `memo` file is rolled back too.
+/// `running` is set, the node keeps running. Otherwise the node is stopped first, and its position file (`memo`) is
+/// rolled back too.
 async fn rollback_scenario(running: bool) {
     if !has_redis() {
         return;
@@ -233,7 +234,7 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     assert_eq!(backup(&["restore"]).await["left_out"], deleted());
     assert_eq!(count_restored(&client).await, 0);
     assert_eq!(backup(&["restore", "--include-deleted"]).await["left_out"], 0);
-    // If the original put was retried, the nodes remember even after a restart that it was replaced. Its key may then
-    // stay deleted, so not every key has to come back.
+    // If the original put of a key was retried, the nodes remember even after a restart that the delete replaced that
+    // put. Such a key may stay deleted, so the test does not require every key to be restored.
     assert!(count_restored(&client).await > 0);
 }

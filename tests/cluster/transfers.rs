@@ -30,7 +30,8 @@ const TARGET: usize = 3;
 /// The index of a node that the joining node copies data from.
 const SOURCE: usize = 1;
 const PARTITIONS: u32 = 32;
-/// The latency target is unattainable, so the transfer runs at its minimum rate and can be interrupted midway.
+/// The latency target in these settings cannot be met, so the transfer is throttled to its minimum rate. That makes it
+/// slow enough to be interrupted midway.
 const SETTINGS: [&str; 7] = [
     "--",
     "--set",
@@ -170,7 +171,7 @@ async fn run_interrupted_join(victim: usize) -> (Task, Task) {
 async fn killed_target_resumes_transfer() {
     let (midway, finished) = run_interrupted_join(TARGET).await;
     let fetched = (midway.records, finished.records);
-    // The new node owns three quarters of all keys. Some keys of the load are transferred again.
+    // The new node owns three quarters of all keys. Keys that the background load overwrites may be transferred again.
     let share = (KEYS + LOAD.keys) as u64 * 3 / 4;
     assert!(
         fetched.0 > 50 && fetched.1 < share - fetched.0 / 2,

@@ -74,8 +74,8 @@ fn rustdoc_json() -> PathBuf {
     target_dir().join("doc/dynamomini.json")
 }
 
-/// Returns the released path of an item. The releases had no `common`, `model` and `placement` modules, and lib.rs
-/// re-exports the children of those modules at the top level.
+/// Returns the path that an item had in the releases. The releases had no `common`, `model` and `placement` modules.
+/// The old paths still work because lib.rs re-exports the children of those modules at the top level.
 fn released_path(path: &str) -> &str {
     ["common::", "model::", "placement::"].iter().find_map(|layer| path.strip_prefix(layer)).unwrap_or(path)
 }
@@ -112,7 +112,7 @@ fn with_released_names(line: &str) -> String {
     RENAMED.iter().fold(line.to_owned(), |line, (new, old)| line.replace(new, old))
 }
 
-/// Returns the first path into this crate in a line, without the crate name.
+/// Finds the first path in a line that starts with `dynamomini::`, and returns it without that prefix.
 fn item(line: &str) -> &str {
     let Some((_, path)) = line.split_once("dynamomini::") else { return "" };
     path.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').next().unwrap_or_default()
@@ -158,7 +158,8 @@ fn items(json: &Path) -> BTreeSet<String> {
     lines.filter(is_stable).map(|line| without_modules(&line)).collect()
 }
 
-/// Returns the full field and variant lists of exhaustive types. Adding to one breaks struct literals or `match`es.
+/// Returns the full field and variant lists of the types that are not `#[non_exhaustive]`. Adding a field or variant to
+/// such a type would break users' struct literals or `match` expressions.
 fn shapes(json: &Path) -> BTreeSet<String> {
     let rustdoc_json: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
     let name = |id: &Value| rustdoc_json["index"][id.to_string()]["name"].as_str().unwrap_or_default().to_owned();

@@ -76,8 +76,8 @@ fn values(found: &Found) -> Values {
     values
 }
 
-/// Compares values, with a tolerance for expiry times. An earlier release restarted the TTL with each attempt of a
-/// write, so the replicas' expiry times may differ.
+/// Compares values, with a tolerance for expiry times. An earlier release computed the expiry time from the TTL again
+/// on each attempt of a write, so the replicas' expiry times may differ.
 fn values_match(one: &Values, other: &Values) -> bool {
     const TOLERANCE_MS: u64 = 60_000;
     let expiries_match = |one: &Option<u64>, other: &Option<u64>| match (one, other) {
@@ -275,7 +275,7 @@ async fn backup_is_restorable(release: &Release) {
     check_redis_values(&restored).await;
 }
 
-/// Earlier releases cannot make backups.
+/// Only this release is tested, because earlier releases cannot make backups.
 #[tokio::test]
 async fn backup_of_b06a88b_is_restorable() {
     backup_is_restorable(&B06A88B).await;

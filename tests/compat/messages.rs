@@ -1,6 +1,7 @@
 //! Decodes every message as each release encoded it, and encodes it again with the current types.
 //!
-//! The JSON next to the bytes includes the field names, which also reveals fields that have been swapped.
+//! Each recorded message also has a JSON form with the field names. Comparing the JSON reveals swapped fields, which
+//! the bytes alone would not show.
 
 use std::collections::BTreeSet;
 

@@ -19,7 +19,7 @@ const PORTS: u64 = 40;
 /// The directory that recorded output shows in place of the temporary one.
 const SHOWN_DIRECTORY: &str = "~/demo";
 const DEV: &str = "dynamomini dev";
-/// The time for which a command that shows cluster state is repeated until it prints the expected output.
+/// The maximum time for which a command that shows cluster state is repeated while waiting for the expected output.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replaces [`CONVERGENCE_TIMEOUT`] when recording, because the expected output may be out of date and never appear.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,7 +35,7 @@ enum Compare {
     LastLine(usize),
     /// The first words of every line.
     Columns(usize),
-    /// The first line of the manual's output, which must appear somewhere.
+    /// Only the first line of the output shown in the manual. That line may appear anywhere in the actual output.
     Headline,
     /// Nothing, because the output consists of process IDs and paths.
     Nothing,
@@ -85,7 +85,7 @@ fn unordered(text: &str) -> Vec<&str> {
     lines
 }
 
-/// A reader's working directory, with a running `dynamomini dev`.
+/// A working directory like that of a person who follows the manual, with a running `dynamomini dev`.
 struct Workspace {
     /// `dev`, followed by the commands that were started with `&`.
     background: Vec<Child>,
@@ -217,8 +217,8 @@ impl Drop for Workspace {
     }
 }
 
-/// Moves the port numbers in a text from the range of `PORTS` ports that starts at `from` to the range that starts at
-/// `to`.
+/// Translates the port numbers in a text from the base port `from` to the base port `to`. Only numbers in the range
+/// `from..from + PORTS` are changed.
 fn move_ports(text: &str, from: u64, to: u64) -> String {
     let move_port = |piece: &str| {
         let digits = piece.trim_end_matches(|c: char| !c.is_ascii_digit());
