@@ -169,7 +169,7 @@ mod tests {
             "the corrupt file must be kept for inspection"
         );
         assert!(!file.path().exists());
-        assert_eq!(file.load().unwrap().as_deref(), Some(b"one".as_slice()), "the previous version must also be used when the current file is missing");
+        assert_eq!(file.load().unwrap().as_deref(), Some(b"one".as_slice()), "a missing file must also fall back");
         fs::write(file.path().with_added_extension("old"), b"junk").unwrap();
         assert_eq!(file.load().unwrap(), None);
     }
