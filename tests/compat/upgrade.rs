@@ -1,5 +1,5 @@
-//! A rolling upgrade of three nodes under checked load from clients of both versions. It includes a crash, and a
-//! rollback before the last node is upgraded.
+//! A rolling upgrade of three nodes while clients of both versions send requests and verify the responses. The test
+//! includes a crash, and a rollback before the last node is upgraded.
 //!
 //! Plain reads and writes must never fail. Conditional writes may fail while the nodes run different versions, but they
 //! must be safe throughout and must succeed again once all nodes are upgraded.
@@ -192,8 +192,8 @@ async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usi
     }
 }
 
-/// While most owners run an older release, a transaction is executed as a read followed by a conditional write. `WATCH`
-/// and scripts that access a key are unavailable.
+/// While most owners run an older release, a transaction is executed as a read followed by a conditional write. During
+/// that time, `WATCH` is unavailable, and so are scripts that access a key.
 #[tokio::test]
 async fn transactions_during_upgrade() {
     let mut cluster = Cluster::start_from(B06A88B.program(), &SETTINGS).await;

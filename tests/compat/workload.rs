@@ -1,7 +1,7 @@
 //! Conditional writes and Redis commands that run through every node while nodes restart.
 //!
-//! Each counter is a string to which an increment appends a unique token. Unlike a number, the final value then shows
-//! which increments were applied and how often, even though many increments have an unknown outcome.
+//! Each counter is a string, and each increment appends a unique token to it. Many increments have an unknown outcome.
+//! A numeric counter could not show which of them were applied and how often, but the final string does.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -217,7 +217,7 @@ impl Workload {
         }
     }
 
-    /// Writes a key through one node and reads it through the next one that is in service.
+    /// Repeatedly writes a key through `node` and reads it back through the next node that is in service.
     async fn plain_worker(&self, node: usize) {
         let mut value = 0;
         while self.nodes[node].redis_address.is_some() && self.next_turn(node).await {

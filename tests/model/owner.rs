@@ -46,13 +46,13 @@ pub(crate) struct Owner {
     pub(crate) promised: Ballot,
     /// The owner rejects all ballots up to this one.
     pub(crate) fence: Ballot,
-    /// The owner does not confirm proposals up to this ballot, because it may have forgotten a promise that supersedes
-    /// them.
+    /// The owner does not confirm proposals up to this ballot, which means that it does not vouch for them as the key's
+    /// current value. It may have forgotten that it promised a higher ballot.
     pub(crate) doubt: Ballot,
     /// The requests that the owner remembers as applied.
     pub(crate) applied: Set,
-    /// The requests that began before the owner last restarted or lost its disk. It cannot tell whether they were
-    /// applied.
+    /// The requests that began before the owner last restarted or lost its disk. The owner cannot tell whether these
+    /// requests were applied.
     pub(crate) forgotten: Set,
     pub(crate) recovery: Option<Recovery>,
 }
@@ -104,9 +104,9 @@ impl Owner {
 
     pub(crate) fn store_fast(&mut self, scenario: &Scenario, proposal: Proposal, base: Proposal) {
         self.store(scenario, proposal);
-        // Accepting this proposal can also act as the second vote for its base, although this owner never stored the
-        // base. Deduplication needs a majority to remember the IDs of every chosen proposal, so remember the base's IDs
-        // too.
+        // The base is the proposal that this proposal builds on. Accepting this proposal can also count as the second
+        // vote for the base, although this owner never stored the base. Deduplication needs a majority to remember the
+        // IDs of every chosen proposal, so remember the base's IDs too.
         if !scenario.has(Bug::FastRoundOmitsBaseIds) {
             self.applied = self.applied.union(base.ids(scenario).collect());
         }

@@ -78,7 +78,8 @@ struct Promises {
 enum Purpose {
     /// The proposal applies the client's operation.
     Apply,
-    /// The proposal repeats the base. Once it is chosen, it provides the result of a read or of a duplicate request.
+    /// The proposal repeats the base, which is the latest proposal that the prepare found. Once the repeated proposal
+    /// is chosen, it provides the result of a read or of a duplicate request.
     Answer,
     /// The proposal repeats the base so that the next round can build on it.
     Confirm,
@@ -101,7 +102,7 @@ enum Phase {
         id: RequestId,
         earlier_promise: Ballot,
     },
-    /// The operation has completed or is uncertain.
+    /// The operation has completed, or has ended with an unknown outcome.
     Done,
 }
 
@@ -389,8 +390,8 @@ impl State {
         self.disk_loss_left = false;
     }
 
-    /// Takes one step of an owner's recovery from a restart or from disk loss. The owner fences its peers up to the
-    /// ballot in its `doubt` field.
+    /// Takes one step of an owner's recovery from a restart or from disk loss. In the fence stage, the owner makes its
+    /// peers reject all ballots up to the ballot in its `doubt` field.
     fn recover(&mut self, scenario: &Scenario, index: usize, peer_index: usize) -> Option<()> {
         let [owner, peer] = self.owners.get_disjoint_mut([index, peer_index]).ok()?;
         let Recovery { stage, done, lost_disk } = owner.recovery?;

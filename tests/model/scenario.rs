@@ -34,7 +34,7 @@ pub(crate) struct Client {
     pub(crate) operation: Operation,
     pub(crate) proposer: usize,
     pub(crate) first_round: FirstRound,
-    /// The operation stays uncertain if it has not completed within this number of rounds.
+    /// The maximum number of rounds. If the operation has not completed by then, its outcome stays unknown.
     pub(crate) rounds: u8,
 }
 
@@ -48,13 +48,16 @@ pub(crate) enum Bug {
     ProposerStoresFirst,
     NoDeduplication,
     BuildsOnUnconfirmedBase,
-    /// An owner that lost its disk does not fence the other owners.
+    /// An owner that lost its disk does not make the other owners reject the ballots from before the loss.
     NoFenceAfterDiskLoss,
-    /// The receiver of a fast round remembers the IDs in the proposal, but not those in the base.
+    /// The receiver of a fast round remembers the request IDs in the new proposal, but not the IDs in the earlier
+    /// proposal that it builds on.
     FastRoundOmitsBaseIds,
-    /// An owner takes part in a fast round although it lost its memory of IDs after the request began.
+    /// An owner takes part in a fast round although, since the request began, it has forgotten which request IDs it
+    /// applied.
     FastRoundIgnoresMemoryLoss,
-    /// A fence that another owner requested does not raise the ceiling, so a restart forgets it.
+    /// When another owner asks an owner to raise its fence (the highest ballot that it rejects), the owner does not
+    /// persist the new fence, and so forgets it in a restart.
     VolatileFence,
 }
 
@@ -65,7 +68,7 @@ pub(crate) struct Scenario {
     pub(crate) start_in_order: bool,
     /// The number of concurrent one-round-trip readers, at most two. Each reads any number of times.
     pub(crate) readers: usize,
-    /// The number of request IDs in a proposal, including its own.
+    /// The number of request IDs that a proposal lists, including the ID of the proposal's own request.
     pub(crate) listed_ids: usize,
     /// Whether hints and anti-entropy copy proposals between owners.
     pub(crate) merges: bool,

@@ -240,7 +240,7 @@ fn scrub_finds_and_repairs_corruption() {
     });
 }
 
-/// Anti-entropy does not cover the records on a fallback node, so a corrupt one would never be repaired.
+/// Anti-entropy does not cover the records on a fallback node, so a corrupt record there would never be repaired.
 #[test]
 fn fallback_node_drops_corrupt_records_at_handoff() {
     simulate(8, 0.1, |simulation| async move {

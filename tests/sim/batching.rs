@@ -132,7 +132,7 @@ fn batched_get_keeps_its_deadline_and_uses_first_response() {
         let (short, long) = join(get("short", SHORT), get("long", 20 * DELAY)).await;
 
         assert!(short.0.is_err() && short.1 <= SHORT + SHORT / 10, "{short:?}");
-        // The response of the hedged replica arrives at least 10 ms later.
+        // The coordinator also sends a hedged request to a second replica, whose response arrives at least 10 ms later.
         assert!(long.0.is_ok() && (DELAY..DELAY + Duration::from_millis(10)).contains(&long.1), "{long:?}");
         assert!(cluster.metric(1, "dynamomini_hedges_total").await >= 2.0);
     });

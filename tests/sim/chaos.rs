@@ -319,8 +319,9 @@ async fn scenario(simulation: Simulation) -> u64 {
         };
         tokio::join!(work, faults);
         if injector.corrupted {
-            // Corruption is only repaired once it is detected, and a node scrubs only once a day. Reads do not detect
-            // it while the value is cached, so scan first, which evicts the value.
+            // Corruption is only repaired once it is detected, and a node scrubs only once a day. A read does not
+            // detect corruption while the value is cached. So first scan the storage, which evicts corrupt values from
+            // the cache, and then read all keys.
             difference(&cluster).await;
             read_all(&verifier).await;
         }

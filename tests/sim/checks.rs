@@ -85,7 +85,7 @@ fn rejected_writes_have_no_effect(history: &History, final_state: &FinalState, _
     applied.map(|(_, value)| format!("{value:?}")).collect()
 }
 
-/// The context of each read must cover that client's previous read of the key.
+/// The context of each read must cover the context of the same client's previous read of the key.
 fn contexts_are_monotonic(history: &History, _: &FinalState, _: u64) -> Vec<String> {
     let mut last: BTreeMap<(usize, &String), &CausalContext> = BTreeMap::new();
     let mut violations = Vec::new();

@@ -223,8 +223,8 @@ impl Cluster {
         panic!("failed to get the status of {name}")
     }
 
-    /// Starts a node on a restored snapshot, or on empty storage if there is none. The snapshot also restores the
-    /// node's metadata, so the node cannot detect the rollback from its own state.
+    /// Starts a node on storage that is restored from `snapshot`, or on empty storage if `snapshot` is `None`. The
+    /// snapshot also restores the node's metadata, so the node cannot detect the rollback from its own state.
     pub(crate) async fn start_node_on(&mut self, number: usize, snapshot: Option<MemorySnapshot>) {
         self.surviving.remove(&number);
         self.run_node(number, snapshot, false).await;

@@ -188,7 +188,8 @@ fn stalled_increment_does_not_undo_later_increments() {
     });
 }
 
-/// The first writer's node loses its outgoing packets, a second writer succeeds elsewhere, and the first one retries.
+/// Races two conditional puts. The first writer's node loses its outgoing packets, a second writer succeeds through
+/// another node, and then the first writer retries.
 async fn race_conditional_puts(simulation: Simulation, last_write_wins: bool, if_current: bool) {
     let cluster = &start(simulation, Setup { last_write_wins, ..three_nodes() }).await;
     let (first, second) = (cluster.pinned(1, 1).await, cluster.pinned(2, 2).await);
@@ -258,7 +259,8 @@ fn stale_owner_does_not_deny_free_lock() {
     });
 }
 
-/// A `SET` arrives at every step of an `EXPIRE` or `INCR` on another node. All nodes are healthy.
+/// On each key, a `SET` arrives during a different step of an `EXPIRE` or `INCR` that runs on another node. All nodes
+/// are healthy.
 #[test]
 fn set_survives_concurrent_read_modify_write() {
     for (template, last_write_wins) in
@@ -341,11 +343,11 @@ fn empty_fallback_nodes_do_not_prove_absence() {
         for _ in 0..6 {
             sleep(millis(3_000)).await;
             let replies = on_all_keys("GET").await;
-            assert_eq!(replies.iter().filter(|reply| **reply == Reply::Nil).count(), 0, "GET denied existing keys");
+            assert_eq!(replies.iter().filter(|reply| **reply == Reply::Nil).count(), 0, "GET reported existing keys as missing");
             assert!(replies.contains(&Reply::bulk("x")), "keys that n4 and n5 own must stay readable");
         }
         let replies = on_all_keys("DEL").await;
-        assert!(!replies.contains(&Reply::Integer(0)), "DEL denied existing keys");
+        assert!(!replies.contains(&Reply::Integer(0)), "DEL reported existing keys as missing");
         assert!(replies.contains(&Reply::Integer(1)), "keys that n4 and n5 own must stay writable");
     });
 }

@@ -16,8 +16,9 @@ use crate::replicas::converged;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
-/// The tolerance for expiry times. A node measures a request's delay relative to the fastest request on its connection,
-/// and cannot know how long that fastest request took. The tolerance is shorter than the client's delay before a retry.
+/// The tolerance for expiry times. A node measures a request's delay relative to the fastest request on the same
+/// connection. It cannot know how long that fastest request took, so a value may expire slightly late. The tolerance is
+/// shorter than the client's delay before a retry.
 const SLACK: Duration = Duration::from_millis(10);
 
 /// The size of a scenario.
@@ -38,7 +39,8 @@ struct Size {
 /// A delay that just exceeds [`TTL`].
 const SHORT_DELAY: Duration = TTL.saturating_add(Duration::from_millis(300));
 
-/// `later_writes` exceeds the number of replaced writes whose request IDs a version can list.
+/// The default size. A version lists the request IDs of the writes that it replaced, up to a limit, and `later_writes`
+/// exceeds that limit.
 const DEFAULT_SIZE: Size =
     Size { keys: 12, later_writes: 20, warm_up_writes: 50, early_checks: 10, delay: SHORT_DELAY };
 
@@ -55,7 +57,7 @@ enum DelayPoint {
     Forwarded,
 }
 
-/// The kind of the first write, and the fate of its value.
+/// The kind of the first write to a key, and what happens to the written value afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Case {
     Replaced,
@@ -290,7 +292,7 @@ fn retry_marker_fails_over_to_another_node() {
 }
 
 /// Acknowledging a retried write guarantees that its duplicates will never reappear. The nodes can enforce that only if
-/// they have received the client's retry marker.
+/// they have received the client's retry marker, a message that says that the write may have duplicates.
 #[test]
 fn write_is_not_acknowledged_without_retry_marker() {
     simulate(1, 0.0, |simulation| async move {

@@ -1,4 +1,5 @@
-//! Garbage collection in simulated clusters: its pace, its reports, the cost of dead keys, and a chaos test.
+//! Garbage collection in simulated clusters: its pace, its reports, the cost of deleted and expired keys, and a chaos
+//! test.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -76,9 +77,9 @@ fn single_node_collects_many_keys_within_15_minutes() {
     });
 }
 
-/// Node 1 loses a live record that is older than its frontier, the latest timestamp up to which it has removed
-/// tombstones. The other owners restart at the same time and ask node 1 which of their versions it has collected. Node
-/// 1 must not report the lost record as collected.
+/// A node's frontier is the latest timestamp up to which it has removed tombstones. Node 1 loses a live record that is
+/// older than its frontier. The other owners restart at the same time and ask node 1 which of their versions it has
+/// garbage-collected. Node 1 must not report the lost record as collected.
 #[test]
 fn lost_record_is_not_reported_as_collected() {
     simulate(1, 0.0, |simulation| async move {
@@ -143,8 +144,8 @@ fn expired_values_are_freed_within_seconds_without_repair_traffic() {
         sleep(Duration::from_secs(5)).await;
         assert!(stored_bytes(&cluster).await.iter().all(|bytes| *bytes < 20_000));
 
-        // The clock of n3 falls an hour behind, so n3 must keep the next values for another hour. The other nodes read
-        // its clock before the jump, so they still free theirs.
+        // The clock of n3 falls an hour behind, so n3 must keep the values that are written next for another hour. The
+        // other nodes sampled the clock of n3 before the jump, so they still free their copies of these values.
         cluster.skew(3, -3_600_000);
         set_expiring(&mut redis, (0..20).map(|number| format!("late{number}")), &"v".repeat(10_000)).await;
         sleep(Duration::from_secs(5)).await;
@@ -311,7 +312,7 @@ enum Fault {
     OldDisk,
 }
 
-/// Waits until all running nodes agree on a layout without a change in progress that has `members` members.
+/// Waits until every running node has a layout with `members` members and with no ownership change in progress.
 async fn await_layout(cluster: &Cluster, members: usize) {
     let deadline = Instant::now() + 10 * MINUTE;
     let is_final = |number: &usize| {
