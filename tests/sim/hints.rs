@@ -1,6 +1,6 @@
 //! Hinted handoff. A hint survives failed deliveries and is only deleted once the owner has the record. When a node has
-//! too many hints, it marks whole partitions for delivery instead. A mark is kept until delivery just like a hint, and
-//! no write is rejected.
+//! too many hints, it does not reject writes. Instead, it marks whole partitions for delivery to the owner. Like a
+//! hint, such a mark is kept until the data has been delivered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -186,8 +186,9 @@ async fn converged_by_layout(cluster: &Cluster) {
     }
 }
 
-/// Half of the cluster is partitioned away and the hint budget is tiny. Fallback nodes are killed while they hold marks
-/// and while they deliver the marked partitions. Some seeds change ownership first.
+/// Half of the cluster is partitioned away, and the limit on hints is so low that fallback nodes must mark whole
+/// partitions for delivery. Fallback nodes are killed while they hold such marks and while they deliver the marked
+/// partitions. Some seeds change ownership first.
 async fn overflow_scenario(simulation: Simulation) {
     let mut rng = simulation.rng("hints");
     let hints_max = Some(rng.random_range(0..4));

@@ -33,8 +33,8 @@ pub(crate) struct Write {
     pub(crate) expires: bool,
     /// The values that the write's context covers, and that it therefore replaces.
     pub(crate) seen: BTreeSet<String>,
-    /// Values that this client has written since it last read the key. This write may or may not replace them, because
-    /// the session's context can omit a write that had siblings.
+    /// Values that this client has written since it last read the key. This write may or may not replace them. If an
+    /// earlier write ended up with siblings, the session's context may not cover that write.
     pub(crate) unread_writes: BTreeSet<String>,
     /// Whether the write replaces all siblings, regardless of its context.
     pub(crate) replaces_all: bool,
@@ -103,11 +103,11 @@ pub(crate) struct Worker {
     rng: StdRng,
     network: Network,
     history: Rc<RefCell<History>>,
-    /// By key, the values that the session's context covers.
+    /// For each key, the values that the session's context covers.
     seen: BTreeMap<String, BTreeSet<String>>,
-    /// By key, the values written since the last read.
+    /// For each key, the values that this client has written since it last read the key.
     unread_writes: BTreeMap<String, BTreeSet<String>>,
-    /// By key, the values that acknowledged writes of this session have replaced.
+    /// For each key, the values that acknowledged writes of this session have replaced.
     replaced: BTreeMap<String, BTreeSet<String>>,
     steps: usize,
 }

@@ -13,7 +13,8 @@ use crate::world::{Simulation, simulate};
 /// The virtual time within which the views must agree.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until every running node sees the named member, or all members, in `state`. Returns the time that took.
+/// Waits until every running node knows `members` members and sees the member `name` in `state`. If `name` is `None`,
+/// all members must be in `state`. Returns the elapsed time.
 async fn wait_for_state(cluster: &Cluster, name: Option<&str>, state: MemberState, members: usize) -> Duration {
     let start = Instant::now();
     'again: loop {
@@ -97,7 +98,8 @@ fn connected_seeds_need_no_extra_handshakes() {
         let before = cluster.gossip_counter(4, "greetings").await;
         tokio::time::sleep(Duration::from_secs(300)).await;
         let handshakes = cluster.gossip_counter(4, "greetings").await - before;
-        // The node contacts one member every 30 s. Contacting both seeds that often would take twenty handshakes.
+        // The node contacts one member every 30 s, which makes ten handshakes in five minutes. If it contacted both
+        // seeds at that interval, there would be twenty.
         assert!(handshakes <= 12, "{handshakes} handshakes in five minutes");
 
         let (span, host) = (1_200, address(4).ip());
@@ -114,7 +116,7 @@ fn connected_seeds_need_no_extra_handshakes() {
         tokio::time::sleep(Duration::from_secs(span)).await;
         let rate = (cluster.network.sent_by(host) - before) / span;
         println!("with a dead seed it sends {rate}");
-        assert!(rate <= 450, "with a dead seed it sends {rate} bytes a second");
+        assert!(rate <= 450, "with a dead seed, a member sends {rate} bytes a second");
     });
 }
 

@@ -129,7 +129,7 @@ fn session_replaces_version_on_unreachable_node() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
 
-            // Isolate the holder from the client as well.
+            // Isolate the node that holds the version from the other nodes, and also from the client at host 101.
             isolate_all(false);
             cluster.partition(&[holder], &[1, 2, 3, 101], true);
             tokio::time::sleep(Duration::from_secs(4)).await;
@@ -191,7 +191,8 @@ fn record_and_context_sizes_are_bounded() {
     });
 }
 
-/// The session reads a version that only n1 has, and n1, which stores records in memory, then restarts.
+/// The session reads a version that only n1 has. Then n1 restarts and loses the version, because it stores records in
+/// memory.
 #[test]
 fn session_recovers_from_lost_version() {
     for pinned in [false, true] {
@@ -229,7 +230,7 @@ fn session_recovers_from_lost_version() {
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
 
-            // The session no longer requires the version, so it does not need every owner.
+            // The session no longer requires the lost version, so its reads succeed even while an owner is down.
             cluster.crash(3);
             assert_eq!(read().await.unwrap(), "old");
             0

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The conditions of all links that have no fault of their own.
+/// The default conditions of a link. Faults can override them for individual links.
 #[derive(Debug, Clone)]
 pub(crate) struct Conditions {
     /// The probability that a datagram is lost.

@@ -100,8 +100,8 @@ fn no_false_deaths_with_40_percent_loss() {
     }
 }
 
-/// Verifies that the check can fail. If the suspicion timeout ends before a member can refute the suspicion, healthy
-/// members are declared dead.
+/// Verifies that the `no_false_death` check can fail. If the suspicion timeout ends before a member can refute the
+/// suspicion, healthy members are declared dead.
 #[test]
 #[should_panic(expected = "no_false_death")]
 fn check_detects_too_short_suspicion_timeout() {
@@ -230,7 +230,7 @@ fn member_with_wrong_address_is_reported() {
                 "seed {seed}: {observer} did not report the wrong address"
             );
             let suspected = events(|event| matches!(event, Event::Suspect(_)));
-            assert!(suspected <= 20, "seed {seed}: {observer} suspected it {suspected} times in a minute");
+            assert!(suspected <= 20, "seed {seed}: {observer} suspected the member {suspected} times in a minute");
         }
     }
 }

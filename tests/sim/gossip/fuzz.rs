@@ -20,7 +20,8 @@ use super::net::Net;
 
 /// The number of messages injected before the simulation advances.
 const BURST: usize = 50;
-/// The most messages that one message may trigger: a reply, a round of gossip, and a few probes with their relays.
+/// The maximum number of messages that a member may send in response to one message. It allows for a reply, a round of
+/// gossip, and a few direct and indirect probes.
 const SENT_MAX: usize = 40;
 /// The number of bursts after which the cluster must recover.
 const ROUNDS: usize = 60;
@@ -183,7 +184,8 @@ fn assert_no_forged_records(net: &Net, before: &BTreeMap<u64, (u64, u64)>) {
     }
 }
 
-/// A faulty member that has the key may cause suspicions and deaths, but nothing worse.
+/// A faulty member that has the gossip key may cause other members to be suspected or declared dead, but must not cause
+/// any worse damage.
 #[test]
 fn insider_garbage_causes_no_lasting_damage() {
     let is_expired = time_budget();

@@ -1,4 +1,5 @@
-//! Junk and corrupted datagrams must not crash a member, and rejected ones must not change its state.
+//! Junk and corrupted datagrams must not crash a member, and a datagram that the member rejects must not change its
+//! state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -273,7 +273,7 @@ impl Net {
         self.hosts[index].address = address;
     }
 
-    /// Returns an address on a host that has no listener.
+    /// Returns an address on the given host whose port has no listener.
     pub(crate) fn closed_port(&mut self, index: usize) -> SocketAddr {
         let mut address = self.hosts[index].address;
         address.set_port(9);
@@ -323,7 +323,8 @@ impl Net {
         if let Event::Dead(node) = &event {
             let subject = self.by_id[node];
             let is_faulty = |host: &Host| host.faulty || host.paused || host.swim.is_none();
-            // A death that refers to the host's previous process is correct, even if a new process has started since.
+            // Declaring the host's previous process dead is not a false positive, even if a new process has started
+            // since.
             let member = self.hosts[index].swim.as_ref().and_then(|swim| swim.member(*node));
             let is_current = member.is_some_and(|seen| seen.record.process_id >> 32 == self.hosts[subject].generation);
             if is_current && !is_faulty(&self.hosts[subject]) && !is_faulty(&self.hosts[index]) {
@@ -545,7 +546,7 @@ impl Net {
 
     /// Sends a port-unreachable message from host `index`.
     fn send_port_unreachable(&mut self, index: usize, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
-        // Only the socket that sends port probes receives these messages.
+        // A member receives port-unreachable messages only on the socket that sends its port probes.
         if bytes == PORT_PROBE
             && let Some(sender) = self.by_address.get(&from).copied()
             && self.rng.random::<f64>() >= self.loss(index, sender)

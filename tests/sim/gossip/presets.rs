@@ -47,7 +47,8 @@ fn wan_preset_suspects_no_healthy_member() {
     }
 }
 
-/// The round trip is shorter than the timeout for probing an alive member, but longer than the timeout for a suspect.
+/// The link's round-trip time is shorter than the probe timeout for an alive member, but longer than the probe timeout
+/// for a suspected member.
 #[test]
 fn lan_preset_rarely_suspects_over_satellite_link() {
     let scenario = "presets::lan_preset_rarely_suspects_over_satellite_link";

@@ -54,8 +54,9 @@ fn reply(text: &str) -> Reply {
     }
 }
 
-/// Parses steps that run one after the other, separated by `;`. The operations of a step are concurrent if they are
-/// separated by `|`, and pipelined if they are separated by `&`. An operation is `COMMAND = OUTCOME`.
+/// Parses a history. It consists of steps that are separated by `;` and run one after the other. The operations of a
+/// step are concurrent if they are separated by `|`, and pipelined if they are separated by `&`. An operation is
+/// written as `COMMAND = OUTCOME`.
 fn history(text: &str) -> Vec<Operation> {
     let mut operations = Vec::new();
     for (step, start) in text.split(';').zip((0..).step_by(100)) {
@@ -76,7 +77,8 @@ fn history(text: &str) -> Vec<Operation> {
     operations
 }
 
-/// Each case has a name, a history with a placeholder `?`, an outcome that is valid there, and one that is not.
+/// Each case consists of a name, a history with a placeholder `?`, a valid outcome for the placeholder, and an invalid
+/// outcome for it.
 const CASES: &[[&str; 4]] = &[
     ["stale read", "SET 1 = OK; SET 2 = OK; GET = ?", "$2", "$1"],
     ["lost write", "SET 1 = OK; GET = ?", "$1", "nil"],
@@ -170,7 +172,7 @@ fn random_history(length: u64, rng: &mut StdRng) -> Vec<Operation> {
             _ => (Outcome::Reply(reply), true),
         };
         state = if is_applied { next } else { state };
-        // The last digits make all moments distinct.
+        // The term `2 * number` makes all invocation and completion times distinct.
         let (invoked, completed) = (10 + number - rng.random_range(1..4), 10 + number + rng.random_range(0..3));
         operations.push(operation(1_000 * invoked + 2 * number, 1_000 * completed + 2 * number + 1, command, outcome));
     }
@@ -197,7 +199,7 @@ fn agrees_with_exhaustive_search() {
     for _ in 0..2_000 {
         let mut operations = random_history(7, &mut rng);
         let other = random_history(7, &mut rng);
-        // Replace one outcome with that of a similar command in another history.
+        // Replace the outcome of one operation with the outcome of a similar command in another history.
         let victim = &mut operations[rng.random_range(0..7)];
         let prefix = |operation: &Operation| operation.command.to_string()[..3].to_owned();
         let donor = other.iter().find(|donor| prefix(donor) == prefix(victim));

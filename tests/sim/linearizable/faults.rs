@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, NODES_MAX, address};
 use crate::network::Conditions;
 
-/// The most faults that are active at the same time.
+/// The maximum number of faults that are active at the same time.
 const ACTIVE_MAX: usize = 2;
 /// A restarted node needs up to three seconds to learn from its peers that it has to catch up.
 const RECOVERY_CHECK: Duration = Duration::from_secs(4);
@@ -23,7 +23,7 @@ const CLIENT_HOSTS: [usize; 2] = [101, 102];
 pub(super) enum Fault {
     /// The node is cut off from all other nodes.
     Isolate,
-    /// The node and one more are cut off from the rest.
+    /// The node and one of its peers are cut off from all other nodes.
     Partition,
     /// The link to one peer is cut in both directions.
     CutLink,
@@ -87,8 +87,8 @@ impl Fault {
         matches!(self, Self::LoseDisk | Self::Corrupt) || self.needs_witnesses()
     }
 
-    /// Checks whether the fault leaves an intact but outdated disk. Only the node's peers can detect that, so they must
-    /// stay up and reachable until the node has queried them.
+    /// Checks whether the fault leaves an intact but outdated disk. Only the node's peers can detect an outdated disk,
+    /// so they must stay up and reachable until the node has queried them.
     fn needs_witnesses(self) -> bool {
         matches!(self, Self::RollBack | Self::LyingSyncs)
     }
@@ -187,7 +187,7 @@ impl Injector {
             _ if self.active.len() >= ACTIVE_MAX => false,
             Some(loss) if loss.fault.needs_witnesses() => fault == Fault::ClockJump,
             // A corrupt record is only repaired when it is read, so a node with corruption never counts as caught up.
-            // From then on, the only data loss allowed is more corruption on the same node.
+            // Once a node has corruption, the only further data loss that is allowed is more corruption on that node.
             Some(loss) if fault.loses_data() => fault == Fault::Corrupt && loss.fault == fault && loss.node == node,
             _ => self.active.is_empty() || !fault.needs_witnesses(),
         }

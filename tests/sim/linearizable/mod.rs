@@ -42,12 +42,13 @@ const BURST_PERIOD: Duration = Duration::from_millis(250);
 const BURSTS: u32 = 24;
 /// The number of bursts at the start of a phase during which no fault is injected.
 const HEALTHY_BURSTS: u32 = 2;
-/// The most bursts that a run adds while it waits for an ownership change to finish.
+/// The maximum number of extra bursts that a run adds while it waits for an ownership change to finish.
 const EXTRA_BURSTS_MAX: u32 = 16;
 /// The time from the start of a run until garbage collection first removes tombstones. It consists of the collector's
 /// initial pause and the grace period.
 const FIRST_PURGE: Duration = Duration::from_secs(limits::GC_GRACE.as_secs() * 3 / 2);
-/// The lowest percentage of writes with a definite outcome under faults, in one run and over all runs.
+/// The minimum percentage of writes that must have a definite outcome under faults. The first limit applies to each
+/// run, and the second to the total of all runs.
 const DEFINITE_PERCENT_OF_RUN: usize = 10;
 const DEFINITE_PERCENT_OVERALL: usize = 70;
 
@@ -113,8 +114,8 @@ impl Plan {
             ..Conditions::default()
         };
 
-        // Choose only a few kinds of fault, so that they recur and overlap. That would rarely happen in a run with all
-        // kinds.
+        // Choose only a few kinds of fault, so that each kind recurs and overlaps with the other kinds. In a run with
+        // all kinds, that would rarely happen.
         let count = rng.random_range(2..=7);
         let mut faults: Vec<Fault> = Fault::ALL.sample(rng, count).copied().collect();
         faults.extend([Fault::Pause, Fault::Kill, Fault::ClockJump].into_iter().filter(|_| rng.random_bool(0.25)));
@@ -224,7 +225,7 @@ impl Run<'_> {
             let Some(change) = plan.change() else { return };
             let mut rng = rng("order", 0);
             sleep(BURST_PERIOD * rng.random_range(0..count / 3)).await;
-            // The faults may make the request fail. The totals show how many changes were completed.
+            // The faults may make the request fail. `run_seeds` prints how many runs completed their change.
             while bursts.next(&mut rng).await && admin.change_layout(change.clone(), Despite::Danger).await.is_err() {
                 sleep(BURST_PERIOD).await;
             }
@@ -270,7 +271,8 @@ impl Run<'_> {
         // The offset exceeds the largest clock jump plus the minimum age of a removable tombstone.
         self.injector.heal(&mut self.cluster, 2 * 3_600_000).await;
         let simulation = &self.cluster.simulation;
-        // Some runs race with the removal, and others use the keys after it.
+        // The random offset makes the clients race with the tombstone removal in some runs, and use the keys only after
+        // the removal in other runs.
         let offset = Duration::from_millis(simulation.rng("removal").random_range(0..300));
         sleep((FIRST_PURGE + offset - Duration::from_millis(30)).saturating_sub(simulation.elapsed())).await;
     }
@@ -294,7 +296,7 @@ struct Summary {
     /// The outcomes of the reads and writes under faults.
     reads: Tally,
     writes: Tally,
-    /// The outcomes of the transactions and scripts among them.
+    /// The outcomes of the transactions and scripts, which are also counted in `reads` or `writes`.
     atomic: Tally,
     faults: Vec<Fault>,
     changed_owners: bool,

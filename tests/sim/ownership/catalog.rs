@@ -123,7 +123,7 @@ async fn settle(cluster: &Cluster, admin: &Client) {
 }
 
 /// While n5 is down or paused, one namespace is created, one changed, one dropped and one recreated. Clients of the
-/// default namespace see no error, and n5 enforces all four changes from its first request on.
+/// default namespace must see no error. Once n5 is back, even its first request must reflect all four changes.
 async fn node_misses_changes(simulation: Simulation, is_paused: bool) {
     let mut cluster = start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(3), ..durable_setup(true) }).await;
     let (admin, one, two) = (cluster.pinned(1, 1).await, cluster.client(2).await, cluster.client(3).await);
@@ -208,7 +208,7 @@ fn isolated_node_serves_with_its_saved_catalog() {
         assert!(error.contains("majority") && error.contains("nothing was changed"), "{error}");
 
         admin.drop_namespace(orders.clone()).await.unwrap();
-        // Long enough for the nodes to become idle, so that only their slowest polling is left.
+        // Wait until the nodes are idle. Idle nodes poll for catalog changes at their longest interval.
         sleep(Duration::from_secs(90)).await;
         cluster.isolate(3, false);
         let is_linked = async || cluster.is_ready(3).then_some(()).ok_or("n3 has not reconnected");
@@ -308,9 +308,9 @@ fn delayed_write_does_not_reach_the_successor() {
     });
 }
 
-/// Creates, fills, changes and drops a namespace in a loop until `stop` is set. In each round, it also races another
-/// administrator to create a namespace with a shared name. Returns the number of rounds and the shared namespaces that
-/// it created.
+/// Creates, fills, changes and drops a namespace in a loop until `stop` is set. In each round, this administrator and
+/// another one also race to create the same shared namespace. Returns the number of rounds, and the shared namespaces
+/// for which this administrator won the race.
 async fn administer(admin: &Client, id: u64, stop: &Cell<bool>) -> (u64, Vec<Namespace>) {
     let name = namespace(&format!("own{id}"));
     let client = admin.in_namespace(name.clone());

@@ -1,5 +1,5 @@
-//! The final checks: all nodes have the same layout, the owners have identical data, no other node has any, and
-//! ownership is balanced.
+//! The final checks: all nodes have the same layout, the owners of each partition have identical data, no other node
+//! has data of that partition, and ownership is balanced.
 
 use std::time::Duration;
 
@@ -46,7 +46,8 @@ pub(super) async fn wait_until_stable_without(cluster: &Cluster, without: &[usiz
     }
 }
 
-/// Waits until the owners have identical data and no other node has any, and then checks the balance.
+/// Waits until the owners of each partition have identical data and no other node has data of that partition. Then
+/// checks that ownership is balanced.
 pub(super) async fn converged(cluster: &Cluster) {
     let layout = cluster.layout_of(cluster.running()[0]).layout;
     let view = ClusterView::new(cluster.info.with_layout(layout)).unwrap();

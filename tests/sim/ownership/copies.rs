@@ -1,4 +1,4 @@
-//! The replication factor of one namespace changes, while that of another stays the same.
+//! The replication factor of one namespace changes, while the replication factor of a second namespace stays the same.
 
 use dynamomini::client::Client;
 use dynamomini::placement::layout::Change;
@@ -17,7 +17,8 @@ pub(super) fn set_copies(n: u8) -> Change {
     Change::Copies { namespace: Namespace::default(), n }
 }
 
-/// A load on the second namespace, if there is one. The change to the default namespace must not affect it.
+/// A load on the second namespace, if the scenario has such a namespace. The change to the default namespace must not
+/// affect this load.
 pub(super) struct SecondaryLoad {
     pub(super) history: History,
     client: Option<Client>,

@@ -1,4 +1,4 @@
-//! A load of puts and gets with an online staleness check.
+//! A load of puts and gets that checks each read for staleness as soon as it returns.
 //!
 //! Each key has one writer, which writes increasing numbers. The highest sibling that a read returns must be at least
 //! the last number that was acknowledged before the read began. Failed requests are retried, and must succeed within a
@@ -21,7 +21,7 @@ use crate::world::Simulation;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The timeout of the requests of `History::probe` and `History::increment`, whose node may be unable to respond.
+/// The request timeout in `History::probe` and `History::increment`. They may use a node that is unable to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The name of the reader that verifies the final state.
@@ -41,7 +41,7 @@ pub(crate) struct History {
     violations: RefCell<Vec<String>>,
     /// The numbers of successful and of failed requests.
     counts: Cell<(u64, u64)>,
-    /// By key, the numbers that conditional writers have written successfully.
+    /// For each key, the numbers that conditional writers have written successfully.
     increments: RefCell<BTreeMap<usize, BTreeSet<u64>>>,
     /// With sloppy quorums, reads may miss writes on fallback nodes, so only the final check requires fresh values.
     sloppy: bool,

@@ -15,7 +15,7 @@ use crate::world::{Simulation, simulate};
 
 /// Enough time to detect the death and to finish a change that is not blocked.
 const DETECTION_TIME: Duration = Duration::from_secs(20);
-/// A node that takes no part in the change until it replaces another.
+/// A spare node. It takes no part in the change unless it replaces a lost node.
 const SPARE: usize = 7;
 
 /// The role of the node that dies.
@@ -27,7 +27,7 @@ enum Victim {
     OwnerInJoin,
     /// The fifth node, while it leaves.
     Leaving,
-    /// Another of five owners, while the fifth node leaves.
+    /// One of the other four owners, while the fifth node leaves.
     OwnerInLeave,
 }
 
@@ -174,8 +174,9 @@ fn death_of_leaving_node_does_not_block() {
     }
 }
 
-/// With R = W = 1, a node that is down might still serve requests with the old layout. The change therefore waits until
-/// the node is removed, even if it was leaving or reads have already moved.
+/// With R = W = 1, a node that appears to be down might still serve requests with the old layout. The change therefore
+/// waits until the node is removed. This holds even if the node was leaving, or if reads have already moved to the new
+/// owners.
 async fn quorum_of_one_scenario(simulation: Simulation, role: Victim, stage: Stage) {
     let setup =
         Setup { nodes: role.founders(), survives_crash: true, strict: true, quorum_of_one: true, ..Setup::default() };

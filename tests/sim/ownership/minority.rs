@@ -1,5 +1,6 @@
-//! A majority of the members is lost, so an administrator forces the layout change through one node. Everything that a
-//! survivor holds is kept. If the majority was only partitioned away, its acknowledged writes are kept too.
+//! A majority of the members is lost, so an administrator forces the layout change through one node. All data on the
+//! surviving nodes is kept. If the majority was only cut off by a network partition, the writes that it acknowledged
+//! are kept too.
 
 use std::time::Duration;
 
@@ -58,7 +59,7 @@ async fn add_node(cluster: &mut Cluster, number: usize) {
 
 /// The majority dies, optionally while a sixth node joins. The survivors recover and accept new nodes.
 async fn majority_dies(simulation: Simulation, during: Option<Stage>) {
-    // With four replicas, every key has one on a survivor.
+    // With four replicas on five nodes, every key has a replica on one of the two survivors.
     let mut cluster =
         start_cluster_with(&simulation, Setup { nodes: 5, copies: Some(4), ..durable_setup(false) }).await;
     let client = cluster.client(1).await;
@@ -138,7 +139,8 @@ fn partitioned_majority_hands_over_its_writes() {
     }
 }
 
-/// No request reveals the new layout, so the majority must find it by periodic polling.
+/// The cluster is idle, so the majority cannot learn of the new layout from a request. It must discover the layout by
+/// periodic polling.
 #[test]
 fn idle_partitioned_majority_learns_of_its_removal() {
     for seed in seeds(1_000, 8) {

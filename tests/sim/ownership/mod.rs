@@ -1,9 +1,9 @@
 //! Ownership changes under load, with faults at every stage.
 //!
-//! No read may be older than a write that was acknowledged before it began, no acknowledged write may be lost, and
-//! every request must succeed after retries. In the end, all nodes must have the same layout, the owners must have
-//! identical data, and no other node may have any. `history` generates and checks the load; `checks` verifies the final
-//! state.
+//! A read must never miss a write that was acknowledged before the read began, no acknowledged write may be lost, and
+//! every request must succeed after retries. In the end, all nodes must have the same layout, the owners of each
+//! partition must have identical data, and no other node may have data of that partition. `history` generates and
+//! checks the load; `checks` verifies the final state.
 
 mod catalog;
 mod checks;
@@ -66,7 +66,7 @@ enum ChangeKind {
     /// Each partition is split in two.
     Split,
     SplitAndJoin,
-    /// Both changes are requested concurrently, at different nodes.
+    /// A split and a change of the replication factor are requested concurrently, at different nodes.
     SplitAndCopies {
         from: u8,
         to: u8,
@@ -227,7 +227,7 @@ impl Scenario {
         }
     }
 
-    /// Picks a running owner other than n1, which receives the requests.
+    /// Picks a running owner. It is never n1, because the test sends its change requests to n1.
     fn owner(&self, rng: &mut StdRng) -> usize {
         if self.kind == ChangeKind::Replace { 2 } else { rng.random_range(2..=3) }
     }

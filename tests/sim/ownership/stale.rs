@@ -1,5 +1,6 @@
-//! Stale participants in an ownership change: a coordinator with the old layout, a removed member that returns with
-//! unique data, owners that lose their data just before a former owner drops it, and a delayed duplicate of a write.
+//! Stale participants in an ownership change. The tests cover a coordinator with the old layout, a removed member that
+//! returns with data that no other node has, owners that lose their data just before a former owner drops its copy, and
+//! a delayed duplicate of a write.
 
 use std::time::Duration;
 
@@ -24,9 +25,9 @@ use crate::ownership::{KEYS, STAGE_TIMEOUT, commit_change, join, node, start_clu
 use crate::replicas::records;
 use crate::world::{Simulation, seeds, simulate};
 
-/// Three of six nodes leave while n3, which stays, can reach only one peer. n3 is alive and still coordinates requests
-/// with the old layout, so its writes do not reach the future owners. Copying must not start until n3 has the new
-/// layout.
+/// Three of six nodes leave. Node n3 remains a member, but can reach only one peer during the change. It is alive and
+/// still coordinates requests with the old layout, so its writes do not reach the future owners. Copying must not start
+/// until n3 has the new layout.
 async fn stale_coordinator(simulation: Simulation) {
     let cluster = start_cluster(&simulation, 6, false).await;
     let (one, stale) = (cluster.client(1).await, cluster.pinned(2, 3).await);
@@ -48,7 +49,7 @@ async fn stale_coordinator(simulation: Simulation) {
                 commit_change(&cluster, 1, Change::Leave { name: node(leaves) }).await;
             }
         };
-        // The node is not declared dead, because the peer that it reaches responds to indirect probes.
+        // Node n3 is not declared dead, because the one peer that it can reach relays indirect probes to it.
         let monitor = async {
             let start = Instant::now();
             while cluster.layout_of(3).layout.version == 0 && start.elapsed() < Duration::from_secs(8) {
@@ -149,9 +150,9 @@ fn former_owner_drops_records_only_when_owners_have_them() {
     simulate(1, 0.0, owners_lose_data);
 }
 
-/// A duplicate of a replaced write first reaches a current owner that has restarted and forgotten the write. It then
-/// reaches a future owner, which receives writes but serves no reads yet. The future owner recognizes the duplicate and
-/// must notify the current owner.
+/// A write is overwritten many times. A delayed duplicate of that write then reaches a current owner, which has
+/// restarted and no longer recognizes it. Next, the duplicate reaches a future owner, which receives writes but serves
+/// no reads yet. The future owner recognizes the duplicate and must notify the current owner.
 async fn duplicate_of_replaced_write(simulation: Simulation) {
     let mut cluster = start_cluster(&simulation, 3, false).await;
     let client = cluster.client(1).await;
@@ -185,7 +186,8 @@ async fn duplicate_of_replaced_write(simulation: Simulation) {
     let mut written = client.put(key.clone(), "first", PutOptions::default()).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     let replaced = stored_record(&cluster, 2).await.versions()[0].clone();
-    // More writes than a record can list as superseded.
+    // A record lists the writes that it superseded, up to a limit. Exceed that limit, so that the first write is no
+    // longer listed.
     for _ in 0..2 * limits::SUPERSEDED_MAX {
         written = client.put(key.clone(), "later", PutOptions::after(&written.context)).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! Verifies that the checks can fail, by injecting unsafe layouts that bypass consensus.
+//! Verifies that the checks of the ownership tests can fail, by injecting unsafe layouts that bypass consensus.
 
 use std::time::Duration;
 

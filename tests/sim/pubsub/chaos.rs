@@ -56,7 +56,8 @@ impl Workload {
         }
     }
 
-    /// Sends one pipeline: a write of the last message's number, and then the messages.
+    /// Sends one pipeline. It first stores the number of the last message in the publisher's key, and then publishes
+    /// the messages.
     async fn publish(&self, connection: &mut Connection, ids: &[MessageId]) -> io::Result<()> {
         let (publisher, last) = ids[ids.len() - 1];
         let mut commands = vec![format!("SET {publisher} {last}")];
@@ -118,7 +119,8 @@ fn message_id(message: &Reply) -> MessageId {
     (publisher.parse().unwrap(), number.parse().unwrap())
 }
 
-/// Injects random faults. Some are shorter and some are longer than the timeouts and the retention time of messages.
+/// Injects random faults. Their durations range from well below to well above the timeouts and the retention time of
+/// messages.
 async fn inject_faults(cluster: &mut Cluster) {
     let mut rng = cluster.simulation.rng("faults");
     for _ in 0..FAULTS {
@@ -157,7 +159,8 @@ async fn inject_faults(cluster: &mut Cluster) {
                 cluster.start_node(node).await;
             }
             // Cut one peer off from the node until the node crashes, so that the peer misses the node's last messages.
-            // In case 5, the node also restarts behind the partition, so the peer misses all messages of that process.
+            // If `kind` is 5, the node also restarts while the peer is cut off, so the peer misses all messages from
+            // the restarted process.
             kind => {
                 if kind == 5 {
                     cluster.stop(node).await;

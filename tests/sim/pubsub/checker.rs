@@ -26,7 +26,7 @@ pub(super) struct Publication {
 pub(super) struct Subscription {
     pub(super) confirmed_at: Duration,
     pub(super) received: Vec<MessageId>,
-    /// The number that a read of the publisher's key returned after a message had arrived.
+    /// Pairs of a received message and the number that the subscriber then read from the publisher's key.
     pub(super) reads: Vec<(MessageId, u64)>,
     pub(super) is_disconnected: bool,
 }

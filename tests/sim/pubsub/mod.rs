@@ -34,7 +34,8 @@ async fn subscriber(cluster: &Cluster, node: usize, command: &str) -> Connection
     connection
 }
 
-/// Returns the next message as text, "closed" if the node disconnects, or "nothing".
+/// Returns the next message as text. Returns "closed" if the node disconnects, and "nothing" if no message arrives in
+/// time.
 async fn next(connection: &mut Connection) -> String {
     match timeout(SETTLE_TIME, connection.receive()).await {
         Ok(Ok(message)) => message.to_string().replace('"', ""),
@@ -78,7 +79,8 @@ fn counts_cover_the_cluster() {
         assert_eq!([next(&mut plain).await, next(&mut plain).await], ["[message a one]", "nothing"]);
         assert_eq!([next(&mut sharded).await, next(&mut sharded).await], ["[smessage a two]", "nothing"]);
 
-        // Cluster clients add up the answers of all nodes.
+        // In cluster mode, a node counts only its own subscribers, because cluster clients add up the replies of all
+        // nodes.
         cluster.configure_listener(3, Settings { mode: Mode::Cluster, ..settings() });
         let _local = subscriber(&cluster, 3, "SUBSCRIBE a").await;
         assert_eq!(call(&mut cluster.listeners.connection(3), "PUBSUB NUMSUB a").await, "[a 1]");
