@@ -19,8 +19,8 @@ use crate::world::{Simulation, seeds, simulate};
 #[derive(Default)]
 struct Model {
     attempted: BTreeSet<String>,
-    /// The acknowledged values of each key. A value is removed once a later write has it in its context, even if that
-    /// write fails.
+    /// The acknowledged values of each key. A value is removed from the set once the client sends a write whose context
+    /// covers that value, even if the write fails.
     must_survive: BTreeMap<String, BTreeSet<String>>,
     dots: BTreeMap<(String, Dot), String>,
 }

@@ -20,7 +20,8 @@ use crate::world::{Simulation, simulate};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Builds limits from lists in the syntax of the configuration. The simulation's clients are named `c1`, `c2` and so on.
+/// Builds rate limits from two lists that use the syntax of the configuration file. The simulation's clients are named
+/// `c1`, `c2` and so on.
 fn table(requests: &str, bytes: &str) -> RateTable {
     RateTable {
         requests: Rates::parse(requests, |_| Ok(()), RateLimit::parse_requests).unwrap(),
@@ -107,7 +108,7 @@ fn batches_and_responses_are_charged() {
         let unlimited = cluster.pinned(3, 1).await;
         unlimited.set("large", vec![0; 200 * 1024]).await.unwrap();
 
-        // Each of these requests uses up as many tokens as its limit grants in 20 seconds.
+        // Each of these two requests costs 20 seconds' worth of its client's rate limit.
         assert!(by_requests.multi_set((0..200).map(|key| (key.to_string(), "value"))).await.iter().all(Result::is_ok));
         assert!(by_bytes.get("large").await.unwrap().exists());
 
@@ -139,7 +140,8 @@ fn forwarded_and_replicated_requests_are_not_charged() {
         let cluster = start(simulation, Setup { nodes: 5, rate_limits, ..Setup::default() }).await;
         let clients = join_all((1..=5).map(|node| cluster.pinned(node, node))).await;
 
-        // Every node receives exactly its burst from clients, and more than that from other nodes.
+        // Clients send each node exactly as many requests as its burst limit allows. Other nodes send it even more
+        // requests, which must not count towards the limit.
         let sets = clients.iter().flat_map(|client| (0..20).map(|key| client.set(key.to_string(), "value")));
         assert!(join_all(sets).await.iter().all(Result::is_ok));
         assert!(cluster.counter(1, "forwarded").await > 0);
@@ -194,7 +196,7 @@ fn redis_commands_are_admitted_or_rejected_as_a_whole() {
         sleep(2 * SECOND).await;
         assert_eq!(client.call("GET k0").await, Reply::bulk("v"));
 
-        // Each command of a transaction counts, and a transaction that is rejected changes nothing.
+        // Each command of a transaction counts towards the limit, and a transaction that is rejected changes nothing.
         sleep(SECOND).await;
         let transaction = [vec!["MULTI"], vec!["INCR t"; 50], vec!["EXEC"]].concat();
         assert!(!client.pipeline(&transaction).await[51].is_error());

@@ -78,7 +78,8 @@ fn has_had_to_catch_up(status: &NodeStatus) -> bool {
     status.counters.iter().any(|(name, count)| name == "catch_ups" && *count > 0)
 }
 
-/// Waits until a node serves reads. Returns whether it had to catch up.
+/// Waits until a node serves reads. Returns whether it first had to catch up, which means fetching lost data from its
+/// peers.
 pub(crate) async fn caught_up(cluster: &Cluster, client: &Client, number: usize) -> bool {
     let (mut catch_up_seen, deadline) = (false, cluster.simulation.elapsed() + CATCH_UP_TIMEOUT);
     loop {
@@ -124,12 +125,12 @@ enum Sabotage {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NodeState {
     Down,
-    /// This can happen with Redis as the storage engine.
+    /// The node keeps running. This can happen if Redis is the storage engine, because Redis can restart on its own.
     Running,
 }
 
-/// Reads all keys repeatedly through the victim with R = 1. Returns the stale results, and whether the victim was seen
-/// catching up.
+/// Reads all keys repeatedly with R = 1 through `victim`, the node that was rolled back. Returns the stale results, and
+/// whether that node was seen catching up.
 async fn read_one(
     cluster: &Cluster,
     (client, pinned): (&Client, &Client),
@@ -269,8 +270,8 @@ fn check_detects_resurrection_when_peers_forget() {
     assert!(violations.iter().any(|text| text.contains("shows")), "no deleted value was resurrected: {violations:#?}");
 }
 
-/// No checkpoint was written and no tombstone was collected since the snapshot, so only the progress that peers have
-/// observed reveals the rollback.
+/// No checkpoint was written and no tombstone was collected since the snapshot. The rollback can therefore be detected
+/// only because the peers remember how far the node's storage had progressed.
 #[test]
 fn rollback_to_recent_snapshot_is_detected() {
     for seed in seeds(2_600, 2) {
@@ -307,8 +308,9 @@ fn rollback_to_recent_snapshot_is_detected() {
     }
 }
 
-/// The rollback cannot be detected: no checkpoint was written since the snapshot, and the peers restart and forget the
-/// progress that they observed. The node's next write must still not replace the write that it lost.
+/// The rollback cannot be detected: no checkpoint was written since the snapshot, and the peers restart and forget how
+/// far the node's storage had progressed. Even so, the node's next write must not replace the earlier write that the
+/// node lost in the rollback.
 #[test]
 fn undetected_rollback_does_not_replace_missed_write() {
     for restart_twice in [false, true] {
@@ -353,7 +355,7 @@ fn killed_node_with_intact_storage_keeps_its_epoch() {
             }
             let (snapshot, epoch) = (cluster.snapshot(victim), cluster.engines()[&victim].epoch());
             cluster.crash(victim);
-            // Missing these writes is no reason to catch up either.
+            // The node misses these writes while it is down. That must not force it to catch up after the restart.
             for number in 0..KEYS {
                 put(&client, &key(number), "while it is away", &CausalContext::default()).await;
             }
@@ -364,8 +366,8 @@ fn killed_node_with_intact_storage_keeps_its_epoch() {
     });
 }
 
-/// A write that only an isolated node stored survives a rollback to a snapshot that contains it, although the other
-/// nodes have collected tombstones.
+/// An isolated node stores a write that no other node has, and is then rolled back to a snapshot that contains the
+/// write. The write must survive, although the other nodes have collected tombstones in the meantime.
 #[test]
 fn write_held_only_by_snapshot_survives() {
     simulate(2_100, 0.1, |simulation| async move {

@@ -27,7 +27,7 @@ async fn start(simulation: Simulation, nodes: usize) -> Cluster {
     cluster
 }
 
-/// The client sends everything before it reads, and the replies exceed the connection's budget.
+/// The client sends the whole pipeline before it reads any reply, and the replies exceed the connection's memory limit.
 #[test]
 fn long_pipeline_completes_or_fails_clearly() {
     simulate(1, 0.0, |simulation| async move {
@@ -55,7 +55,8 @@ fn long_pipeline_completes_or_fails_clearly() {
     });
 }
 
-/// The first command waits for a distant node, so the last one overtakes it unless something prevents that.
+/// The first read of a pipeline waits for a distant node. The final write, which uses another key, overtakes that read
+/// unless a barrier command comes between them or `ordered_pipelines` is set.
 #[test]
 fn barrier_or_setting_orders_different_keys() {
     simulate(1, 0.0, |simulation| async move {

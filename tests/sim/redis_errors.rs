@@ -72,7 +72,7 @@ fn rejection_after_a_write_is_uncertain() {
     });
 }
 
-/// With two of five nodes down, some keys have a majority of their owners and others do not.
+/// With two of five nodes down, a majority of the owners is up for some keys, but not for all keys.
 #[test]
 fn partial_outage_is_uncertain() {
     simulate(1, 0.0, |simulation| async move {

@@ -1,4 +1,4 @@
-//! What Redis clients assume about a server: numbered databases, `INFO`, `SLOWLOG`, `AUTH` and the cluster modes.
+//! The server features that Redis clients rely on: numbered databases, `INFO`, `SLOWLOG`, `AUTH` and the cluster modes.
 
 use std::time::Duration;
 
@@ -225,7 +225,8 @@ fn cluster_client_sees_each_key_once() {
         sleep(DETECTION_TIME).await;
         assert_each_key_once(&cluster, &[1, 3, 4], &keys).await;
 
-        // This client learns the slots while a node is down, and then must learn that the node is back.
+        // This client learns the slot map while a node is down. Later, a `MOVED` redirect must tell it that the node is
+        // back.
         let mut stale = cluster.listeners.connection(1);
         let foreign = (0..100).map(|number| format!("k{number}"));
         let mut moved = None;

@@ -12,8 +12,8 @@ use dynamomini::types::{Bucket, NodeId, NodeName};
 
 use crate::cluster::Cluster;
 
-/// The time within which replicas must converge after all faults are healed. A failed comparison is retried within 30
-/// seconds, and a successful one is repeated within the anti-entropy interval plus its jitter.
+/// The time within which replicas must converge after all faults are healed. Anti-entropy retries a failed comparison
+/// of two replicas within 30 seconds, and repeats a successful comparison within its interval plus jitter.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) type Records = BTreeMap<(Bucket, Bytes), Bytes>;
@@ -35,15 +35,15 @@ pub(crate) async fn difference(cluster: &Cluster) -> Option<String> {
     difference_for_view(cluster, &ClusterView::new(cluster.info.clone()).unwrap()).await
 }
 
-/// Like [`difference`], for a layout other than the founding one.
+/// Like [`difference`], but uses the layout in `view` instead of the cluster's initial layout.
 pub(crate) async fn difference_for_view(cluster: &Cluster, view: &ClusterView) -> Option<String> {
     let mut by_node = BTreeMap::new();
     for (number, engine) in cluster.engines() {
         let id = ClusterHash::node_id(&NodeName::new(format!("n{number}")).unwrap());
         let buckets = view.info().partitions.buckets().chain([Bucket::SYSTEM]);
         let mut records = records(&engine, buckets).await;
-        // Ignore the node's own metadata, such as its storage probe, and hints for non-members, which are
-        // undeliverable.
+        // Ignore the node's own metadata, such as the record with which it probes its storage. Also ignore hints for
+        // non-members, which can never be delivered.
         let target = |key: &Bytes| NodeId(u64::from_be_bytes(key[..8].try_into().unwrap()));
         let is_hint = |key: &Bytes| target(key) != id && view.members().contains_key(&target(key));
         records.retain(|(bucket, key), _| *bucket != Bucket::SYSTEM || is_hint(key));

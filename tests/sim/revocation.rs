@@ -40,8 +40,8 @@ async fn until(description: &str, condition: impl AsyncFn() -> bool) {
     }
 }
 
-/// Revokes, through n1, the key of the certificate for this role and name. The test CA derives keys from names, so
-/// issuing the certificate again yields the same key.
+/// Revokes the key of the certificate with this role and name, by sending a request to n1. The test CA derives keys
+/// from names, so issuing the certificate again yields the same key.
 async fn revoke(cluster: &Cluster, admin: &Client, role: &str, name: &str) {
     let issued = cluster.authority.issue(&[&format!("dynamomini://{role}/{name}")]);
     let public_key = KeyPair::from_pem(&issued.key).unwrap().subject_public_key_info();
@@ -80,7 +80,7 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T, ClientError>, reason: &
     assert!(error.contains(reason), "{error}");
 }
 
-/// Checks that the node sends an error on its own and then closes the connection.
+/// Checks that the node sends an error without waiting for a command, and then closes the connection.
 async fn assert_closed(connection: &mut Connection, error: &str) {
     let reply = timeout(DETECTION_TIME, connection.receive()).await.unwrap().unwrap();
     assert!(reply.is_error() && reply.to_string().contains(error), "{reply}");
@@ -143,7 +143,7 @@ fn lagging_member_does_not_leak_the_new_gossip_key() {
         let old_keys = gossip_keys(&admin).await;
         cluster.partition(&[5], &[1, 2, 3], true);
         revoke(&cluster, &admin, "node", "n4").await;
-        // The rotation must not depend on the node that has accepted the command.
+        // The gossip key must be rotated even if the node that accepted the revocation crashes.
         cluster.crash(1);
         sleep(DETECTION_TIME).await;
         let none = EpochKeyring::default();
@@ -201,7 +201,7 @@ fn nodes_join_and_return_after_a_node_was_revoked() {
         revoke(&cluster, &cluster.pinned(1, 1).await, "node", "n3").await;
         until("n3 is dead", async || cluster.member_states(1).await["n3"] == MemberState::Failed).await;
 
-        // The second URI gives the certificate another key.
+        // The test CA derives keys from the URIs, so the second URI gives the new certificate a different key.
         let issued = cluster.authority.issue(&["dynamomini://node/n3", "urn:second"]);
         cluster.node(3).renew(&cluster.load_material(&issued, "n3")).await.unwrap();
         cluster.start_joining(4).await;

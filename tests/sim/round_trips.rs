@@ -1,5 +1,5 @@
-//! Counts the round trips between nodes that Redis commands take, by virtual time on a network with a fixed latency.
-//! Run with `--nocapture` to see the figures.
+//! Counts the round trips between nodes that each Redis command takes. The network has a fixed latency, so the count
+//! follows from the elapsed virtual time. Run with `--nocapture` to see the figures.
 
 use std::time::Duration;
 

@@ -20,7 +20,8 @@ use crate::world::{Simulation, simulate};
 /// The time that nodes need to connect to each other, or to notice a crash.
 const DETECTION_TIME: Duration = Duration::from_secs(10);
 
-/// Increments `KEYS[1]` with separate commands, so that it loses increments unless it is atomic.
+/// A script that increments `KEYS[1]` with a separate read and write. It would lose increments if scripts were not
+/// atomic.
 const INCREMENT: &str = "local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
 
 async fn start(simulation: Simulation, nodes: usize) -> Cluster {
@@ -143,8 +144,8 @@ fn scripts_obey_grants() {
     });
 }
 
-/// An encoded command carries the grants that it runs with. Its sender could claim any grant, so no client may send
-/// one, not even an administrator.
+/// A command that is submitted in encoded form carries the grants that it runs with. Its sender could claim any grant,
+/// so no client may send such a command, not even an administrator.
 #[test]
 fn native_clients_cannot_send_scripts() {
     simulate(1, 0.0, |simulation| async move {

@@ -329,9 +329,9 @@ fn unmergeable_record(
     record::encode(&ClusterHash::new(&cluster.info.cluster), &storage_key.key, &state)
 }
 
-/// Garbage collection relies on all owners having held identical data. Here one owner has a value that the other owners
-/// cannot merge. If any tombstone in that partition were removed, those owners would later conclude that the value had
-/// been deleted and collected too.
+/// Garbage collection assumes that all owners of a partition held identical data when a tombstone was removed. Here one
+/// owner has a value that the other owners cannot merge. If any tombstone in that partition were removed, the other
+/// owners would later conclude that this value too had been deleted and collected.
 #[test]
 fn nothing_is_collected_while_owners_differ() {
     simulate(970, 0.1, |simulation| async move {

@@ -64,7 +64,7 @@ fn watch_detects_every_write() {
         ] {
             assert_eq!(run(&mut watcher, &format!("{setup}; WATCH k")).await, "OK");
             run(&mut other, interference).await;
-            // Watching the key again does not renew the condition.
+            // A second `WATCH` of the same key does not hide the writes since the first `WATCH`.
             let reply = run(&mut watcher, "WATCH k k; MULTI; SET k new; EXEC").await;
             assert_eq!(reply, if succeeds { "[OK]" } else { "nil" }, "{setup}, then {interference}");
             assert_eq!(other.call("GET k").await == Reply::bulk("new"), succeeds);
@@ -196,7 +196,7 @@ fn publish_follows_the_commit() {
     });
 }
 
-/// With two of five nodes down, some keys have a majority of their owners and others do not.
+/// With two of five nodes down, a majority of the owners is up for some keys, but not for all keys.
 #[test]
 fn partial_commit_is_uncertain() {
     simulate(1, 0.0, |simulation| async move {

@@ -23,7 +23,7 @@ const ROUNDS: usize = 3;
 const FAULTS: usize = 5;
 const KEYS: usize = 12;
 
-/// The values of each key. A deleted key has none.
+/// The values of each key. A deleted key has an empty list.
 type ValuesByKey = BTreeMap<String, Vec<String>>;
 
 fn values(found: &Found) -> Vec<String> {

@@ -99,7 +99,8 @@ pub(crate) fn for_each_seed<T>(seeds: Range<u64>, run: impl Fn(u64) -> T) -> Vec
     results
 }
 
-/// Returns the RNG for a label, for choices that are made before the simulation starts.
+/// Returns the random number generator for a seed and a label. It is for choices that are made before the simulation
+/// starts.
 pub(crate) fn rng(seed: u64, label: &str) -> StdRng {
     StdRng::from_seed(derive(seed, label))
 }
@@ -110,7 +111,7 @@ impl Simulation {
         derive(self.seed, label)
     }
 
-    /// Returns the RNG for a label.
+    /// Returns a random number generator that is seeded from the simulation's seed and `label`.
     pub(crate) fn rng(&self, label: &str) -> StdRng {
         rng(self.seed, label)
     }

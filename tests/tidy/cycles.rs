@@ -1,6 +1,6 @@
 //! Finds import cycles between sibling modules. Modules that import each other can only be understood together.
 //!
-//! An import between two files is attributed to their ancestors just below the closest common ancestor. For example, an
+//! An import between two files counts as an import between the two sibling modules that contain them. For example, an
 //! import from `a::x` to `b::y` counts as an import from `a` to `b`. A cycle between two directories is therefore found
 //! even if no two files import each other. Imports between a module and its own ancestors do not count.
 
@@ -41,7 +41,7 @@ pub(crate) fn find(root: &str, sources: &[Source]) -> Vec<Violation> {
     graph.into_iter().map(violation).collect()
 }
 
-/// Returns the ancestors of two modules that are siblings of each other, or `None` if one module contains the other.
+/// Returns the pair of sibling modules that contain `from` and `to`, or `None` if either of these contains the other.
 fn siblings<'a>(from: &'a str, to: &'a str) -> Option<(&'a str, &'a str)> {
     let ancestors = |path: &'a str| path.match_indices("::").map(move |(end, _)| &path[..end]).chain([path]);
     ancestors(from).zip(ancestors(to)).find(|(from, to)| from != to).filter(|_| !from.is_empty() && !to.is_empty())

@@ -35,7 +35,8 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
 ];
 
-/// Imports that the layers would allow, but that would blur a boundary: the importer, then the imported module.
+/// Imports that are forbidden although the layers would allow them. Each pair is the importing module and the imported
+/// module.
 const FORBIDDEN: &[(&str, &str)] = &[
     // The local replica knows nothing about peers.
     ("replication::replica", "net"),

@@ -1,5 +1,6 @@
-//! Checks the rules that neither the compiler nor Clippy can: the layering of `src`, deterministic `select!`s and the
-//! links between documents. The checks read the sources as text. Each one is also tested on a planted violation.
+//! Checks the rules that neither the compiler nor Clippy can enforce: the layering of `src`, deterministic `select!`s
+//! and the links between documents. The checks read the sources as text. Each check is also tested on a deliberate
+//! violation.
 
 mod cycles;
 mod layers;

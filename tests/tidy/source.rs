@@ -71,8 +71,9 @@ impl Source {
 
     /// Returns the paths in the non-test code, relative to the crate at `root`.
     ///
-    /// A path that starts with neither `crate` nor `super` is treated as relative to this module. That is wrong for a
-    /// path into another crate or an imported type, but harmless, because the rules allow every import within a module.
+    /// A path that starts with neither `crate` nor `super` is treated as relative to this module. This misreads a path
+    /// that starts with another crate or with an imported type. The mistake is harmless, because the rules allow every
+    /// import within a module.
     pub(crate) fn imports(&self, root: &str) -> Vec<Import> {
         let code = self.code.as_bytes();
         let module = self.module(root);

@@ -1,8 +1,8 @@
 //! Searches for a linearization of the history of one key.
 //!
 //! This is the algorithm of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with the memoization of
-//! Lowe ("Testing for Linearizability", 2017): a depth-first search that never visits the same set of linearized
-//! operations with the same state twice.
+//! Lowe ("Testing for Linearizability", 2017). It is a depth-first search that never visits a configuration twice. A
+//! configuration is a set of linearized operations together with the resulting state of the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
@@ -11,9 +11,9 @@ use std::time::Duration;
 use crate::linearizability::model::{Command, State};
 use crate::resp_client::Reply;
 
-/// The most configurations that one search may visit. Reaching the limit fails the check.
+/// The maximum number of configurations that one search may visit. Reaching the limit fails the check.
 const CONFIGURATIONS_MAX: usize = 2_000_000;
-/// The number of operations before a violation that a report shows.
+/// The number of preceding operations that the report of a violation shows.
 const REPORTED_OPERATIONS: usize = 12;
 
 /// A point in a history.
@@ -71,7 +71,8 @@ pub(crate) struct Operation {
     pub(crate) outcome: Outcome,
     pub(crate) invoked: Moment,
     pub(crate) completed: Moment,
-    /// Indexes of earlier operations of the same pipeline. Those with a definite outcome take effect before this one.
+    /// Indexes of earlier operations in the same pipeline. Each of them that has a definite outcome takes effect before
+    /// this operation.
     pub(crate) after: Vec<usize>,
 }
 
@@ -128,7 +129,8 @@ struct Search<'a> {
     optional: &'a [usize],
     /// For each operation, 1 if it is required and has been linearized. Bytes compare faster than booleans.
     linearized: Vec<u8>,
-    /// For each visited combination of `linearized` and state, the bit sets of optional operations that led to it.
+    /// For each visited combination of `linearized` and state, one bit set per visit. The bit set records which
+    /// optional operations had been applied.
     visited: BTreeMap<(Vec<u8>, State), Vec<u64>>,
     configurations: usize,
     /// The length of the longest prefix of `required` that could be linearized.
@@ -138,7 +140,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Tries to complete the linearization. `required[..from]` is linearized, and `used` is a bit set over `optional`.
+    /// Tries to complete the linearization, and returns whether that is possible. The operations in `required[..from]`
+    /// are already linearized. Bit `i` of `used` is set if the write `optional[i]` has been applied.
     fn extend(&mut self, from: usize, used: u64, state: &State) -> bool {
         let (operations, required) = (self.operations, self.required);
         let Some(first) = (from..required.len()).find(|position| self.linearized[required[*position]] == 0) else {
@@ -168,7 +171,8 @@ impl Search<'_> {
             let before = moves.len();
             moves.extend(allowed.map(|(_, next)| (index, next)));
             if operation.is_pure() && moves.len() > before {
-                // Any linearization stays valid if this operation is moved here, so no other move needs to be tried.
+                // This operation leaves the state unchanged and its reply fits here. If any linearization exists, it
+                // stays valid when the operation is moved to this point, so no other move needs to be tried.
                 return self.extend_with(index, first, used, state);
             }
         }
@@ -215,7 +219,7 @@ impl Search<'_> {
         }
     }
 
-    /// Describes the first operation that no linearization includes, with the operations that lead up to it.
+    /// Describes the first operation that the search could not linearize, together with the operations that precede it.
     fn report(&self) -> String {
         let culprit = self.required[self.furthest];
         let operation = &self.operations[culprit];

@@ -85,7 +85,7 @@ impl History {
     ) -> OperationId {
         let invoked = self.now();
         let operations = &mut self.keys[key];
-        // The listener orders two pipelined commands on a key only if one of them writes or is a barrier.
+        // The Redis listener keeps two pipelined commands on the same key in order, unless both are ordinary reads.
         let is_shared = |command: &Command| matches!(command, Command::Redis(_)) && command.is_read();
         let conflicts = |index: &usize| !(is_shared(&command) && is_shared(&operations[*index].command));
         let after = pipeline.iter().filter(|id| id.key == key).map(|id| id.index).filter(conflicts).collect();

@@ -106,7 +106,8 @@ impl Command {
         if let (Self::Atomic { commands, .. }, Reply::Array(replies)) = (self, reply)
             && commands.len() == replies.len()
         {
-            // Any other error is kept, and fails the check, because the model never produces it.
+            // If `normalize` returns `None` for an error inside the array, keep that error unchanged. The model never
+            // produces such an error, so the check will fail.
             let normalize =
                 |(command, reply): (&Self, &Reply)| command.normalize(reply).unwrap_or_else(|| reply.clone());
             return Some(Reply::Array(commands.iter().zip(replies).map(normalize).collect()));
@@ -162,8 +163,8 @@ pub(crate) struct Entry {
     pub(crate) has_ttl: bool,
 }
 
-/// The validity of a context that was read while the key had its current entry. A context from an earlier entry is
-/// stale and has no `Validity`.
+/// The validity of a context that a read returned while the key had its current entry. Once a write changes the entry,
+/// all earlier contexts are stale and have no `Validity`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Validity {
     /// Nothing was written since the read, so an if-current write must succeed.

@@ -24,14 +24,15 @@ use crate::resp_client::{Connection, Reply};
 const KEY_OPERATIONS_MAX: usize = 80;
 /// A key is replaced once this many of its writes have ended as indeterminate.
 const KEY_INDETERMINATE_MAX: usize = 4;
-/// No write is sent to a key that has this many writes that are indeterminate or in flight.
+/// No write is sent to a key while this many of its writes are indeterminate or in flight.
 const KEY_UNRESOLVED_MAX: usize = 7;
 /// A TTL in seconds that outlasts every test and every clock jump.
 const LONG_TTL: &str = "10000000";
 /// The time within which every request must succeed once the faults are healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A script that replies as `EXEC` does. Each of its arguments is a command whose arguments are separated by commas.
+/// A Lua script that runs commands and returns their replies as an array, like `EXEC`. Each argument of the script is
+/// one command, written with commas instead of spaces.
 const SCRIPT: &str = "local replies = {} for index, line in ipairs(ARGV) do local command = {} \
                       for argument in string.gmatch(line, '[^,]+') do table.insert(command, argument) end \
                       replies[index] = redis.pcall(unpack(command)) end return replies";
@@ -134,7 +135,8 @@ const SORTED_SET: Templates = &[
 const STRING_FAMILIES: [Templates; 3] = [REGISTER, COUNTER, BYTES];
 const COLLECTION_FAMILIES: [Templates; 4] = [HASH, SET, LIST, SORTED_SET];
 
-/// Checks whether a command is a plain read or write, which a sloppy quorum may serve.
+/// Checks whether a command is a plain read or write, as opposed to a conditional or read-modify-write command. A
+/// sloppy quorum may serve plain commands.
 fn is_plain(template: &str) -> bool {
     let name = template.split(' ').next().unwrap();
     model::is_read(name) || matches!(name, "SETEX" | "MSET") || matches!(template, "SET $k $v" | "SET $k $v EX $t")
@@ -208,7 +210,8 @@ impl Workload {
         format!("{}000", self.serial())
     }
 
-    /// Returns the hot key in a slot, after replacing the key if its history is full.
+    /// Returns the hot key at index `slot`. If that key's history has reached its limit, the key is first replaced by a
+    /// fresh key.
     fn hot_key(&self, slot: usize, rng: &mut StdRng) -> usize {
         let key = self.keys.borrow().hot[slot];
         let is_full = {
@@ -251,8 +254,8 @@ impl Workload {
     }
 
     fn random_template(&self, key: usize, rng: &mut StdRng) -> &'static str {
-        // If the key holds a different type than its family expects, most commands would fail, so it is sometimes
-        // deleted.
+        // If the key holds a different type than its command family expects, most commands fail. Sometimes delete such
+        // a key, so that commands succeed again.
         let wrong_type = Outcome::Reply(Reply::Error(WRONG_TYPE.to_owned()));
         let errors = self
             .history()
@@ -373,7 +376,7 @@ fn random_family(rng: &mut StdRng) -> Templates {
     families.choose(rng).unwrap()
 }
 
-/// Returns the outcome for the key at `position` of a command on `keys` keys.
+/// Returns the outcome for one key of a command. The command has `keys` keys, and `position` is the index of this key.
 fn redis_outcome(command: &Command, reply: &Reply, position: usize, keys: usize) -> Outcome {
     match (command.normalize(reply), reply) {
         (None, Reply::Error(text)) if text.starts_with("UNCERTAIN") => Outcome::Indeterminate(text.clone()),
