@@ -343,7 +343,11 @@ fn empty_fallback_nodes_do_not_prove_absence() {
         for _ in 0..6 {
             sleep(millis(3_000)).await;
             let replies = on_all_keys("GET").await;
-            assert_eq!(replies.iter().filter(|reply| **reply == Reply::Nil).count(), 0, "GET reported existing keys as missing");
+            assert_eq!(
+                replies.iter().filter(|reply| **reply == Reply::Nil).count(),
+                0,
+                "GET reported existing keys as missing"
+            );
             assert!(replies.contains(&Reply::bulk("x")), "keys that n4 and n5 own must stay readable");
         }
         let replies = on_all_keys("DEL").await;

@@ -292,7 +292,11 @@ impl Keys {
 
     async fn check(&self, client: &Client, when: &str) {
         for key in &self.deleted {
-            assert_eq!(read(client, key, Consistency::All).await.0, [""; 0], "the deleted key {key} was resurrected {when}");
+            assert_eq!(
+                read(client, key, Consistency::All).await.0,
+                [""; 0],
+                "the deleted key {key} was resurrected {when}"
+            );
         }
         for key in self.live.keys() {
             assert_eq!(read(client, key, Consistency::All).await.0, [key.repeat(20)], "{key} was lost {when}");
