@@ -108,7 +108,7 @@ shape_groups() {
         bridge)
             middle=${2-${nodes[count / 2]}}
             if [ $# -gt 2 ] || [ -z "${addresses_of[$middle]-}" ]; then
-                usage_error "bridge takes at max one node: bridge n3"
+                usage_error "bridge takes at most one node: bridge n3"
                 return
             fi
             local beside=()

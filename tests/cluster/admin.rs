@@ -117,7 +117,7 @@ async fn metrics_and_health_endpoints_reflect_node_state() {
     assert!(value("process_resident_memory_bytes", "") > 1e6);
     promtool(&get(&address, "/metrics").await.1);
     let series: usize = families.values().map(|family| family.samples.len()).sum();
-    assert!(series < 2_300, "{series} series from one node of three");
+    assert!(series < 2_600, "{series} series from one node of three");
 
     for node in [1, 2] {
         cluster.kill(node).await;

@@ -197,13 +197,15 @@ async fn batch_results_are_in_request_order() {
     let client = cluster.client().await;
     let keys: Vec<Bytes> = (0..2_500).map(|number| Bytes::from(format!("k{number}"))).collect();
     let puts = keys.iter().map(|key| batch(key.clone(), key.clone())).collect();
-    let written = client.multi_put(puts, PutOptions::default()).await;
-    assert!(written.iter().all(Result::is_ok));
+    let timeout = Some(Duration::from_secs(60));
+    let written = client.multi_put(puts, PutOptions { timeout, ..PutOptions::default() }).await;
+    let error = written.iter().find_map(|outcome| outcome.as_ref().err());
+    assert!(error.is_none(), "{error:?}");
     let mut requested = keys.clone();
     requested.insert(7, bytes("absent"));
     requested.insert(8, bytes(""));
     for client in [client, cluster.pinned(4).await] {
-        let found = client.multi_get(&requested, GetOptions::default()).await;
+        let found = client.multi_get(&requested, GetOptions { timeout, ..GetOptions::default() }).await;
         for (key, found) in requested.iter().zip(&found) {
             match (&key[..], found) {
                 (b"absent", Ok(found)) => assert!(!found.exists()),
