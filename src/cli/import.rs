@@ -28,7 +28,8 @@ The format is detected automatically. A file is checked first, so that a corrupt
 input is imported as it arrives.
 
 Each imported value replaces whatever its key holds. If the cluster is overloaded, writes are retried for up to a minute. \
-Everything that is skipped or changed is reported. If a key fails, the exit status is 1.
+The command reports any data that it skips, and any key whose hash fields lose their expiry times. If a key fails, the \
+exit status is 1.
 
 Examples:
   dynamomini import all.jsonl.gz

@@ -41,7 +41,8 @@ insert, scan and rmw (read-modify-write). Create the keys first with `bench load
 
 By default the load is a closed loop: each operation starts when another finishes, so a stalled cluster receives less load. \
 --rate selects an open loop: operations are scheduled at fixed times and their latency counts from the scheduled time, so a stall \
-shows in every operation that it delays. Operations that cannot start within --timeout of the end are reported as not started.
+shows in every operation that it delays. After the run ends, overdue operations may still start for the duration of \
+--timeout. The rest are reported as not started.
 
 In namespaces that keep siblings, each write carries the last causal context that this run saw for its key. For mixes with put, \
 up to a million keys are read beforehand to get their contexts. Concurrent writes to one key still become siblings. --blind omits \

@@ -316,7 +316,10 @@ impl Following {
         let options = CallOptions::internal(limits::PUBSUB_ACK_TIMEOUT);
         let unfollow = |node| peers.request(node, Request::Pubsub(PubsubRequest::Unfollow), options);
         for error in join_all(peers.linked().into_iter().map(unfollow)).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(reason = error.reason, "failed to unfollow a peer; it will time out");
+            tracing::debug!(
+                reason = error.reason,
+                "failed to tell a peer to stop waiting for pub/sub acknowledgements; its wait will time out"
+            );
         }
     }
 }

@@ -5,7 +5,8 @@
 //! never evicted by age or count, and is removed only once repair has shown that no duplicate is left. The
 //! [`dedup`](super::dedup) module explains why that is sufficient.
 //!
-//! The fingerprints of one batch form one storage entry with an increasing number. All entries are also kept in memory.
+//! Each batch stores its fingerprints in one storage entry. Entries are numbered in increasing order, and all of them
+//! are also kept in memory.
 
 #![expect(clippy::disallowed_types, reason = "the sets are never iterated, so their order does not matter")]
 
@@ -33,8 +34,9 @@ pub(crate) fn fingerprint(hash: &ClusterHash, storage_key: &StorageKey, request:
     hash.request_fingerprint(&storage_key.key, client, sequence)
 }
 
-/// Returns the marker for a retried request that has not been replaced yet. The marker is the bitwise complement of the
-/// request's fingerprint. Fingerprints are hashes, so the marker does not collide with another fingerprint.
+/// Returns the marker for a retried request whose version has not been replaced by a later write yet. The marker is the
+/// bitwise complement of the request's fingerprint. Fingerprints are hashes, so the marker does not collide with
+/// another fingerprint.
 pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
     !fingerprint
 }

@@ -1,5 +1,6 @@
-//! Decides at startup whether the store can be trusted, by asking the other members for the last checkpoint and writes
-//! that they saw in it. Afterwards, this node sends its checkpoints to the other members and stores their checkpoints.
+//! Decides at startup whether the store can be trusted, by comparing it with the checkpoint and writes that the other
+//! members remember for this node. Afterwards, this node sends its checkpoints to the other members and stores their
+//! checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -110,7 +111,7 @@ impl Observations {
     }
 }
 
-/// Collects the observations of the members that respond in time, and returns whether all of them did.
+/// Collects the observations of the members that respond in time, and returns whether every member responded.
 async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
     let began = Instant::now();
     let mut responses: BTreeMap<NodeId, LastSeen> = BTreeMap::new();
@@ -143,8 +144,8 @@ fn catch_up_reason(
     lacks_writes: bool,
 ) -> Option<&'static str> {
     match stored {
-        // If no member has seen this node, this is its first start. A lost store may have accepted writes before it
-        // sent its first checkpoint, so those writes count as evidence too.
+        // If no member has seen this node, this is its first start. The node may have accepted writes and then
+        // lost its store before sending any checkpoint, so a write that a member remembers also proves the loss.
         None => (lacks_writes || !known.is_empty()).then_some("the store was lost"),
         Some(stored) if lacks_writes || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => {
             Some(ROLLED_BACK)
@@ -316,7 +317,7 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 }
 
 /// Advances this node's checkpoint beyond `known`. A member received `known` from another process that used this node's
-/// name, so it does not indicate that this store has lost data, even though it is newer.
+/// name. Although `known` is ahead of this node's checkpoint, it therefore does not indicate a rollback.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let GateSnapshot { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
