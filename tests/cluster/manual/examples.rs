@@ -50,6 +50,8 @@ fn rule(command: &str) -> (Compare, bool) {
         ["set" | "put" | "delete" | "import", ..] | ["backup", "create" | "verify" | "restore", ..] => {
             (Compare::LastLine(1), false)
         }
+        // A slow deletion prints progress messages.
+        ["namespace", "drop", ..] => (Compare::LastLine(usize::MAX), false),
         ["get", ..] => (Compare::Unordered, false),
         ["backup", "list", ..] => (Compare::Columns(1), false),
         ["members" | "status", ..] => (Compare::Columns(2), true),
