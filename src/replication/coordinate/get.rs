@@ -84,12 +84,11 @@ pub(crate) async fn get(
         let ring = ring(&view, &request.namespace)?;
         let mut result = read(coordinator, ring, policy, &location.storage_key, level, scope).await;
         if level.is_confirmed() && matches!(result, Err(ServeError::Quorum(_))) {
-            // During a rolling upgrade, the upgraded owners can stop being a majority while the read is in flight. The
-            // read is then repeated with the owners that run the older release, as a newly started read would be.
+            // During a rolling upgrade, the upgraded owners can lose their majority before gossip reports that. The read
+            // is then repeated without confirmation, so that the owners that run the older release count as well.
             let owners = Owners::at(&view, &request.namespace, location.position);
-            let majority = consensus::majority(&view, &request.namespace, policy, owners);
-            if consensus::availability(coordinator, owners, majority) == Availability::OldOwners {
-                let level = ReadLevel::choose(coordinator, &view, &request, client_kind, location.position, needed)?;
+            if owners.read.iter().any(|node| coordinator.peer(*node).predates_consensus()) {
+                let level = ReadLevel::unconfirmed(&request, needed);
                 result = Box::pin(read(coordinator, ring, policy, &location.storage_key, level, scope)).await;
             }
         }
@@ -195,9 +194,8 @@ impl ReadLevel {
         position: u64,
         needed: u8,
     ) -> Result<Self, ServeError> {
-        let fallback_mode = if request.strict { ReadMode::Repairing } else { ReadMode::Plain };
         if !request.strict && client_kind == ClientKind::Native {
-            return Ok(Self { needed, mode: fallback_mode });
+            return Ok(Self::unconfirmed(request, needed));
         }
 
         let policy = policy(view, &request.namespace)?;
@@ -213,7 +211,12 @@ impl ReadLevel {
                 Availability::OldOwners => false,
             };
         let linearizable = if owners.other.is_empty() { ReadMode::Linearizable } else { ReadMode::Joint };
-        Ok(Self { needed, mode: if is_linearizable { linearizable } else { fallback_mode } })
+        Ok(if is_linearizable { Self { needed, mode: linearizable } } else { Self::unconfirmed(request, needed) })
+    }
+
+    /// Returns the level of a read that does not use consensus.
+    fn unconfirmed(request: &GetRequest, needed: u8) -> Self {
+        Self { needed, mode: if request.strict { ReadMode::Repairing } else { ReadMode::Plain } }
     }
 
     /// Checks whether replicas must confirm their records.
