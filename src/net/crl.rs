@@ -47,6 +47,7 @@ pub(crate) struct Crl {
     /// The serial numbers of the revoked certificates, in big-endian order and without leading zeros.
     serials: BTreeSet<Vec<u8>>,
     /// The time by which the CA promises a newer list, in seconds since the Unix epoch.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) next_update_s: Option<i64>,
 }
 
@@ -123,6 +124,7 @@ impl Crl {
     }
 
     /// Returns the number of revoked certificates.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) fn entries(&self) -> usize {
         self.serials.len()
     }

@@ -209,6 +209,7 @@ impl TlsMaterial {
     }
 
     /// Returns the certificate revocation lists.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) fn crls(&self) -> &[Crl] {
         &self.crls
     }
@@ -223,6 +224,7 @@ impl TlsMaterial {
     }
 
     /// Returns the hash of this process's public key.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) fn key_hash(&self) -> Option<KeyHash> {
         identity::key_hash(self.chain().first()?)
     }
@@ -291,6 +293,7 @@ impl TlsMaterial {
     }
 
     /// Builds a server configuration for TCP in which client certificates are optional.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the Redis listener uses this"))]
     pub(crate) fn tcp_server(&self) -> Result<rustls::ServerConfig, TlsError> {
         let setup_error = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
         let provider = ring_provider();

@@ -162,6 +162,7 @@ impl Trust {
     }
 
     /// Returns the number of keys that are revoked in the cluster.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) fn revoked_keys(&self) -> usize {
         self.policy().revoked_keys.len()
     }
@@ -205,6 +206,7 @@ impl Trust {
     }
 
     /// Checks whether the certificate of `material` is revoked, by the cluster or by the CRLs of `material`.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) fn is_revoked(&self, material: &TlsMaterial) -> bool {
         material.key_hash().is_some_and(|key| self.policy().revoked_keys.contains(&key))
             || material.crl_revokes(material.chain(), &self.provider)
@@ -217,6 +219,7 @@ impl Trust {
 
     /// Replaces the set of revoked keys. By the time this returns, all peers that use one of these keys have lost
     /// access.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) fn set_revoked_keys(&self, keys: BTreeSet<KeyHash>) {
         let keys = Arc::new(keys);
         self.update(|policy| policy.revoked_keys = keys.clone(), |monitored| keys.contains(&monitored.chain.key));

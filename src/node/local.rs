@@ -375,6 +375,7 @@ impl Local {
     }
 
     /// Returns the node's QUIC endpoint, whose certificates and trust store other listeners share.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the Redis listener uses this"))]
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.core().peers.endpoint()
     }

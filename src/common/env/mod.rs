@@ -12,6 +12,7 @@ mod backoff;
 pub(crate) mod frozen;
 mod idle;
 mod jobs;
+#[cfg(feature = "server")]
 mod workers;
 
 use std::future::Future;
@@ -29,6 +30,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+#[cfg(feature = "server")]
 pub(crate) use workers::{WorkerError, Workers};
 
 use crate::common::env::idle::PollState;
