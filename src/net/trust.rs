@@ -1,7 +1,7 @@
 //! Decides whether a peer's certificate is trusted, and checks it again for as long as the peer stays connected.
 //!
 //! TLS verifies a certificate only during the handshake. Everything that outlives a handshake (a QUIC connection, a
-//! Redis connection, a gossip credential) therefore registers its certificate chain with [`Trust::monitor`]. The chain
+//! Redis connection, a gossip credential) therefore registers its certificate chain with `Trust::monitor`. The chain
 //! is verified again when the CAs, the CRLs or the revoked keys change, and when one of its certificates expires. If it
 //! fails, the registered callback ends the peer's access.
 
