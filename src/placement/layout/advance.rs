@@ -38,8 +38,8 @@ pub enum Obstacle {
     /// A member has not adopted the layout, or has not finished operations started under an earlier layout.
     #[error("{0} has not adopted the layout yet; if this persists, check `dynamomini members`")]
     Behind(NodeName),
-    /// So many owners of a partition appear to be down that they could form a quorum among themselves under the old
-    /// layout. They may therefore hold data that no other owner has.
+    /// The owners of a partition that appear to be down are enough to form a quorum under the old layout. They may
+    /// therefore hold data that no other owner has.
     #[error(
         "{0} is down, and too many owners of a partition are down with it: they may still use the old layout and \
          hold data that no other node has. Restart it, or run `dynamomini cluster remove {0}` if it is permanently \
