@@ -35,41 +35,55 @@ const KEY_RANKS: usize = 30;
 /// Generates a gossip key whenever the keyring is empty. That is the case in a new cluster and after a node was
 /// revoked. Members wait for staggered delays first, so that usually only one of them generates a key.
 pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
-    let mut is_replacement = false;
+    let mut after_revocation = false;
     loop {
-        let view = gossip.views.latest();
-        let rank = match is_replacement {
-            // No gossip datagrams can be sent until there is a new key. Rank only the connected members, so that
-            // members that are down or revoked do not add to the delay.
-            true => Some(gossip.peers.linked().into_iter().filter(|peer| *peer < gossip.id).count()),
-            false => view.info().members.iter().position(|member| member.name == gossip.name),
-        };
-        let alone = no_seeds && view.members().keys().all(|node| *node == gossip.id);
-        let rank = u32::try_from(rank.unwrap_or(KEY_RANKS).min(KEY_RANKS)).unwrap_or(u32::MAX);
-
-        if !alone {
-            pause(FIRST_KEY_DELAY + KEY_DELAY_PER_RANK * rank).await;
-        }
-
+        // Wait only while the keyring is empty. A revocation during an earlier wait would get the wrong delay.
         if gossip.keys.ring().is_empty() {
-            match gossip.keys.generate(&gossip.env) {
-                Ok(key) if is_replacement => tracing::info!(%key, "generated a new gossip key"),
-                Ok(key) => tracing::info!(%key, "generated the cluster's first gossip key"),
-                Err(error) => tracing::error!(%error, "failed to generate a gossip key"),
+            if let Some(delay) = key_delay(&gossip, no_seeds, after_revocation) {
+                pause(delay).await;
             }
-            gossip.keys.save(&gossip.env).await;
-            gossip.handshake_due.notify_one();
-            gossip.send_command(DriverCommand::KeysChanged).await;
+            generate_missing_key(&gossip).await;
         }
 
         // Keep checking, because the keyring can become empty again: two nodes may each remove one of the last two keys
         // at the same time.
-        is_replacement = tokio::select! {
+        after_revocation = tokio::select! {
             biased;
             () = wait_idle(gossip.keys_discarded.notified()) => true,
             () = pause(CHECK_INTERVAL) => false,
         };
     }
+}
+
+/// Returns how long this node waits for a key from a peer, or `None` if the node has no peers.
+fn key_delay(gossip: &Gossip, no_seeds: bool, after_revocation: bool) -> Option<Duration> {
+    let view = gossip.views.latest();
+    let rank = match after_revocation {
+        // No gossip datagrams can be sent until there is a new key. Rank only the connected members, so that members
+        // that are down or revoked do not add to the delay.
+        true => Some(gossip.peers.linked().into_iter().filter(|peer| *peer < gossip.id).count()),
+        false => view.info().members.iter().position(|member| member.name == gossip.name),
+    };
+    let rank = u32::try_from(rank.unwrap_or(KEY_RANKS).min(KEY_RANKS)).unwrap_or(u32::MAX);
+    let alone = no_seeds && view.members().keys().all(|node| *node == gossip.id);
+    (!alone).then(|| FIRST_KEY_DELAY + KEY_DELAY_PER_RANK * rank)
+}
+
+/// Generates and announces a key, unless a peer has sent one in the meantime.
+async fn generate_missing_key(gossip: &Gossip) {
+    let keys = gossip.keys.current();
+    if !keys.ring.is_empty() {
+        return;
+    }
+
+    match gossip.keys.generate(&gossip.env) {
+        Ok(key) if keys.epoch > 0 => tracing::info!(%key, "generated a new gossip key"),
+        Ok(key) => tracing::info!(%key, "generated the cluster's first gossip key"),
+        Err(error) => tracing::error!(%error, "failed to generate a gossip key"),
+    }
+    gossip.keys.save(&gossip.env).await;
+    gossip.handshake_due.notify_one();
+    gossip.send_command(DriverCommand::KeysChanged).await;
 }
 
 /// Runs the loop that keeps the local record up to date.
