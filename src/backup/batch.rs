@@ -20,7 +20,8 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, Invalid> {
 
 /// One key to write, from a JSON object or a Redis dump.
 pub(crate) struct BatchEntry {
-    /// The line on which the JSON object starts, or the key's position in the dump.
+    /// The number of the line on which the JSON object starts, or the key's position in the Redis dump. Both count from
+    /// 1.
     pub(crate) number: u64,
     /// The key as text, for output. Empty if the key is unreadable.
     pub(crate) name: String,
@@ -115,8 +116,9 @@ impl WriteMode {
     }
 }
 
-/// Writes a chunk, and returns one result per entry. An entry succeeds with the result of its last write, or with
-/// `None` if all its values had expired. It fails with an error message.
+/// Writes a chunk, and returns one result per entry. For a successful entry, the result describes the entry's last
+/// write, or is `None` if all the entry's values had expired and nothing was written. For a failed entry, the result is
+/// an error message.
 pub(crate) async fn write_chunk(
     client: &Client,
     mode: &WriteMode,

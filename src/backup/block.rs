@@ -84,7 +84,7 @@ pub struct EntryCounts {
 pub struct Entry {
     /// The namespace, a zero byte and the key.
     pub key: Blob,
-    /// The encoded record, whose checksums are specific to the source cluster.
+    /// The encoded record. Its checksums are valid only in the cluster that was backed up.
     pub record: Option<Blob>,
 }
 

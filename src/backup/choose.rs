@@ -66,8 +66,8 @@ pub(super) fn choose(
             }
             chosen.push(ChosenBackup { backup: backup.clone(), namespaces });
         }
-        // This backup covers every namespace that existed when it was taken. Any further namespace in an older backup
-        // had been dropped by that time, and must not be read.
+        // This backup covers every namespace that existed when it was taken. A namespace that appears only in older
+        // backups must have been dropped before this backup was taken, and must not be read.
         if backup.manifest.scope == Scope::All {
             break;
         }

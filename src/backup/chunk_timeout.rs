@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The extended timeout for a chunk of keys. Within it, the client retries with backoff under the same request IDs.
-/// Retrying with new IDs would create siblings if the first attempts were applied late.
+/// The extended timeout for a chunk of keys. Until this timeout expires, the client retries the writes with backoff and
+/// keeps their request IDs. Giving up earlier and sending the chunk again would assign new request IDs, which would
+/// create siblings if the first attempts were applied late.
 const EXTENDED: Duration = Duration::from_secs(60);
 
 /// Gives each chunk an extended timeout, unless the previous chunk timed out. Without this exception, every chunk would

@@ -6,7 +6,7 @@
 //!    requests only digests, and leaves it to [`Diff`] to fetch and write the records that changed.
 //! 3. If a page cannot be read or the caller interrupts the job, the current data file is finished and the resume point
 //!    is saved in the manifest.
-//! 4. If an earlier backup of the series turns out to be corrupt, the job starts over as a full backup.
+//! 4. If an incremental backup finds that one of the earlier backups is corrupt, the job starts over as a full backup.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -54,7 +54,7 @@ pub(crate) struct BackupReport {
     pub(crate) resumed: bool,
     /// The members that did not respond when the backup started.
     pub(crate) unresponsive: Vec<NodeName>,
-    /// The namespaces that were not backed up because only some nodes have them.
+    /// The namespaces that were not backed up because only some nodes have them in their configuration files.
     pub(crate) omitted: BTreeSet<Namespace>,
 }
 
@@ -198,7 +198,8 @@ impl BackupJob {
                 let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
                 if let Some(diff) = &mut self.diff {
                     let fetcher = RecordFetcher { client, namespace, r, node_index };
-                    // Part of the page may have been written, so an interruption here cannot save a resume point.
+                    // The entries for part of this page may already have been written, so `position` is no longer a
+                    // valid resume point. An interruption here therefore does not save one.
                     tokio::select! {
                         biased;
                         _ = &mut interrupt => return Err(interrupted()),

@@ -76,7 +76,7 @@ pub(super) struct DataReader {
     name: String,
     pub(super) metadata: BackupMetadata,
     hash: ClusterHash,
-    /// The manifest's description of the file, if there is a manifest.
+    /// The entry for this file in the backup's manifest, or `None` if the file was opened without a manifest.
     listed: Option<DataFile>,
     counts: EntryCounts,
     last: Option<KeyPosition>,
@@ -154,7 +154,7 @@ impl DataReader {
         }
     }
 
-    /// Counts an entry, and computes its position.
+    /// Counts an entry, computes the position of its key in the sort order, and checks that the keys are ascending.
     fn locate(&mut self, entry: Entry) -> anyhow::Result<(KeyPosition, Entry)> {
         let position = KeyPosition::new(&self.hash, self.metadata.partitions, &entry.key.0);
         let position = position.filter(|position| Some(position) > self.last.as_ref());

@@ -77,8 +77,9 @@ impl BackupDirectory {
         Ok(directory)
     }
 
-    /// Opens `path`, which is a backup directory or the subdirectory of one backup. Also returns the number of the
-    /// selected backup: the subdirectory's number if `path` is a subdirectory, and `number` otherwise.
+    /// Opens `path`, which is either a backup directory or the subdirectory of one backup. Also returns the number of
+    /// the selected backup. If `path` is the subdirectory of one backup, that backup is selected. If `path` is a backup
+    /// directory, the `number` argument is returned unchanged.
     pub(crate) fn open(path: &Path, number: Option<u32>) -> anyhow::Result<(Self, Option<u32>)> {
         if !is_single_backup(path) {
             return Ok((Self::read(path)?, number));
@@ -94,7 +95,7 @@ impl BackupDirectory {
         Ok((Self::read(dir)?, Some(own_number)))
     }
 
-    /// Returns the highest number that is in use, or 0.
+    /// Returns the highest backup number in the directory, including unreadable backups, or 0 if there are no backups.
     pub(super) fn newest_number(&self) -> u32 {
         self.backups.keys().chain(self.unreadable.keys()).copied().max().unwrap_or(0)
     }
@@ -143,7 +144,7 @@ impl BackupDirectory {
         Err(Corruption::new(&child.path, format!("this incremental backup builds on backup {number}, which {problem}")))
     }
 
-    /// Follows the parents of `newest` as far as possible.
+    /// Returns `newest`, its parent, the parent's parent and so on, up to a full backup or until the chain is broken.
     pub(crate) fn chain<'a>(&'a self, newest: &'a Backup) -> Chain<'a> {
         let (mut backups, mut oldest) = (vec![newest], newest);
         loop {

@@ -82,7 +82,8 @@ impl DumpEntries {
     }
 }
 
-/// Returns the time at which Redis would delete a hash: when the key expires, or when its last field does.
+/// Returns the time at which Redis would delete a hash. That happens when the key expires or when all fields have
+/// expired, whichever comes first.
 fn hash_expiry(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<u64> {
     let last_field = fields.iter().try_fold(0, |latest, field| Some(field.expires_at?.max(latest)));
     [last_field, key_expiry].into_iter().flatten().min()
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
     use crate::backup::rdb::tests::{REDIS_8, VALKEY_9};
 
-    /// A time between the two expiry times in the fixtures.
+    /// A time after the early expiry time and before the late expiry time that the script `rdb/fixtures/create` uses.
     const NOW_MS: u64 = 4_500_000_000_000;
     const REMAINING: Option<Duration> = Some(Duration::from_millis(500_000_000_000));
 
@@ -170,7 +171,8 @@ mod tests {
                 assert!(entries[key].warning.as_ref().unwrap().starts_with("dropped the expiry time of 1 of 2 fields"));
             }
             assert_eq!(value(&entries["all-gone"]), None);
-            // If all fields expire at the same time, the key's TTL preserves the behavior.
+            // If all fields expire at the same time, a TTL on the whole key has the same effect, so there is no
+            // warning.
             assert_eq!((value(&entries["all-later"]).unwrap().1, &entries["all-later"].warning), (REMAINING, &None));
             assert_eq!(omissions.expired_fields, 3);
         }

@@ -38,7 +38,7 @@ pub(crate) struct ExportReport {
 /// in its report.
 pub(crate) struct Exporter<W> {
     output: W,
-    /// `None` for JSON lines.
+    /// The encoder for a Redis dump, or `None` if the export format is JSON lines.
     dump: Option<rdb::Writer>,
     buffer: Vec<u8>,
     report: ExportReport,
@@ -86,7 +86,7 @@ impl<W: Write> Exporter<W> {
         Ok(self.report)
     }
 
-    /// Adds a key that has a value. Returns false if the reader has closed the pipe.
+    /// Adds a key that has a value. Returns false if the output is a pipe that the receiving process has closed.
     fn add(&mut self, key: &[u8], found: &Found) -> anyhow::Result<bool> {
         self.report.keys += 1;
         match (&mut self.dump, found.siblings.iter().max_by_key(|sibling| (sibling.stamp, sibling.dot))) {

@@ -49,7 +49,8 @@ pub(super) fn json_layout(start: &[u8]) -> Result<JsonLayout, String> {
         [b'{'] => Ok(JsonLayout::Indented),
         [] | [b'{', ..] => Ok(JsonLayout::Lines),
         [b'[', ..] if matches!(start[1..].trim_ascii_start(), [] | [b'{' | b']', ..]) => Ok(JsonLayout::Array),
-        // The values in an append-only file may be lines of JSON, so this check comes before the next one.
+        // Detect a Redis append-only file before the next arm looks for JSON in later lines, because the values stored
+        // in such a file may themselves be JSON.
         [b'*', b'0'..=b'9', ..] | [b'#', b'T', b'S', b':', ..] => Err(APPEND_ONLY.to_owned()),
         // If a later line looks like JSON, treat the input as JSON lines. The first line may be a title or a log
         // message, and is reported like any other invalid line without stopping the import.

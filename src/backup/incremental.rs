@@ -50,8 +50,10 @@ impl Diff {
     }
 
     /// Compares one page of digests with the previous backups, and writes the differences. The page ends at `end`, or
-    /// at the end of the namespace if `end` is `None`. Keys of namespaces that no longer exist are not marked as
-    /// removed.
+    /// at the end of the namespace if `end` is `None`.
+    ///
+    /// The previous backups may contain namespaces that have since been dropped. Their keys are skipped, and are not
+    /// marked as removed.
     pub(super) async fn compare(
         &mut self,
         fetcher: &RecordFetcher<'_>,
@@ -65,8 +67,8 @@ impl Diff {
             let current_position =
                 KeyPosition::new(&self.previous.hash, self.previous.metadata.partitions, &storage_key);
             let mut previous_digest = None;
-            // Read the previous backups up to this key. The page would have listed any smaller key first, so a smaller
-            // key that is found here no longer exists in the cluster.
+            // Read the previous backups up to this key. The page lists the cluster's keys in order. If the previous
+            // backups have a smaller key that the page did not list, that key no longer exists in the cluster.
             while let (Some(next), Some(current)) = (self.previous.peek()?, &current_position) {
                 if next > current {
                     break;

@@ -53,7 +53,8 @@ fn sibling_object(sibling: &Sibling) -> serde_json::Value {
     object
 }
 
-/// Returns a key in the format of `scan --json`, which is also the export format when `values` is true.
+/// Returns a key in the format of `scan --json`. If `values` is true, the object includes the key's values. `export`
+/// writes its keys in that form.
 pub(crate) fn scan_object(values: bool, key: &[u8], found: &Found) -> serde_json::Value {
     let mut object = if values { get_object("", found) } else { json!({}) };
     match std::str::from_utf8(key) {
@@ -68,7 +69,8 @@ pub(crate) fn scan_object(values: bool, key: &[u8], found: &Found) -> serde_json
     object
 }
 
-/// One input object: a write, or a key as printed by `scan --values --json`.
+/// One input object. It is either a key with a single value to write, or a key with its siblings in the format that
+/// `scan --values --json` prints.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {

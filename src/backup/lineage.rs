@@ -1,7 +1,7 @@
 //! A cluster's lineage: a random ID, kept in each node's storage, that identifies the cluster regardless of its name.
 //!
-//! A backup records the lineage, so that a later backup can build on it, and so that a restore can tell whether the
-//! records are returning to the cluster that they came from.
+//! A backup records the lineage for two purposes. A later incremental backup checks that it comes from the same cluster
+//! as its parent. A restore checks whether its target is the cluster that was backed up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,7 +38,8 @@ pub(super) async fn get_or_assign(env: &Env, client: &Client) -> anyhow::Result<
     Ok(Lineages { ids: assigned.iter().map(|id| format!("{id:032x}")).collect(), unresponsive: members })
 }
 
-/// Returns the nodes that responded, and their lineage IDs. Fails only if every node fails.
+/// Requests the lineage ID from each of `nodes`. If `proposed` is given, a node that has no ID yet adopts that ID.
+/// Returns the nodes that responded, and their lineage IDs. Fails only if the request fails on every node.
 async fn request_all(
     client: &Client,
     nodes: &[NodeName],

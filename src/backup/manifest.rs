@@ -58,7 +58,7 @@ pub struct BackupMetadata {
 }
 
 impl BackupMetadata {
-    /// Returns whether the source cluster has any of these lineage IDs.
+    /// Returns whether any ID in `lineages` is also a lineage ID of the cluster that was backed up.
     pub fn shares_lineage(&self, lineages: &[String]) -> bool {
         self.lineages.iter().any(|lineage| lineages.contains(lineage))
     }
@@ -69,7 +69,7 @@ impl BackupMetadata {
     }
 }
 
-/// The data that a backup was requested to cover.
+/// The namespaces that the user asked to back up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {

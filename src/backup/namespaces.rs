@@ -1,4 +1,4 @@
-//! Checks the namespaces of a job against the cluster before the job reads or writes anything.
+//! Checks that the namespaces of a backup, restore, export or import exist in the cluster, before any data is moved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +37,8 @@ pub(crate) fn require_source(client: &Client, name: &Namespace) -> anyhow::Resul
 /// Information about the cluster's namespaces that is not in the client's cluster view, and must be requested from the
 /// nodes.
 pub(super) struct NamespaceSurvey {
-    /// The incarnation of each namespace that was created at run time.
+    /// The keyspace of each namespace that was created at run time. The keyspace changes when a namespace is dropped
+    /// and created again.
     pub(super) keyspaces: BTreeMap<Namespace, Keyspace>,
     /// The namespaces that the client does not know, but that some node has in its configuration file.
     pub(super) configured_elsewhere: BTreeSet<Namespace>,
@@ -69,7 +70,7 @@ async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesR
         for response in join_all(nodes.iter().map(|node| client.namespaces_on(node))).await {
             match response {
                 Ok(report) => reports.push(report),
-                // Nodes of earlier releases have no catalog.
+                // A node of an earlier release has no catalog and cannot list its namespaces, so this is not an error.
                 Err(ClientError::Rejected(ServeError::Unavailable(reason))) => {
                     tracing::info!(reason, "failed to list the namespaces of a node");
                 }
@@ -98,7 +99,8 @@ pub(crate) fn require_targets(
     if missing.is_empty() {
         return Ok(());
     }
-    // A new namespace inherits from the default namespace, so only the differences need flags.
+    // A new namespace inherits the settings of the default namespace, so the command needs flags only for the settings
+    // that differ from those.
     let inherited = view.policy(&Namespace::default()).map(flags).unwrap_or_default();
     let command = |name: &&Namespace| {
         let own = saved.get(*name).map(flags).unwrap_or_default();

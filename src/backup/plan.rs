@@ -18,12 +18,12 @@ pub(super) struct Plan {
 
 /// Plans a backup, and deletes the unfinished backups that it supersedes.
 ///
-/// An unfinished newest backup is resumed if it is not corrupt and covers the same cluster and namespaces. However, an
-/// incremental backup is not resumed when `full` is set.
+/// If the newest backup is unfinished, it is resumed, provided that it is not corrupt and covers the same cluster and
+/// namespaces. However, an incremental backup is not resumed when `full` is set.
 ///
-/// If no backup is resumed, a new backup is started. Unless `full` is set, the new backup builds on the newest complete
-/// backup with the same cluster and scope. However, a full backup is created if that parent's chain (the parent and the
-/// backups that it builds on) cannot be restored or has reached the length limit.
+/// If no backup is resumed, a new backup is started. Unless `full` is set, the new backup is incremental, and its
+/// parent is the newest complete backup with the same cluster and scope. The parent and the backups that it builds on
+/// form a chain. If that chain cannot be restored or has reached the length limit, a full backup is created instead.
 pub(super) fn plan(
     directory: &BackupDirectory,
     metadata: BackupMetadata,
@@ -34,8 +34,8 @@ pub(super) fn plan(
     let newest = directory.newest_number();
     let resumable = directory.backups.get(&newest).filter(|backup| can_resume(directory, backup, &manifest, full));
 
-    // Delete an unfinished backup only if the new backup covers its scope. Other unfinished backups are kept, so that
-    // `verify` still reports them.
+    // Delete an unfinished backup only if the new backup includes all namespaces that the unfinished backup was meant
+    // to save. Keep the remaining unfinished backups, so that `verify` still reports them.
     for backup in directory.backups.values().filter(|backup| !backup.is_complete()) {
         let is_covered = manifest.scope == Scope::All || manifest.scope == backup.manifest.scope;
         if is_covered && resumable.is_none_or(|resumed| resumed.number != backup.number) {

@@ -99,7 +99,7 @@ impl Layer {
 
 /// Reads backups as one sorted sequence, in which the newest entry for each key wins.
 pub(crate) struct BackupReader {
-    /// The metadata of the newest backup, except that its list of namespaces holds the namespaces that are being read.
+    /// The metadata of the newest backup. Its list of namespaces is replaced with the namespaces that are being read.
     pub(crate) metadata: BackupMetadata,
     /// The hash function of the source cluster.
     pub(crate) hash: ClusterHash,
@@ -107,11 +107,11 @@ pub(crate) struct BackupReader {
     pub(crate) directory: Option<PathBuf>,
     /// The backups that were chosen from the directory, newest first.
     pub(crate) chosen: Vec<ChosenBackup>,
-    /// The numbers of newer backups that were not chosen because they are unfinished.
+    /// The numbers of the unfinished backups that are newer than the oldest chosen backup. They are not read.
     pub(crate) unfinished: Vec<u32>,
     /// The corrupt data skipped so far.
     pub(crate) corruptions: Vec<Corruption>,
-    /// The backups of all chains, newest first within each chain.
+    /// One layer for each chosen backup and for each backup that it builds on. A backup comes before its parent.
     layers: Vec<Layer>,
     on_corruption: OnCorruption,
 }
@@ -147,7 +147,8 @@ impl BackupReader {
         if number.is_none() {
             let oldest = chosen[chosen.len() - 1].backup.number;
             let newer = (Bound::Excluded(oldest), Bound::Unbounded);
-            // An unreadable backup may hold newer data than the chosen ones.
+            // A backup with an unreadable manifest may hold newer data than the chosen backups, so do not skip it
+            // silently.
             for (_, unreadable) in directory.unreadable.range(newer) {
                 if !options.force {
                     bail!("{}; choose an earlier backup with --run, such as --run {oldest}", unreadable.corruption);

@@ -46,7 +46,8 @@ pub(crate) struct Selection {
     /// The start time of the newest backup, which identifies it even if its number is reused.
     #[serde(rename = "begun_ms")]
     pub(crate) started_ms: u64,
-    /// Whether to restore keys that the original cluster appears to have deleted and garbage-collected.
+    /// Whether to also restore keys that appear to have been deleted and garbage-collected after the backup. This
+    /// matters only when restoring into the cluster that was backed up.
     #[serde(default)]
     pub(crate) include_deleted: bool,
     /// Whether corrupt data is skipped. A restore with `force` may have skipped data, so a restore without `force` must
@@ -87,7 +88,8 @@ pub(crate) async fn restore(
         |name: &&Namespace| metadata.shares_lineage(&lineages) && metadata.keyspaces.get(*name) == keyspaces.get(*name);
     let originals: &BTreeSet<Namespace> = &metadata.namespaces.iter().filter(is_original).cloned().collect();
 
-    // The name includes the lineage, so that restores into different clusters do not share a checkpoint.
+    // The file name includes the target cluster's lineage ID, so that restores into different clusters do not share a
+    // checkpoint.
     let name = format!("restoring-{}.json", lineages.first().map_or("", String::as_str));
     let path = reader.directory.as_ref().map(|dir| dir.join(name));
     let mut checkpoint = Checkpoint { path, selection, keyspaces, last_restored: None };

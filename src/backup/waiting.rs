@@ -11,7 +11,7 @@ use crate::common::escape::join;
 use crate::common::meter::quantity;
 use crate::model::types::NodeName;
 
-/// The delay of the first warning.
+/// The time for which a request may be pending before the first warning is logged.
 const FIRST_WARNING: Duration = Duration::from_secs(5);
 /// The interval between later warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(20);
@@ -31,7 +31,7 @@ pub(super) async fn explain_delay<T>(client: &Client, request: impl Future<Outpu
 }
 
 /// Like [`explain_delay`], but if the request fails with a retryable error, also adds the names of all unresponsive
-/// nodes to the error. The original error mentions at most the owners of one partition.
+/// nodes to the error. The original error is less helpful, because it names at most the owners of one partition.
 pub(super) async fn explain<T, E: Into<anyhow::Error>>(
     client: &Client,
     request: impl Future<Output = Result<T, E>>,

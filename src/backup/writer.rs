@@ -127,7 +127,8 @@ impl BackupWriter {
         }
     }
 
-    /// Records that all keys before `resume` were pushed, and starts a new data file if the current one is full.
+    /// Tells the writer that all keys before `resume` have been pushed. If the current data file is full, finishes that
+    /// file and saves `resume` in the manifest. The next entry then starts a new file.
     pub(super) fn advance(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
         match self {
             Self::Files(files) if files.is_full() => files.checkpoint(resume),

@@ -59,8 +59,8 @@ impl Client {
     /// # Errors
     /// Fails if the request is rejected or no node responds. If the response is lost, a key may still have been added.
     pub async fn gossip_keys(&self, order: KeyOrder) -> Result<KeysReport, ClientError> {
-        // Send the request to only one node, without retries. A retried `Add` could create a second key, which would be
-        // harmless but would have to be removed.
+        // Send the request to only one node, without retries. Retrying an `Add` could create a second gossip key. That
+        // key would do no harm, but the operator would have to remove it.
         let node = self.responsive_node().await?;
         match self.request_node(&node, Request::Keys(order)).await? {
             Reply::Keys(report) => Ok(report),
@@ -80,8 +80,8 @@ impl Client {
         }
     }
 
-    /// Returns a node's copy of the layout and the node's progress in applying it. If the node leads an ownership
-    /// change, the result also lists what the change is waiting for.
+    /// Returns a node's copy of the layout and the node's progress in applying it. If this node is the leader of an
+    /// ownership change in progress, the result also lists what the change is waiting for.
     ///
     /// # Errors
     /// Fails if the node is unknown or does not respond.
@@ -110,8 +110,9 @@ impl Client {
         }
     }
 
-    /// Lists, pauses or resumes tasks on all nodes, through the pinned node or any available node, and returns the
-    /// collected tasks. Pausing and resuming require an administrator certificate.
+    /// Lists, pauses or resumes background tasks on all nodes. The request goes to the pinned node or any available
+    /// node, which forwards it to the other nodes and returns the tasks that they report. Pausing and resuming require
+    /// an administrator certificate.
     ///
     /// # Errors
     /// Fails if the node does not respond or the certificate does not permit the request.
@@ -123,7 +124,7 @@ impl Client {
         }
     }
 
-    /// Returns the pinned node, or otherwise any node that responds.
+    /// Returns the node set with `ClientBuilder::pin`. If the client is not pinned, returns any node that responds.
     pub(super) async fn responsive_node(&self) -> Result<NodeName, ClientError> {
         match &self.inner.pinned {
             Some(pinned) => Ok(pinned.clone()),

@@ -17,7 +17,7 @@ use crate::wire::rpc::{Reply, Request};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Total time to keep retrying. Detecting a dead node takes a while, and a quorum may be briefly unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delay after the request has failed on every node.
+/// Delay before trying all nodes again, after the request has failed on every node.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Client {
@@ -56,8 +56,8 @@ impl Client {
         }
     }
 
-    /// Returns the nodes to try, in order. A pinned client gets only its pinned node. Any other client gets all
-    /// members, rotated by `rotation`, with down and suspect nodes moved to the end.
+    /// Returns the nodes to try, in order. If the client is pinned to a node, the result is only that node. If not, the
+    /// result is the list of all members, rotated by `rotation`, with down and suspect nodes moved to the end.
     fn rotated_nodes(&self, rotation: usize) -> Vec<NodeName> {
         if let Some(pinned) = &self.inner.pinned {
             return vec![pinned.clone()];

@@ -23,7 +23,8 @@ use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, Se
 pub(super) const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// Estimated encoding overhead of one item in bytes, excluding its context.
 const ITEM_OVERHEAD: usize = 64;
-/// Factor by which the group size is reduced when the values do not fit in one reply.
+/// When the values of a group of keys do not fit in one reply, the keys are requested again in smaller groups. The
+/// maximum group size is divided by this factor each time.
 const SHRINK_FACTOR: usize = 8;
 
 /// One write of a batch.
@@ -51,7 +52,8 @@ pub(crate) trait Batch {
     const WRITES: bool;
     /// Returns the namespace of the keys.
     fn namespace(&self) -> &Namespace;
-    /// Builds the request for `items`. `retry` is set if some of them may already have been executed.
+    /// Builds the request for `items`. `retry` is set if an earlier attempt may already have executed some of the
+    /// items.
     fn request(&self, items: Vec<Self::Item>, retry: bool) -> Request;
     /// Returns the size of an item in bytes.
     fn size_of_item(item: &Self::Item) -> usize;
@@ -70,7 +72,7 @@ pub(crate) struct Puts {
     pub(crate) namespace: Namespace,
     pub(crate) w: Option<Consistency>,
     pub(crate) sloppy: Option<bool>,
-    /// Whether each write overwrites all versions that a quorum of the key's owners holds.
+    /// Whether each write replaces every version that is found on a quorum of the key's owners, as `Client::set` does.
     pub(crate) replaces: bool,
 }
 
@@ -104,8 +106,9 @@ impl Batch for Puts {
         Some(outcomes.into_iter().map(|outcome| outcome.map(Written::from)).collect())
     }
 
-    /// Flags the request ID in the returned context as sent twice. The client must do this itself, because the node
-    /// that responded may have received only the first attempt, while the retry went to another node.
+    /// Records in the returned causal context that this write's request ID was sent more than once. The client must
+    /// record this itself, because the node that responded may not know about the retry: that node may have received
+    /// only the first attempt, while the retry went to another node.
     fn mark_retried(item: &PutItem, written: &mut Written) {
         written.context.0.record_write(item.request.sent_twice());
     }
@@ -178,8 +181,8 @@ impl<B: Batch> BatchOperation<B> {
 }
 
 /// Chooses the error for an item without a final result. `general` is the error of the whole operation. If the
-/// operation ran out of retries, the item's own `last_error` is preferred because it is more specific. The chosen error
-/// always shows whether the write may have been applied.
+/// operation ran out of retries, the item's own `last_error` is preferred because it is more specific. Whichever error
+/// is chosen, it reports whether the write may have been applied.
 fn item_error(general: &ClientError, last_error: Option<ServeError>, may_have_applied: bool) -> ClientError {
     match (last_error, general) {
         (Some(ServeError::Quorum(mut quorum)), general) if general.is_retryable() => {
@@ -262,8 +265,8 @@ impl<B: Batch> Operation for BatchOperation<B> {
             }
         }
 
-        // `retry_error` is `None` only if the whole batch is complete, because the items that this attempt did not
-        // include already had a result when the attempt was sent.
+        // If `retry_error` is `None`, the whole batch is complete. Every item in this reply now has a result, and the
+        // items that the request left out already had a result when it was sent.
         Ok(retry_error)
     }
 
@@ -349,8 +352,8 @@ impl Client {
             .collect()
     }
 
-    /// Groups `(index, key, size)` items by preferred node, and returns the indices of each group. A group has at most
-    /// `group_max` items and respects the size limit of a request.
+    /// Groups `(index, key, size)` items by the node that would be tried first for each key, and returns the indices of
+    /// each group. A group has at most `group_max` items and respects the size limit of a request.
     pub(super) fn group_by_owner<'a>(
         &self,
         keys: impl Iterator<Item = (usize, &'a Bytes, usize)>,

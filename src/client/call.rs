@@ -36,15 +36,18 @@ use crate::net::NetError;
 use crate::net::link::LinkState;
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
-/// Minimum wait for a node that is not connected yet. It is short so that a dead node does not stall a new client.
+/// Minimum time to wait for a node that is not connected yet, before another node is tried. The time is short so that a
+/// dead node does not stall a new client.
 const CONNECT_WAIT_MIN: Duration = Duration::from_millis(100);
-/// Maximum wait for a node that is not connected yet, however long the request itself may take.
+/// Maximum time to wait for a node that is not connected yet, before another node is tried. The limit also applies to
+/// requests that normally get a longer delay.
 const CONNECT_WAIT_MAX: Duration = Duration::from_millis(300);
 /// Maximum time to postpone another attempt while the connections to the other owners are being established.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Latency penalty recorded for a node that rejects a request as overloaded, in microseconds.
 const OVERLOAD_PENALTY_US: u64 = 200_000;
-/// Mean backoff after the first failed round. It doubles each round, with full jitter.
+/// Mean backoff after the request has failed once on every node. The backoff doubles with each further round of
+/// attempts, and has full jitter.
 const BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -154,7 +157,8 @@ impl<'a> Call<'a> {
 /// The action to take when the driver's timer fires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Timer {
-    /// Half of the hedging delay has passed, so sample the packet counts. Holds the remaining delay.
+    /// Half of the hedging delay has passed. Record how many packets each node has sent so far, to detect later whether
+    /// the node has gone silent. The duration is the rest of the hedging delay.
     Sample(Duration),
     /// The hedging delay has passed.
     Hedge,
@@ -169,7 +173,7 @@ struct OperationDriver<'a> {
     shape: RequestShape,
     race: Race,
     failures: Failures,
-    /// The time of the call, from which TTLs and the age of a retry are counted.
+    /// The time at which the application started the operation. TTLs and the age of a retry are counted from this time.
     called_at: Instant,
     /// The time of the next timer. `next_timer` says what the timer means.
     wake_at: Instant,
@@ -177,10 +181,11 @@ struct OperationDriver<'a> {
     /// The node to try again when the timer fires, because it reported a rate limit.
     rate_limited_by: Option<Arc<Target>>,
     round: u32,
-    /// Whether a request may have reached a node since the timer last started an attempt. If no request did, a retry
-    /// adds no load and is not charged to the retry budget.
+    /// Whether a request may have reached a node since the last time that the timer triggered an attempt. If no request
+    /// reached a node, a retry adds no load and is not charged to the retry budget.
     may_have_reached_node: bool,
-    /// The number of attempts that ended in this round, and how many of those were handshake rejections.
+    /// The number of attempts that ended in this round, and how many of them ended because the connection was rejected
+    /// during the handshake. A round is one pass through all nodes that may serve the request.
     round_counts: (u32, u32),
 }
 
@@ -219,8 +224,9 @@ impl<'a> OperationDriver<'a> {
     ///
     /// Another attempt at the same write may be delayed at a node that is cut off from the other nodes. To discard that
     /// duplicate when it finally arrives, the owners must still know its request ID. They keep the ID for long enough
-    /// only if they have received the write with the retry flag. The write therefore succeeds only when an attempt with
-    /// the retry flag is acknowledged. That can be the other attempt or the attempt that this function starts.
+    /// only if they have received the write with the retry flag. The client therefore reports success only after an
+    /// attempt with the retry flag has been acknowledged. This may be the resent write, or an earlier attempt that
+    /// carried the flag and is still in flight.
     fn send_retry_marker(&mut self, operation: &mut impl Operation, attempt: Attempt) {
         let latency = self.record_response(&attempt);
         self.call.calls.hedge_policy.record_latency(self.shape, latency);
@@ -372,7 +378,8 @@ impl<'a> OperationDriver<'a> {
             return Err(self.give_up(true));
         }
 
-        // The node gives all waiting operations the same delay, so the backoff spreads them out.
+        // The node returns the same delay to all rate-limited operations. Add a random backoff so that they do not all
+        // retry at the same moment.
         self.wake_at = earliest + self.backoff(slack.min(BACKOFF_MAX));
         self.round += 1;
         self.rate_limited_by = Some(attempt.target.clone());
@@ -524,7 +531,8 @@ impl<'a> OperationDriver<'a> {
         tracing::debug!(request = %self.call.trace, ?reason, allowed, round = self.round, "operation needs another attempt");
 
         if !allowed && self.next_timer == Timer::Hedge {
-            // Double the wait each time, so that many operations waiting for the budget do not spin.
+            // The budget does not allow another attempt yet. Double the wait each time, so that the operations that are
+            // waiting for the budget do not waste CPU time by checking it constantly.
             let waited = self.race.since_last_attempt(now_us);
             self.wake_at = (now + waited.max(BACKOFF)).min(self.call.deadline);
             self.race.sample_packets(now_us);
@@ -561,7 +569,8 @@ impl<'a> OperationDriver<'a> {
     fn postpone_if_early(&mut self, now: Instant, now_us: u64) -> bool {
         let round_trips = match self.shape.kind {
             OperationKind::Read => 1.5,
-            // A second attempt at a write slows down the first, so wait for as long as the second attempt would take.
+            // A second attempt at a write slows down the first attempt. Before starting one, wait for as long as the
+            // second attempt itself would take.
             OperationKind::Write => 3.0,
             OperationKind::Other => return false,
         };
@@ -573,7 +582,8 @@ impl<'a> OperationDriver<'a> {
         let expected = self.order.nearest_rtt().map_or(HANDSHAKE_WAIT_MAX, |rtt| rtt.mul_f64(round_trips));
         let remaining = expected.saturating_sub(waited);
         if !remaining.is_zero() {
-            // Recheck periodically: a handshake may complete, or another request may find the node dead.
+            // Check again before `remaining` has passed. In the meantime, a handshake with another owner may complete,
+            // or another request may discover that the current node is dead.
             self.wake_at = (now + remaining.min(waited.max(BACKOFF))).min(self.call.deadline);
             self.race.sample_packets(now_us);
         }
@@ -612,9 +622,12 @@ impl Failures {
         self.last_error = Some(error);
     }
 
-    /// Returns the most informative error. The last error reply is returned if it is a quorum failure. It is also
-    /// returned if it is a rate limit or came from the only node that was tried, unless the write may have been
-    /// applied. In all other cases, the error lists the nodes that were tried and their errors.
+    /// Returns the most informative error:
+    ///
+    /// - If the last error reply is a quorum failure, that error is returned.
+    /// - If the last error reply is a rate limit, or came from the only node that was tried, that error is returned
+    ///   too, but only if no attempt may have been applied.
+    /// - In all other cases, the error lists the nodes that were tried and their errors.
     fn give_up(self, timed_out: bool) -> ClientError {
         match self.last_error {
             Some(ServeError::Quorum(mut error)) => {

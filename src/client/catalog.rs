@@ -48,8 +48,9 @@ impl Client {
         self.change_catalog(CatalogChange::CreateNamespace { namespace, like: None, n, settings }).await
     }
 
-    /// Changes the settings of a namespace. From then on, the nodes ignore its entry in their configuration files. Use
-    /// [`Client::change_layout`] to change the replication factor. Requires an administrator certificate.
+    /// Changes the settings of a namespace. From then on, the nodes ignore the settings for this namespace in their
+    /// configuration files. Use [`Client::change_layout`] to change the replication factor. Requires an administrator
+    /// certificate.
     ///
     /// # Errors
     /// Fails if the namespace does not exist. The other errors are those of [`Client::create_namespace`].

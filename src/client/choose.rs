@@ -1,9 +1,9 @@
 //! Node selection, as a pure function of each candidate's state.
 //!
 //! Three filters narrow the candidates, in this order: the best connection state, the client's zone, and a round-trip
-//! time close to the shortest. Two of the remaining candidates are then picked at random, and the one with the lower
-//! cost (expected wait) wins. This "power of two choices" spreads load without sending all clients to the same node,
-//! and never picks the most expensive candidate.
+//! time close to the shortest round-trip time of any candidate. Two of the remaining candidates are then picked at
+//! random, and the one with the lower cost (expected wait) wins. This "power of two choices" spreads load without
+//! sending all clients to the same node, and never picks the most expensive candidate.
 
 /// The connection state of a node, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,17 +35,19 @@ pub(crate) struct Candidate {
 pub(crate) enum Strategy {
     /// Balances load among the nearby nodes.
     Cheapest,
-    /// Prefers the first nearby node in the preference list, so that writes of a key share a coordinator, unless
-    /// another node is much cheaper.
+    /// Prefers the first nearby node in the key's list of owners, so that all writes of a key use the same coordinator.
+    /// Another node is chosen only if its expected wait is much shorter.
     First,
-    /// Takes the first node with the best connection state, for writes that depend on the coordinator's local data.
+    /// Takes the first of the nodes with the best connection state, regardless of distance and load. This is for writes
+    /// whose result depends on the data that the coordinator itself stores.
     Sticky,
 }
 
-/// The factor by which another node must be cheaper for `Strategy::First` to choose it.
+/// `Strategy::First` leaves the first node only if that node's cost exceeds another node's cost by this factor.
 const SWITCH_FACTOR: u64 = 4;
 
-/// A node is nearby if its round-trip time is at most `NEAR_FACTOR` times the shortest one, plus `NEAR_US` microseconds.
+/// A node counts as nearby if its round-trip time is at most `NEAR_FACTOR * shortest + NEAR_US` microseconds, where
+/// `shortest` is the shortest round-trip time of any candidate.
 const NEAR_FACTOR: u64 = 2;
 const NEAR_US: u64 = 5_000;
 

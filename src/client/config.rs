@@ -1,6 +1,6 @@
 //! Connects with the settings in `client.toml`, which `dynamomini dev` writes and the command line also reads.
 //!
-//! The file is parsed by [`document`]. Unlike the command line, the library ignores the environment.
+//! The file is parsed by [`document`]. Unlike the command line, the library ignores environment variables.
 
 use std::path::Path;
 use std::time::Duration;

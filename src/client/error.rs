@@ -32,13 +32,13 @@ pub enum ClientError {
     /// No node could be reached, or no node responded before the deadline.
     #[error("{0}")]
     Unreachable(Unreachable),
-    /// The client and the nodes reject each other because of the CA, a certificate's role or expiry, or the protocol
-    /// version. Nothing was executed, and retries fail until the certificates or versions change. The list holds each
-    /// node and the reason why the connection to that node was rejected.
+    /// The connection was rejected, by the nodes or by this client, because of the CA, a certificate's role or expiry,
+    /// or the protocol version. Nothing was executed, and retries fail until the certificates or versions change. The
+    /// list holds each node and the reason why the connection to that node was rejected.
     #[error("the connection was rejected by the nodes or by this client{}", Tried(.0))]
     Refused(Vec<(String, String)>),
-    /// The available replicas lack a version that the session has already seen, and the replicas that may have the
-    /// version are unavailable.
+    /// None of the available replicas has a version that the session has already seen. Other replicas may have that
+    /// version, but they are unavailable.
     #[error("no available replica has the version that this session has already seen; try again")]
     Behind,
     /// The client is closed. The operation was not started.
@@ -60,7 +60,7 @@ pub enum ErrorKind {
     Invalid,
     /// The request exceeds a limit, such as the maximum value size.
     Limit,
-    /// The certificate does not permit the request, or the client and the nodes reject each other.
+    /// The certificate does not permit the request, or the connection was rejected by the nodes or by this client.
     Forbidden,
     /// The condition of the write does not hold.
     Condition,
@@ -275,7 +275,7 @@ mod tests {
             let text = text(error);
             assert!(text.contains("(request 000000000000002a)"), "{text}");
         }
-        // A `main` that returns the error prints it with `Debug`.
+        // The trace ID must also appear in the `Debug` output, which Rust prints when `main` returns the error.
         let unreachable = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
         let debug = format!("{:?}", ClientError::Unreachable(unreachable).with_trace(TraceId(0x2a)));
         assert!(debug.contains("000000000000002a"), "{debug}");

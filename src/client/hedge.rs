@@ -1,8 +1,9 @@
 //! Hedging delays, and the budgets that limit extra requests.
 //!
 //! There are two reasons to try a second node. If the first node is alive but slow, the request is *hedged*. That adds
-//! load, so the hedge budget is a fraction of all operations. If the first node has sent nothing at all, the request
-//! *fails over*. That only moves load, so it draws on the retry budget.
+//! load, so hedging is limited to a fraction of all operations (the hedge budget). If the first node has sent nothing
+//! at all, the request *fails over*. A failover moves load to another node without adding any, so it is charged to the
+//! retry budget instead.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ const ITEM_DELAY: Duration = Duration::from_micros(500);
 /// Extra delay per request byte, in nanoseconds.
 const BYTE_NS: u64 = 50;
 /// The base delay for requests whose latencies vary too much to predict: scan pages, metadata requests, and requests
-/// that are too large for a lane. Those large requests are expensive to duplicate, so they can fail over but are never
-/// hedged.
+/// that are too large for a lane (a shared QUIC stream). The large requests are expensive to duplicate, so they can
+/// fail over but are never hedged.
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// Extra delay per byte of a large request, in nanoseconds.
 const LARGE_BYTE_NS: u64 = 1_000;
@@ -26,8 +27,8 @@ const LARGE_BYTE_NS: u64 = 1_000;
 const EXCLUSIVE_FACTOR: u32 = 4;
 /// The burst size of the hedge budget.
 const HEDGE_BURST: u64 = 50;
-/// The budget for retries and failovers: one per ten operations, plus a fixed rate and a burst. Rates are in
-/// thousandths of a request.
+/// The budget for retries and failovers. It allows one retry per ten operations, plus 50 retries per second, with a
+/// burst of 2,000. The two rates are given in thousandths of a retry.
 const RETRIES: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 50_000, burst: 2_000 };
 
 /// Settings that control when a client sends a pending request to a second node.
@@ -35,9 +36,9 @@ const RETRIES: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 50_
 pub struct Hedging {
     /// The minimum delay before a second node is tried, however low the recent latency is.
     pub min: Duration,
-    /// The maximum delay before failing over from an unresponsive node, however high the recent latency is. A distant
-    /// node gets at least two round trips. For a node that is alive but slow, the delay follows the recent latency
-    /// without this cap.
+    /// The maximum delay before failing over from an unresponsive node, however high the recent latency is. As an
+    /// exception, the client always waits for at least two round trips to the node. This maximum does not apply to
+    /// hedging a request to a node that is alive but slow: that delay depends only on the recent latency.
     pub max: Duration,
     /// The number of hedged requests allowed per 100 operations, in addition to a small burst. Failovers from
     /// unresponsive nodes do not count.
@@ -102,8 +103,8 @@ impl HedgePolicy {
     }
 
     /// Returns the delay before hedging a request to a live node, or `None` if the request is never hedged. The delay
-    /// follows the recent latency and has no upper bound. When all requests are slow, another node would be no faster,
-    /// and the extra load would make things worse.
+    /// grows with the recent latency. It has no upper bound, because when all requests are slow, another node would be
+    /// no faster, and the extra load would make things worse.
     pub(crate) fn hedge_delay(&self, shape: RequestShape) -> Option<Duration> {
         let recent = match shape.kind {
             _ if shape.exclusive || shape.bytes > limits::LANE_FRAME_MAX => return None,

@@ -11,7 +11,7 @@ use crate::common::meter::{Gauge, GaugeGuard};
 const HALF_LIFE_MS: u64 = 2_000;
 /// The latency assumed before the first response, in microseconds.
 const UNKNOWN_US: u64 = 500;
-/// Bits of the packed latency that hold microseconds.
+/// The number of low bits in `Load::latency` that hold the latency in microseconds.
 const US_BITS: u32 = 28;
 
 /// The requests in flight and the latency estimate of one node.

@@ -25,7 +25,7 @@ use crate::wire::rpc::{MemberInfo, Reply, Request, Traced};
 const BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum backoff after failed polls.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// Time allowed for a response beyond the long-poll duration.
+/// Extra time to wait for the response to a long poll, in addition to the time for which the node may hold the request.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Keeps the routes up to date until the scope stops.
@@ -51,7 +51,9 @@ async fn poll_view_forever(routes: &Routes, cluster: Option<&ClusterName>, scope
             () = until_suspect(routes, &node) => None,
         };
 
-        // A node that immediately reports no change is shutting down or at capacity, so back off and choose again.
+        // Keep polling the same node unless the poll failed or immediately reported no change. Such an immediate
+        // response means that the node is shutting down or at capacity. In both cases, back off and choose a node
+        // again.
         if changed_view.is_some_and(|changed| changed || started.elapsed() > BACKOFF) {
             current = Some(node);
             backoff.reset();
@@ -84,8 +86,8 @@ async fn poll_once(routes: &Routes, cluster: Option<&ClusterName>, node: &Target
     }
 
     if info.layout.version < version {
-        // The node's view is older than the client's. Treat that as a failure, because another poll would return
-        // immediately.
+        // The node's view is older than the client's. Treat that as a failure and back off, because the node would
+        // respond to every further poll immediately with the same old view.
         return None;
     }
 

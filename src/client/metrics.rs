@@ -14,7 +14,7 @@ pub(crate) enum OperationKind {
     Other,
 }
 
-/// Counts of one kind of operation. A batch counts once for each of its requests.
+/// Counters for one kind of operation. A batch that is split into several requests counts once per request.
 #[derive(Debug, Default)]
 struct Operations {
     completed: Counter,

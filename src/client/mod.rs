@@ -351,8 +351,8 @@ impl Client {
         let all_permits = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
         let permits = &self.inner.calls.permits;
         // Holding every permit means that no operation is in flight. If another clone has already closed the client,
-        // acquiring fails immediately. That counts as success, because the other clone has already waited for the
-        // operations.
+        // acquiring the permits fails immediately. That failure also counts as "all operations finished", because the
+        // other clone has already waited for them.
         let acquired = tokio::time::timeout(timeout, permits.acquire_many(all_permits)).await;
         let drained = acquired.is_ok();
         permits.close();
@@ -378,7 +378,7 @@ impl Client {
     }
 
     /// Returns the next trace ID. The sequence starts at a random value, which makes collisions between clients
-    /// unlikely. The step is odd, so the sequence visits every `u64` before it repeats.
+    /// unlikely. Because `STEP` is odd, adding it repeatedly produces every `u64` value before any ID repeats.
     fn next_trace_id(&self) -> TraceId {
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
         let count = self.inner.trace_counter.fetch_add(1, Ordering::Relaxed);

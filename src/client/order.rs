@@ -1,4 +1,5 @@
-//! The order in which nodes are tried for a request: best first, and each once per round.
+//! The order in which nodes are tried for a request. The best node comes first. One pass through all eligible nodes is
+//! called a round, and each node is tried once per round.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(crate) struct NodeOrder<'a> {
     targets: Targets<'a>,
     strategy: Strategy,
     table: Option<Arc<RoutingTable>>,
-    /// Bitmask of the owners already returned, indexed by position in the preference list.
+    /// Bitmask of the owners that `next` has returned in this round. Bit `i` stands for the owner at index `i` in the
+    /// partition's list of owners.
     returned: u32,
     /// The nodes to try after the owners, in reverse order. Computed on first use.
     non_owners: Option<Vec<Arc<Target>>>,

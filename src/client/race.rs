@@ -26,11 +26,11 @@ pub(crate) type SentItems = Option<Vec<usize>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptReason {
     First,
-    /// Another node is slow.
+    /// The node of an earlier attempt is alive but slow.
     Hedge,
-    /// Another node is unresponsive.
+    /// The node of an earlier attempt is unresponsive.
     Failover,
-    /// Another attempt failed.
+    /// An earlier attempt failed.
     Retry,
     /// The attempt repeats an acknowledged write with the retry flag set, to tell the owners that a duplicate of the
     /// write may still arrive.
@@ -55,7 +55,8 @@ pub(crate) struct Attempt {
     pub(crate) is_retry: bool,
     /// The start time on the client's clock.
     pub(crate) started_us: u64,
-    /// The time of the last liveness sample, and the number of packets received from the node by then.
+    /// The time of the last call to `Race::sample_packets`, and the number of packets received from the node by then.
+    /// `is_silent` compares the current state with this sample.
     sample: (u64, Option<u64>),
 }
 
@@ -172,7 +173,8 @@ async fn send_attempt(
     let deadline = Instant::now() + timeout;
 
     if let Some(ttls) = ttls {
-        // Connect before adjusting the TTLs. A handshake can be slow, and the node cannot account for that time.
+        // Connect before subtracting the elapsed time from the TTLs. A handshake can be slow, and the node cannot
+        // subtract that time itself because it does not know how long the handshake took.
         let connection = target.link.connection(deadline).await.map_err(AttemptError::Link)?;
         // Boxed to keep this future small, because most requests have no TTL.
         Box::pin(connection.calibrate(deadline, encode_noop)).await.map_err(AttemptError::Link)?;

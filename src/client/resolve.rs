@@ -1,5 +1,5 @@
-//! Client-side conflict resolution. Resolvers are pure and write nothing back: the next write with the read's context
-//! replaces all siblings.
+//! Client-side conflict resolution. A resolver changes only the result of a read, and writes nothing to the cluster.
+//! The stored siblings remain until the application writes the key with the causal context of that read.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -35,8 +35,9 @@ impl Resolve for LastWriteWins {
     }
 }
 
-/// Treats each value as a set of delimited members, and merges siblings by union. A member that one writer removed
-/// during a concurrent write reappears, as in the shopping cart of the Dynamo paper.
+/// Treats each value as a set of delimited members, and merges siblings by union. If one writer removes a member while
+/// another writer concurrently writes a set that still has it, the member reappears. The shopping cart in the Dynamo
+/// paper behaves in the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnionOfSets {
     /// The byte that separates members. Members must not contain it.

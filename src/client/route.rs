@@ -86,7 +86,7 @@ impl Routes {
 
     /// Returns a cheap, non-cryptographic random number.
     pub(crate) fn random(&self) -> u64 {
-        // SplitMix64: a counter in steps of the golden ratio, mixed.
+        // SplitMix64: advance a counter by a constant derived from the golden ratio, and then scramble its bits.
         let mut value = self.random.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
         value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -130,7 +130,8 @@ impl Routes {
         *self.seeds.lock() = seeds;
     }
 
-    /// Installs a new cluster view unless it is unchanged or outdated. Connections to remaining members are kept.
+    /// Installs a new cluster view unless it is unchanged or outdated. Connections to nodes that are still members are
+    /// kept.
     pub(crate) async fn install_view(&self, info: ClusterInfo) -> Result<Arc<ClusterView>, ClientError> {
         // Computing the rings of a large cluster takes milliseconds, so do it on a blocking thread.
         let current = self.table().map(|table| table.view.clone());
@@ -190,7 +191,7 @@ impl Routes {
         });
     }
 
-    /// Probes a suspect node with backoff, until it responds to a probe or another request, or leaves the cluster.
+    /// Probes a suspect node with backoff. Probing stops when the node responds to any request or leaves the cluster.
     async fn probe(&self, target: &Arc<Target>, mut delay: Duration) {
         let mut rng = self.scope.rng("client-probe");
         for failures in 0_u32.. {

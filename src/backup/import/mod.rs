@@ -24,7 +24,7 @@ pub(crate) struct ImportReport {
     /// The number of keys whose written data differs from the input, such as hashes whose fields lost their expiry
     /// times.
     pub(crate) changed: u64,
-    /// The number of written keys without a TTL, to which the namespace's default TTL was applied.
+    /// The number of written keys that had no TTL in the input and therefore got the namespace's default TTL.
     pub(crate) given_default_ttl: u64,
     pub(crate) omissions: DumpOmissions,
 }
@@ -47,7 +47,7 @@ pub(crate) struct ImportTarget {
     pub(crate) request_timeout: Duration,
 }
 
-/// The keys of an input.
+/// A reader for the keys of an input file, which is either JSON or a Redis dump.
 pub(crate) struct ImportEntries(Format);
 
 enum Format {

@@ -6,7 +6,7 @@ use crate::backup::rdb::packed::decompress_lzf;
 use crate::backup::rdb::{Crc, MEMBER_COST, RdbError};
 use crate::common::limits;
 
-/// The chunks of a dump, or the error that ended the input.
+/// An iterator over the chunks of a dump. It yields an error if the input cannot be read.
 pub type Chunks = Box<dyn Iterator<Item = Result<Bytes, RdbError>>>;
 
 /// The first field of a string.
@@ -75,7 +75,8 @@ impl Input {
         self.consume(count, |_| {})
     }
 
-    /// Reads `count` bytes. The caller must have bounded `count`.
+    /// Reads `count` bytes into memory. The memory budget is not checked, so the caller must ensure that `count` is
+    /// small.
     pub(super) fn bytes(&mut self, count: u64) -> Result<Bytes, RdbError> {
         let mut bytes = Vec::new();
         self.consume(count, |part| bytes.extend_from_slice(part))?;

@@ -11,7 +11,8 @@ use crate::model::collection::{Value, by_score};
 
 /// The first format version that ends with a checksum.
 const CHECKSUM_VERSION: u32 = 5;
-/// The length of the hexadecimal marker that ends a diskless transfer. `redis-cli --rdb -` leaves it in its output.
+/// The length of the hexadecimal marker that Redis appends to a dump when it streams the dump over a socket (diskless
+/// replication). `redis-cli --rdb -` leaves this marker in its output.
 const TRANSFER_MARKER_LEN: usize = 40;
 
 /// A field of a hash whose fields can expire.
@@ -55,7 +56,7 @@ pub enum Item {
     Other(&'static str),
 }
 
-/// The origin of a dump.
+/// The format version of a dump, and the server that wrote the dump.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DumpVersion {
     /// Whether the dump has a Valkey header. Valkey assigns different meanings to some type bytes.
@@ -164,7 +165,7 @@ impl Parser {
         match rest.first() {
             None => Ok(()),
             Some(_) if rest.len() == TRANSFER_MARKER_LEN && rest.iter().all(u8::is_ascii_hexdigit) => Ok(()),
-            // A command or a timestamp annotation.
+            // These bytes start a logged command or a timestamp annotation, so the dump is part of an append-only file.
             Some(b'*' | b'#') => Err(RdbError::AppendOnlyFile),
             Some(_) => Err(RdbError::TrailingData),
         }
@@ -173,8 +174,9 @@ impl Parser {
     fn read_key(&mut self, type_byte: u8) -> Result<DumpKey, RdbError> {
         let input = &mut self.input;
         let unknown = || RdbError::UnknownType(type_byte, self.version.to_string());
-        // Redis and Valkey agree on the type bytes up to `STREAM_3`. Above that, accept only the types of the server
-        // that wrote the dump. Check this first, because the bytes after an unknown type byte may not be a key.
+        // Type bytes up to `STREAM_3` mean the same in Redis and Valkey. Accept a higher type byte only if it is
+        // defined by the server that wrote the dump. Check the type before reading the key, because the bytes after an
+        // unknown type byte may not be a key.
         let own_types = match self.version.is_valkey {
             true => value_type::VALKEY_HASH_EXPIRING..=value_type::VALKEY_HASH_EXPIRING,
             false => value_type::HASH_EXPIRING..=value_type::ARRAY,
@@ -235,7 +237,7 @@ fn value(input: &mut Input, type_byte: u8) -> Result<Option<Value>, RdbError> {
 /// Reads a hash with per-field expiry times.
 fn expiring_hash(input: &mut Input, type_byte: u8) -> Result<Vec<ExpiringField>, RdbError> {
     if type_byte == value_type::VALKEY_HASH_EXPIRING {
-        // The time follows the field, and -1 means no expiry.
+        // The expiry time follows each field's name and value. A time of -1 means that the field does not expire.
         return input.list(|input| {
             let (name, value, time) = (input.string()?, input.string()?, input.number(8)?);
             Ok(ExpiringField { name, value, expires_at: (time != u64::MAX).then_some(time) })
@@ -244,7 +246,7 @@ fn expiring_hash(input: &mut Input, type_byte: u8) -> Result<Vec<ExpiringField>,
     // In both Redis encodings, 0 means no expiry.
     let earliest = input.number(8)?;
     if type_byte == value_type::HASH_EXPIRING {
-        // The time precedes the field. It is stored as the offset from the earliest time, plus 1.
+        // The expiry time precedes each field. It is stored as the offset from the hash's earliest expiry time, plus 1.
         return input.list(|input| {
             let expires_at = input.length()?.checked_sub(1).map(|offset| earliest.saturating_add(offset));
             Ok(ExpiringField { name: input.string()?, value: input.string()?, expires_at })

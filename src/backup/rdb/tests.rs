@@ -110,14 +110,14 @@ fn unknown_type_error_names_the_server() {
 fn validates_the_end_of_a_dump() {
     let with_tail = |tail: &[u8]| read(&[REDIS_8, tail].concat(), 100).map(drop);
     assert_eq!(with_tail(b""), Ok(()));
-    assert_eq!(with_tail(&[b'e'; 40]), Ok(()), "the marker of a diskless transfer");
+    assert_eq!(with_tail(&[b'e'; 40]), Ok(()), "the end marker of a diskless transfer may follow the dump");
     assert_eq!(with_tail(&[b'e'; 41]), Err(RdbError::TrailingData));
     assert_eq!(with_tail(REDIS_8), Err(RdbError::TrailingData));
     assert_eq!(with_tail(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n"), Err(RdbError::AppendOnlyFile));
     assert_eq!(
         values(read(b"REDIS0004\x00\x01k\x01v\xff", 100).unwrap()),
         [string("v")],
-        "no checksum before version 5"
+        "dumps before format version 5 must be accepted without a checksum"
     );
 
     let mut corrupt = REDIS_8.to_vec();
@@ -190,8 +190,8 @@ proptest! {
     #[test]
     fn mutated_dumps_are_rejected(is_valkey: bool, index: prop::sample::Index, flip in 1..=u8::MAX) {
         let mut dump = if is_valkey { VALKEY_9 } else { REDIS_8 }.to_vec();
-        // The flip may lower the format version below 5, which has no checksum. The dump is rejected in that case too,
-        // because its checksum bytes then count as trailing data.
+        // Changing a byte of the header may lower the format version below 5, and such versions have no checksum. The
+        // dump is rejected in that case too, because its checksum bytes then count as trailing data.
         let index = index.index(dump.len());
         dump[index] ^= flip;
         prop_assert!(read(&dump, 64).is_err());

@@ -1,5 +1,5 @@
-//! Tests which backups in a directory are read, verified and used as parents, when some of them cover only one
-//! namespace, are unfinished or are corrupt.
+//! Tests how a backup directory is restored, verified and extended with an incremental backup. The directories include
+//! backups of a single namespace, unfinished backups and corrupt backups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl Fixture {
         Self(tempfile::tempdir().unwrap())
     }
 
-    /// Returns a full backup and two incremental backups of the namespace `a`.
+    /// Creates a directory with one full backup and two incremental backups of the namespace `a`.
     fn series() -> Self {
         let fixture = Self::new();
         for (number, parent) in [(1, None), (2, Some(1)), (3, Some(2))] {
