@@ -1,8 +1,9 @@
 //! Measures the cost for two replicas to find and repair a few differing records, with hash trees and with a full
 //! comparison.
 //!
-//! `cargo bench --bench compare -- [RECORDS] [DIFFERENT]` fills two embedded stores with the same records, except that
-//! DIFFERENT of them are missing or outdated in one store. It then measures these steps:
+//! `cargo bench --bench compare -- [RECORDS] [DIFFERENT]` fills two embedded stores with the same RECORDS records. The
+//! argument DIFFERENT is the number of records that are missing or outdated in one of the stores. The benchmark then
+//! measures these steps:
 //!
 //! 1. Read and verify all records of both stores and compare their digests, as replicas without hash trees would.
 //! 2. Build the hash trees of both stores.
@@ -46,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Returns the user and system CPU time of this process, in hundredths of a second.
 fn cpu_centiseconds() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    // The process name before the last parenthesis may contain any character.
+    // Skip past the last closing parenthesis, because the process name before it may contain any character.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
     fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
 }
@@ -86,7 +87,7 @@ impl Pair {
         Engine::open(&self.stores[index], &self.cluster.identity(index), &Env::real()).await.unwrap().0
     }
 
-    /// Returns the mutation that stores record `number` after `versions` writes.
+    /// Returns the mutation that stores record `number` in the state that it has after being written `versions` times.
     fn record(&self, number: usize, versions: usize) -> Mutation {
         let key = record::namespaced_key(&Namespace::default(), format!("user/{number:09}").as_bytes());
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };

@@ -139,7 +139,7 @@ async fn run_with_faults(name: &str, client: &Client, per_second: u32, faults: i
     print_report(name, (&report, &phases), &before, &client.metrics());
 }
 
-/// Pauses one node after another for 50 ms in every 300 ms, indefinitely.
+/// Pauses the nodes in turn, without end. Every 300 ms, the next node is stopped for 50 ms.
 async fn inject_stalls(cluster: &Cluster) {
     for node in (0..cluster.nodes.len()).cycle() {
         sleep(Duration::from_millis(250)).await;

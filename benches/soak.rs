@@ -40,7 +40,8 @@ const GROWTH_MAX: f64 = 1.15;
 /// The factor by which p99 in the last window may exceed p99 in the first.
 const SLOWDOWN_MAX: f64 = 2.0;
 /// The shortest run for which memory and disk use are checked. The check compares windows in the second half of the
-/// run. Tombstones accumulate for about 15 minutes, so in a shorter run the usage could still be growing in that half.
+/// run. Usage normally grows for the first 15 minutes or so, while tombstones accumulate. In a shorter run, that normal
+/// growth could extend into the second half and fail the check.
 const STEADY_STATE_SECONDS: u64 = 40 * 60;
 
 #[derive(Parser)]

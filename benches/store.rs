@@ -1,7 +1,8 @@
 //! Measures the storage engines' CPU and wall time per record: `cargo bench --bench store [-- CACHE_MIB [RECORDS]]`.
 //!
-//! One caller uses 16-byte keys, 1 KiB values and 64 partitions. It runs sequential batches of 32, 8 and 1 records, and
-//! random batches of 17, which resemble those of a node's write loop under load. CPU time covers all threads of this
+//! A single task accesses the store, with 16-byte keys, 1 KiB values and 64 partitions. It reads and writes the records
+//! in order, in batches of 32, 8 and 1. It also writes random records in batches of 17, as a node's write loop does
+//! under load. CPU time covers all threads of this
 //! process, including the engine's background work after writes. The Redis server's CPU time is reported separately.
 //! For the embedded engine, the benchmark also reports the disk usage and the recovery time after a crash.
 
@@ -96,7 +97,7 @@ async fn measure(name: &str, config: &StoreConfig, records: u64, server: Option<
         );
     }
     if let StoreConfig::Embedded { path, durability, cache_bytes, .. } = config {
-        // A copy of the files of an open store is equivalent to what a process crash leaves.
+        // Copying the files while the store is open yields the same state on disk as a crash of the process would.
         let copy = tempfile::tempdir().expect("a directory");
         let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(path).arg(copy.path()).status();
         assert!(copied.expect("failed to run cp").success());

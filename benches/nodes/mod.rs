@@ -27,7 +27,7 @@ use dynamomini::wire::rpc::{ClusterInfo, MemberInfo};
 
 use self::certs::Authority;
 
-/// A timeout long enough that nothing expires under a profiler.
+/// A timeout that is long enough not to expire even when a profiler slows down the nodes.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Link settings with a single lane (QUIC stream) per connection. Under a profiler, loopback looks like a high-latency
@@ -45,7 +45,7 @@ fn idle_gossip() -> swim::Config {
     swim::Config { probe_interval: interval, gossip_interval: interval, sync_interval: interval, ..swim::Config::lan() }
 }
 
-/// A cluster description with its CA, from which nodes can be started.
+/// The description and the CA of a cluster. Use `start` to run its nodes.
 pub(crate) struct BenchCluster {
     pub(crate) ca: Authority,
     pub(crate) info: ClusterInfo,

@@ -82,9 +82,10 @@ spec:
       labels: {app.kubernetes.io/name: dynamomini}
     spec:
       automountServiceAccountToken: false
-      # Service links would add environment variables that start with DYNAMOMINI_, the prefix of the node's settings.
+            # Disable service links: they would add environment variables that start with DYNAMOMINI_, and the node uses that
+            # prefix for its settings.
       enableServiceLinks: false
-      # This period covers the preStop hook, twice timeouts.shutdown_ms, and a margin for closing the store.
+            # This period must be longer than the preStop hook plus 2 x timeouts.shutdown_ms, with a margin for closing the store.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true

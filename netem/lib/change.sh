@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Modifies the host: updates the desired state, executes the plan under a lock, and schedules the automatic undo.
+# Modifies the host: updates the desired state of the links, runs the resulting commands (the plan) under a lock, and
+# schedules the automatic undo.
 
 # set_path FROM TO SPEC: records the netem parameters for traffic from FROM to TO, if this host shapes that traffic.
 set_path() {
@@ -78,7 +79,8 @@ clear_all() {
     if [ -z "$dry_run" ]; then state_remove; fi
 }
 
-# arm_undo MILLISECONDS: starts a detached process that clears the host after this time, even if the caller has died.
+# arm_undo MILLISECONDS: starts a detached process that removes all impairments from this host after MILLISECONDS, even
+# if the caller has died by then.
 arm_undo() {
     local deadline token
     if [ -n "$dry_run" ]; then
@@ -105,7 +107,8 @@ undo_at() {
     done
 }
 
-# change SUBCOMMAND ARGUMENT...: applies a subcommand to this host. If a command fails, clears the host completely.
+# change SUBCOMMAND ARGUMENT...: applies a subcommand to this host. If any of the resulting tc, ip or nft commands
+# fails, removes all of this tool's settings from the host.
 change() {
     state_read
     find_cluster && find_host || return

@@ -127,7 +127,8 @@ shape_groups() {
     esac
 }
 
-# partition_groups ARGUMENT...: prints a partition's groups, one per line. Unlisted nodes form one more group.
+# partition_groups ARGUMENT...: prints the groups of nodes into which a network partition splits the cluster, one per
+# line. The nodes that the arguments do not mention form one additional group.
 partition_groups() {
     local group names members name all
     local rest=()

@@ -23,7 +23,8 @@ declare -A addresses_at=()
 # Cached output of `tc qdisc show`, by device.
 declare -A qdiscs_of=()
 
-# Set when the plan starts by clearing the host. The rest of the plan then treats this tool's objects as absent.
+# Set when the plan (see plan.sh) starts by removing all qdiscs, devices and tables that this tool created. The rest of
+# the plan must then be computed as if those objects did not exist.
 assume_clear=
 
 # The directory for the saved state. Like qdiscs and nftables tables, it does not survive a reboot.
@@ -122,7 +123,8 @@ ingress_kind() {
         prefs=$(tc filter show dev "$1" parent ffff: | sed -n 's/.* pref \([0-9]*\) .*/\1/p' | sort -u)
         if [ -z "$prefs" ]; then
             kind=foreign
-            # An ingress qdisc without filters is ours if a plan failed just after creating it.
+                        # An ingress qdisc without filters may be left over from a plan that failed just after creating it. The
+                        # `arrival` file lists the devices that this tool has begun to change.
             if grep -qsx "$1" "$state_dir/arrival"; then kind=ours; fi
         elif grep -qvE '^740[1-4]$' <<<"$prefs"; then
             kind=foreign

@@ -5,7 +5,8 @@
 # unaffected. In each class, a tbf qdisc precedes netem and splits GSO (segmentation offload) batches into single
 # datagrams. Without it, netem would treat a batch as one packet, and drop ten datagrams at a time.
 
-# The plan, one command per element. For `nft`, the rest of the line is a single argument and runs as one transaction.
+# The plan, one command per element. In an `nft` command, everything after the program name is passed as a single
+# argument, and nft runs it as one transaction.
 plan=()
 add() { plan+=("$*"); }
 
@@ -25,8 +26,8 @@ peer_matches() {
 # desired_spec out|in PEER: sets `spec` to the link's netem parameters.
 desired_spec() { if [ "$1" = out ]; then spec=${out_specs[$2]-}; else spec=${in_specs[$2]-}; fi; }
 
-# leaf_spec out|in PEER: like `desired_spec`, but gives an unimpaired link parameters that have no effect. Unimpaired
-# links get an htb class too, so that impairing a link later does not disturb the other links.
+# leaf_spec out|in PEER: like `desired_spec`, but if the link is not impaired, sets `spec` to netem parameters that have
+# no effect. Unimpaired links get an htb class too, so that impairing a link later does not disturb the other links.
 leaf_spec() {
     desired_spec "$1" "$2"
     if [ -z "$spec" ]; then spec='delay 0ms limit 20000'; fi
@@ -59,7 +60,7 @@ plan_tree() {
         number=${number_of[$name]}
         leaf_spec "$direction" "$name"
         add tc class add dev "$device" parent "$root_handle:" classid "$root_handle:$number" htb rate 10gbit quantum 60000
-        # A burst of 1600 bytes would be rounded down to less than one full frame.
+                # Use a burst of 2000 bytes. A burst of 1600 would be rounded down to less than one full Ethernet frame.
         add tc qdisc add dev "$device" parent "$root_handle:$number" handle "d2$number:" tbf rate 1gbit burst 2000 limit 10000000
         add tc qdisc add dev "$device" parent "d2$number:1" handle "d3$number:" netem "$spec"
         for address in ${addresses_at["$device $name"]}; do
@@ -199,7 +200,8 @@ plan_nft() {
     fi
 }
 
-# ingress_changes: succeeds if the ingress filters must change. New netem parameters alone do not require that.
+# ingress_changes: succeeds if the ingress filters must be recreated. That is not necessary if only the netem
+# parameters of the links have changed.
 ingress_changes() {
     local name before='' after=''
     if [ -z "$same_layout" ]; then return 0; fi
@@ -225,7 +227,7 @@ make_plan() {
     fi
     ingress_changed=
     if ingress_changes; then ingress_changed=1; fi
-    # nftables applies all cuts atomically, so do that first.
+        # Apply the cuts first, because nftables applies all of them at once, in one atomic step.
     if [ "$backend" = nft ]; then plan_nft; fi
     plan_ifb || return
     for device in "${devices[@]}"; do

@@ -46,9 +46,9 @@ take_numbers() {
 }
 
 
-# Each parse_* function receives the arguments that follow a parameter's name, and sets `taken` to the arguments that it
-# consumed. By default, tc receives the name followed by `taken`. If the function sets `kept`, tc receives `kept`
-# instead.
+# Each parse_* function receives the arguments that follow a parameter's name, and sets the array `taken` to the
+# arguments that it consumed. By default, the parameter is passed to tc as its name followed by `taken`. To pass
+# something else to tc, or nothing at all, the function sets the array `kept` to the words to pass.
 
 parse_delay() {
     take_numbers is_time 2 "$@"
@@ -181,7 +181,8 @@ profile_spec() {
     usage_error "unknown profile '$1': expected one of $(profile_names | tr '\n' ' ')"
 }
 
-# resolve_spec SPEC...: prints the netem parameters for `[profile] NAME` or literal parameters, and nothing for `none`.
+# resolve_spec SPEC...: prints the netem parameters for SPEC, which is `profile NAME`, just the NAME of a profile, or a
+# list of netem parameters. Prints nothing if SPEC is `none`.
 resolve_spec() {
     case ${1-} in
         none)

@@ -7,7 +7,8 @@ shape_direction=
 # Set if the cluster file, node name, direction and device are the same as in the saved state.
 same_layout=
 
-# The netem parameters by peer, and the cuts by `FROM TO`.
+# The netem parameters for the traffic to and from each peer, and the set of cuts. A cut has the key `FROM TO`, and
+# drops all packets from node FROM to node TO.
 declare -A out_specs=()
 declare -A in_specs=()
 declare -A cuts=()
@@ -48,7 +49,7 @@ state_text() {
 
 state_write() {
     state_text >"$state_dir/notes.new"
-    # Save the text, because the cluster file may have been a pipe that can be read only once.
+        # Save the text that was read instead of copying the cluster file, which may be a pipe that can be read only once.
     printf '%s\n' "$cluster_text" >"$state_dir/cluster.new"
     mv "$state_dir/cluster.new" "$state_dir/cluster"
     mv "$state_dir/notes.new" "$state_dir/notes"

@@ -7,7 +7,7 @@ use crate::log::{Event, State};
 use crate::results::Results;
 use crate::wait::poll_until;
 
-/// Starved members alternate between being stopped and running for these durations.
+/// A member is starved of CPU time by alternately stopping its process for `STOPPED` and letting it run for `RUNNING`.
 const STOPPED: Duration = Duration::from_secs(8);
 const RUNNING: Duration = Duration::from_millis(50);
 /// Target time for convergence after a fault ends.

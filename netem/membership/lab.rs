@@ -167,7 +167,8 @@ impl<'a> Lab<'a> {
     /// Returns whether each of `members` considers all members alive.
     pub(crate) fn has_converged(&self, members: &[usize]) -> bool {
         let reports_all_alive = |member: &usize| {
-            // A member that restored its peers from disk does not log them as alive, so query it.
+            // A member that restored its list of peers from disk does not log those peers as alive, so also query the
+            // member's status endpoint.
             self.program.has_status_endpoint() && agent::alive_count(*member) == Some(self.members)
         };
         members.iter().all(|member| self.logged_all_alive(*member) || reports_all_alive(member))

@@ -48,8 +48,9 @@ fn is_selected(arguments: &[String]) -> bool {
     !listing && (filters.peek().is_none() || filters.any(|filter| NAME.contains(filter.as_str())))
 }
 
-/// Re-executes this program in new namespaces, where it continues in the function `inside`. `requested` is true if the
-/// user passed `run`. Missing privileges are an error in that case, and otherwise only cause the test to be skipped.
+/// Re-executes this program in new Linux namespaces, where it continues in the function `inside`. `requested` is true
+/// if the user passed `run`. If the necessary privileges are missing, a requested run fails, whereas a run under `cargo
+/// test` is skipped.
 fn enter(arguments: &[String], requested: bool) -> ExitCode {
     if let Err(error) = Options::parse(arguments) {
         eprintln!("{error}");
@@ -65,7 +66,7 @@ fn enter(arguments: &[String], requested: bool) -> ExitCode {
         return if requested { ExitCode::FAILURE } else { ExitCode::SUCCESS };
     }
     let Ok(executable) = std::env::current_exe() else { return ExitCode::FAILURE };
-    // PID 1 of a namespace ignores SIGINT, so a shell takes that role and this program runs as its child.
+    // PID 1 of a namespace ignores SIGINT. To keep Ctrl-C working, run a shell as PID 1 and this program as its child.
     let error =
         namespaces().args(["sh", "-c", "\"$@\"; exit $?", "sh"]).arg(executable).arg("inside").args(arguments).exec();
     eprintln!("unshare: {error}");

@@ -1,8 +1,8 @@
 //! Network namespaces on one bridge, with packet loss and partitions between them.
 //!
 //! Packets are dropped when they arrive at the receiver, so the sender sees no error. The neighbour (ARP) entries are
-//! configured statically. All namespaces share one kernel table for dynamic entries, and an overflow of that table
-//! would cause unintended packet loss.
+//! configured statically, because all namespaces share one kernel table for dynamic entries. If that table overflowed,
+//! packets would be lost unintentionally.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -27,7 +27,8 @@ pub(crate) fn inside(member: usize, program: &str) -> Command {
     command
 }
 
-/// Mounts a tmpfs on `/run` for namespaces and files, so that they disappear with this process.
+/// Mounts a tmpfs on `/run`. The named network namespaces and the members' files are stored there, so that they
+/// disappear when this process exits.
 pub(crate) fn prepare() -> Result<(), String> {
     run_with_input(Command::new("sh"), "set -e\nmount -t tmpfs none /run\nmkdir -p /run/netns\nip link set lo up\n")
 }

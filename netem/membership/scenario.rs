@@ -88,7 +88,7 @@ fn kill(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     results.record_times("kill", "first suspicion", &suspected, None);
     results.record_times("kill", "declared dead by the first member", &first_detected, None);
     results.record_times("kill", "declared dead by all members", &all_detected, Some(DETECTION_TARGET));
-    // The median has a target only if there are enough samples.
+    // Check the median against a target only if there are enough samples for a reliable median.
     if all_detected.len() >= 30 {
         all_detected.sort_unstable();
         results.record_times(

@@ -31,9 +31,9 @@ pub(crate) enum NodeOp {
 pub(crate) enum Action {
     /// Sets the impairment of these link directions.
     Shape(Vec<LinkSpec>),
-    /// Cuts exactly these link directions, replacing any earlier cuts.
+    /// Drops all packets in these (sender, receiver) link directions, and removes any earlier cuts.
     Partition(BTreeSet<(usize, usize)>),
-    /// Adds these link directions to the cuts.
+    /// Drops all packets in these (sender, receiver) link directions, and keeps the earlier cuts.
     Cut(BTreeSet<(usize, usize)>),
     /// Removes all cuts.
     Heal,
