@@ -2,9 +2,9 @@
 //!
 //! A single task accesses the store, with 16-byte keys, 1 KiB values and 64 partitions. It reads and writes the records
 //! in order, in batches of 32, 8 and 1. It also writes random records in batches of 17, as a node's write loop does
-//! under load. CPU time covers all threads of this
-//! process, including the engine's background work after writes. The Redis server's CPU time is reported separately.
-//! For the embedded engine, the benchmark also reports the disk usage and the recovery time after a crash.
+//! under load. CPU time covers all threads of this process, including the engine's background work after writes. The
+//! Redis server's CPU time is reported separately. For the embedded engine, the benchmark also reports the disk usage
+//! and the recovery time after a crash.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

@@ -11,7 +11,7 @@ metadata:
 spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
-    # `sleep` ignores SIGTERM when it runs as process 1, so a longer grace period would only delay the pod's deletion.
+  # `sleep` ignores SIGTERM when it runs as process 1, so a longer grace period would only delay the pod's deletion.
   terminationGracePeriodSeconds: 1
   securityContext:
     runAsNonRoot: true

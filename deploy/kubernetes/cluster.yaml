@@ -82,10 +82,11 @@ spec:
       labels: {app.kubernetes.io/name: dynamomini}
     spec:
       automountServiceAccountToken: false
-            # Disable service links: they would add environment variables that start with DYNAMOMINI_, and the node uses that
-            # prefix for its settings.
+      # Disable service links: they would add environment variables that start with DYNAMOMINI_, and the node uses that
+      # prefix for its settings.
       enableServiceLinks: false
-            # This period must be longer than the preStop hook plus 2 x timeouts.shutdown_ms, with a margin for closing the store.
+      # This period must be longer than the preStop hook plus 2 x timeouts.shutdown_ms, with a margin for closing the
+      # store.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true

@@ -123,8 +123,8 @@ ingress_kind() {
         prefs=$(tc filter show dev "$1" parent ffff: | sed -n 's/.* pref \([0-9]*\) .*/\1/p' | sort -u)
         if [ -z "$prefs" ]; then
             kind=foreign
-                        # An ingress qdisc without filters may be left over from a plan that failed just after creating it. The
-                        # `arrival` file lists the devices that this tool has begun to change.
+            # An ingress qdisc without filters may be left over from a plan that failed just after creating it. The
+            # `arrival` file lists the devices that this tool has begun to change.
             if grep -qsx "$1" "$state_dir/arrival"; then kind=ours; fi
         elif grep -qvE '^740[1-4]$' <<<"$prefs"; then
             kind=foreign

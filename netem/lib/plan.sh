@@ -60,7 +60,7 @@ plan_tree() {
         number=${number_of[$name]}
         leaf_spec "$direction" "$name"
         add tc class add dev "$device" parent "$root_handle:" classid "$root_handle:$number" htb rate 10gbit quantum 60000
-                # Use a burst of 2000 bytes. A burst of 1600 would be rounded down to less than one full Ethernet frame.
+        # Use a burst of 2000 bytes. A burst of 1600 would be rounded down to less than one full Ethernet frame.
         add tc qdisc add dev "$device" parent "$root_handle:$number" handle "d2$number:" tbf rate 1gbit burst 2000 limit 10000000
         add tc qdisc add dev "$device" parent "d2$number:1" handle "d3$number:" netem "$spec"
         for address in ${addresses_at["$device $name"]}; do
@@ -227,7 +227,7 @@ make_plan() {
     fi
     ingress_changed=
     if ingress_changes; then ingress_changed=1; fi
-        # Apply the cuts first, because nftables applies all of them at once, in one atomic step.
+    # Apply the cuts first, because nftables applies all of them at once, in one atomic step.
     if [ "$backend" = nft ]; then plan_nft; fi
     plan_ifb || return
     for device in "${devices[@]}"; do

@@ -49,7 +49,7 @@ state_text() {
 
 state_write() {
     state_text >"$state_dir/notes.new"
-        # Save the text that was read instead of copying the cluster file, which may be a pipe that can be read only once.
+    # Save the text that was read instead of copying the cluster file, which may be a pipe that can be read only once.
     printf '%s\n' "$cluster_text" >"$state_dir/cluster.new"
     mv "$state_dir/cluster.new" "$state_dir/cluster"
     mv "$state_dir/notes.new" "$state_dir/notes"

@@ -171,8 +171,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node's Redis server in the node's namespace, where the default port is free. The server syncs every
-    /// write, as the node's durability guarantee requires.
+    /// Starts a node's Redis server in the node's network namespace, where the default Redis port is free. The server
+    /// syncs every write to disk, because the node's durability guarantee depends on that.
     fn start_redis(&self, node: usize) -> Result<Child, String> {
         let dir = self.dir.join(groups::name(node)).join("redis");
         std::fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
@@ -266,8 +266,8 @@ impl Cluster {
         shell::run("kill", &[&format!("-{signal}"), &child.id().to_string()]).map(drop)
     }
 
-    /// Waits until all other nodes have declared `node` dead. Returns the times from `since` to the first and the last
-    /// declaration.
+    /// Waits until all other nodes have declared `node` dead. Returns how long after `since` the first node and the
+    /// last node did so, or `None` on timeout.
     pub(crate) fn wait_until_dead(&self, node: usize, since: Instant) -> Option<(Duration, Duration)> {
         let others: Vec<usize> = (0..self.config.nodes).filter(|other| *other != node).collect();
         let all_declared = || others.iter().all(|other| self.log.last(*other, node, since) == Some(State::Dead));
@@ -278,7 +278,8 @@ impl Cluster {
         times.iter().min().copied().zip(times.iter().max().copied())
     }
 
-    /// Returns how many times, after `since`, a node logged a peer as suspect, and how many times as dead.
+    /// Counts the log events after `since` in which a node reported a peer as suspect or dead. Returns the number of
+    /// suspect reports and the number of dead reports.
     pub(crate) fn accusations(&self, since: Instant) -> (usize, usize) {
         let events = self.log.since(since);
         let count = |state| events.iter().filter(|event| event.state == state).count();

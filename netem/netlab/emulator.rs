@@ -1,5 +1,5 @@
-//! The link emulator's event loop. It connects `Fabric`, the model of the links that does no I/O, to TUN devices, the
-//! clock and a control socket.
+//! The link emulator's event loop. `Fabric` models the links but does no I/O. This module connects that model to the
+//! TUN devices, the clock and a control socket.
 //!
 //! One thread polls for packets, control commands and deadlines. The parent process creates the namespaces and moves
 //! the devices into them. The emulator reports its own inaccuracy: how late it delivered packets, and how many the
@@ -23,7 +23,8 @@ use crate::{distribution, groups};
 const QUEUE_LENGTH: u32 = 10_000;
 /// The Ethernet MTU, so that path MTU discovery behaves as on a real network.
 const MTU: u16 = 1_500;
-/// Maximum number of packets read from one device before other devices and due packets are served.
+/// Maximum number of packets to read from one device at a time. The limit keeps a busy device from delaying the other
+/// devices and the delivery of packets that are due.
 const READ_BATCH: usize = 32;
 /// Maximum size of a control datagram.
 const COMMAND_BYTES_MAX: usize = 262_144;
@@ -56,9 +57,9 @@ pub(crate) struct LinkReport {
 pub(crate) struct Report {
     pub(crate) ways: Vec<LinkReport>,
     pub(crate) late_us: Lateness,
-    /// Packets that the kernel rejected.
+    /// The number of packets that could not be delivered because writing them to the receiver's TUN device failed.
     pub(crate) refused: u64,
-    /// Packets to unassigned addresses.
+    /// The number of packets that were sent to an address that belongs to no node.
     pub(crate) strays: u64,
     /// Whether the emulator runs with real-time priority.
     pub(crate) is_realtime: bool,
@@ -153,7 +154,8 @@ impl Emulator {
 
     fn read(&mut self, node: usize, buffer: &mut [u8]) {
         for _ in 0..READ_BATCH {
-            // The queue is empty or the device is briefly down. In both cases, the next poll shows when to retry.
+            // Reading fails if the queue is empty or the device is briefly down. In both cases, stop reading until
+            // `poll` reports the device as readable again.
             let Ok(length) = self.devices[node].recv(buffer) else { return };
             self.fabric.offer(self.began.elapsed(), node, &buffer[..length]);
         }

@@ -62,7 +62,7 @@ pub(crate) struct Fabric {
     directions: Vec<Direction>,
     queue: BinaryHeap<Reverse<QueuedPacket>>,
     sequence: u64,
-    /// Packets to unassigned addresses.
+    /// The number of packets that were sent to an address that belongs to no node.
     strays: u64,
 }
 
@@ -294,7 +294,8 @@ mod tests {
         let Counts { offered, arrived, lost, full, duplicated, corrupted, .. } = counts(&fabric, 0, 1);
         assert_eq!(offered, 2_000);
         assert!(lost > 100 && full > 0 && duplicated > 100 && corrupted > 100);
-        // A duplicate that is dropped counts as lost or full, not as duplicated.
+        // A duplicate that is dropped is counted in `lost` or `full` but not in `duplicated`, so the right-hand side
+        // can be larger.
         assert!(offered + duplicated <= arrived + lost + full);
     }
 

@@ -42,15 +42,15 @@ const CASES: [&str; 18] = [
 ];
 /// A datagram counts as late if it is sent this long after its scheduled time.
 const LATE_THRESHOLD: Duration = Duration::from_millis(10);
-/// Maximum share of late datagrams. A larger share means that the machine stalled.
+/// The largest acceptable share of datagrams that are sent late. A larger share means that the machine stalled.
 const LATE_MAX: f64 = 0.02;
 /// Time for which the receiver waits for the last packets.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 /// Number of datagrams that `matrix` sends per pair of nodes, and the time that it waits for them.
 const MATRIX_DATAGRAMS: usize = 10;
 const MATRIX_WAIT: Duration = Duration::from_secs(1);
-/// Datagram sizes in bytes. At the default send rate, small datagrams (228-byte packets) produce less than 1 Mbit/s of
-/// traffic, and large datagrams produce more.
+/// Datagram sizes in bytes. At the default send rate, small datagrams (228-byte packets) stay below the 1 Mbit/s rate
+/// limit that some cases set. Large datagrams exceed that rate, and are used to fill the link's queue.
 const SMALL: usize = 200;
 const LARGE: usize = 1_000;
 const PORT: u16 = 9_000;
@@ -92,7 +92,7 @@ struct CaseResult {
     p99: f64,
     max: f64,
     /// Packets that were dropped for a reason other than the configured impairment, such as a full device queue. The
-    /// result is valid only if there are none.
+    /// result is valid only if this count is zero.
     unmodelled: u64,
     late_p99_us: Option<u64>,
 }
@@ -175,8 +175,8 @@ fn exchange(lab: &Lab, packets: u32, interval: Duration, length: usize) -> Resul
     Ok((arrived, late))
 }
 
-/// Returns the connectivity matrix, with a row per receiver and a column per sender. `1` means that at least one
-/// datagram arrived.
+/// Tests which nodes can reach each other. Returns a matrix with a row per receiver and a column per sender, in which
+/// `1` means that at least one datagram arrived.
 ///
 /// # Errors
 /// Fails if the sockets cannot be created or used.

@@ -1,7 +1,7 @@
 //! Parses link impairments from tc-netem(8) parameters.
 //!
-//! A subset of the parameters is supported, each with the same meaning as in tc. All others are rejected, so that the
-//! kernel and the emulator never interpret the same line differently.
+//! A subset of the parameters is supported, each with the same meaning as in tc. All other parameters are rejected, to
+//! ensure that a line means the same with the kernel's netem as with the lab's user-space emulator.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ const DEFAULT_LIMIT: usize = 1_000;
 const LIMIT_MAX: usize = 1_000_000;
 /// Maximum delay and jitter.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// Minimum and maximum rate in bits per second. The maximum is the rate of the kernel backend's token bucket.
+/// Minimum and maximum rate in bits per second. The kernel backend sends every link through a token bucket filter with
+/// a rate of `RATE_MAX`, so no link can be faster.
 const RATE_MIN: f64 = 1e3;
 const RATE_MAX: f64 = 1e9;
 /// Maximum reordering gap, in packets.

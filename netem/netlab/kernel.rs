@@ -1,5 +1,5 @@
-//! The kernel backend: each node has a veth pair to one bridge, and netem on the bridge side shapes the node's incoming
-//! traffic separately for each sender.
+//! The kernel backend. Each node is connected to a shared bridge by a veth pair. On the bridge's end of that pair,
+//! netem shapes the node's incoming traffic separately for each sender.
 //!
 //! A token bucket (tbf) with a burst size of less than two packets precedes netem. The token bucket forces the kernel
 //! to split GSO (segmentation offload) batches, so that netem drops single datagrams instead of whole batches. When a
@@ -34,7 +34,8 @@ pub(crate) fn create_links(nodes: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the `tc` commands that give one veth device an unimpaired class for each sender.
+/// Returns the `tc` commands that set up the veth device of node `to`, with one htb class per sender and no
+/// impairments.
 fn tree(to: usize, nodes: usize) -> String {
     let device = format!("v{}", groups::name(to));
     let mut lines = format!("qdisc add dev {device} root handle 1: htb\n");

@@ -11,7 +11,7 @@ use crate::net::{Backend, LinkStats, Net};
 use crate::sandbox::print_line;
 use crate::{groups, net};
 
-/// Time to wait for connections to adapt after a link has changed. A connection needs twenty seconds to adjust to a
+/// Time to wait after changing a link, before measuring. The nodes' connections need twenty seconds to adjust to a
 /// higher latency.
 pub(crate) const LINK_ADAPTATION_TIME: Duration = Duration::from_secs(21);
 

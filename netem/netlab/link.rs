@@ -29,9 +29,10 @@ pub(crate) enum Fate {
         at: Duration,
         /// If the packet is corrupted, a random number that selects the bit to flip.
         flip: Option<u64>,
-        /// Whether the packet is reordered by skipping the delay.
+        /// Whether the packet is reordered. A reordered packet is delivered without the delay, and so overtakes earlier
+        /// packets.
         overtakes: bool,
-        /// Whether this is the duplicate.
+        /// Whether this is the extra copy of a duplicated packet.
         is_copy: bool,
     },
 }
@@ -99,11 +100,11 @@ impl Link {
         let duplicated = self.hits(self.impairment.duplicate);
         let lost = self.loses();
         match (duplicated, lost) {
-            // As in the kernel, a duplication and a loss cancel each other out.
+            // As in the kernel, a packet that is both duplicated and lost is delivered exactly once.
             (false, true) => (Fate::Lost, None),
             (false, false) | (true, true) => (self.enqueue(now, length, false), None),
             (true, false) => {
-                // The duplicate passes through the link again, but cannot be duplicated itself.
+                // The extra copy can be lost, corrupted and delayed like any packet, but is not duplicated again.
                 let copy = if self.loses() { Fate::Lost } else { self.enqueue(now, length, true) };
                 (self.enqueue(now, length, false), Some(copy))
             }
@@ -181,7 +182,8 @@ impl Link {
 
 /// Maps a number from 0 to 1 to an index in `0..len`.
 fn table_index(random: f64, len: usize) -> usize {
-    // Bisection avoids a float-to-integer cast, which could round out of range.
+    // Find the index by binary search instead of casting `random * len` to an integer, because rounding could then
+    // produce an index that is out of range.
     let (mut low, mut high, mut random) = (0, len, random);
     while high - low > 1 {
         let middle = low.midpoint(high);

@@ -78,7 +78,8 @@ fn seed_determines_fates() {
     let fates = |seed| run(&mut Link::new(impairment.clone(), None, seed), 1_000, STEP);
     assert_eq!(fates(3), fates(3));
     assert_ne!(fates(3), fates(4));
-    // Changing the values or order of the random draws would make earlier runs impossible to reproduce.
+    // A seed must keep producing the same results, so that earlier runs can be reproduced. This check fails if a change
+    // alters the random numbers that the model draws, or their order.
     let first: Vec<u128> = fates(3)
         .iter()
         .take(4)
@@ -157,8 +158,8 @@ fn duplication_and_corruption_match_configured_rates() {
 fn reordered_packets_skip_the_delay_and_keep_their_gap() {
     let fates = run(&mut link("delay 10ms reorder 25% gap 5"), PACKETS, Duration::from_millis(1));
     let overtakes = |fate: &Fate| matches!(fate, Fate::Arrives { overtakes: true, .. });
-    // After each reordered packet, the gap keeps the next four packets in order. With a probability of 25%, it then
-    // takes four more packets on average to reach the next reordered packet.
+    // After each reordered packet, `gap 5` keeps the next four packets in order. Each further packet is reordered with
+    // a probability of 25%, which takes four more packets on average. One packet in eight is therefore reordered.
     assert_near("overtaking", share(&fates, overtakes), 1.0 / 8.0, 0.01);
     let positions: Vec<usize> =
         fates.iter().enumerate().filter(|(_, one)| overtakes(&one.1)).map(|(position, _)| position).collect();

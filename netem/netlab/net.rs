@@ -1,5 +1,5 @@
-//! The lab's network, which has one namespace per node. Either of two backends connects the namespaces, and nodes have
-//! the same names and addresses with both.
+//! The lab's network, which has one network namespace per node. The namespaces are connected by one of two backends:
+//! the kernel's netem or the user-space emulator. The nodes' names and addresses do not depend on the backend.
 //!
 //! With the emulator, a node's `eth0` is a TUN device that the emulator holds. With the kernel backend, it is a veth
 //! device on a bridge. The caller chooses the backend, and there is no fallback from one to the other.
@@ -78,7 +78,7 @@ pub(crate) struct LinkStats {
     /// `None` with the kernel backend, whose counters are shown by `tc -s qdisc`.
     pub(crate) emulator: Option<Report>,
     /// Packets that were dropped for a reason other than the configured impairment, such as a full device queue. A run
-    /// is valid only if there are none.
+    /// is valid only if this count is zero.
     pub(crate) unmodelled: u64,
 }
 
@@ -128,7 +128,8 @@ impl Net {
         addresses(node, self.moves[node])
     }
 
-    /// Assigns a node's current addresses, replacing those in `before`.
+    /// Gives a node's device the node's current addresses. `before` holds the node's previous addresses, which are
+    /// removed.
     fn assign_addresses(&mut self, node: usize, before: Option<[String; 2]>) -> Result<(), String> {
         let name = groups::name(node);
         let [ipv4, ipv6] = self.addresses(node);

@@ -66,7 +66,8 @@ impl Args {
         for number in 0..total {
             let due = began + step * number;
             sleep_until(due).await;
-            // A write that gets no connection before its deadline counts as not begun.
+            // If no connection becomes idle before the write's deadline, the write is never sent and is counted in
+            // `not_begun`.
             let Ok(Some(connection)) = timeout_at(due + DEADLINE, idle.recv()).await else {
                 not_begun += 1;
                 continue;

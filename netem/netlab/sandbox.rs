@@ -1,5 +1,5 @@
-//! The lab's sandbox: namespaces that disappear when the lab's first process exits for any reason, and a directory that
-//! is removed with them.
+//! The lab's sandbox, which consists of Linux namespaces and a directory. The namespaces disappear when the process
+//! that started the lab exits for any reason. The directory is removed when that process exits normally.
 //!
 //! The outer process runs outside the namespaces. It holds a lock file in the directory and waits, while an inner
 //! process does all the work inside the namespaces. When the outer process dies, the inner process is killed, and all
@@ -26,7 +26,7 @@ cd "$1" && shift || exit
 [ -e "/run/netns/$1" ] || { echo "error: unknown node '$1'; the nodes are" $(ls /run/netns) >&2; exit 1; }
 exec ip netns exec "$@""#;
 
-/// A lab's directory, owned for as long as its lock file is held.
+/// A lab's directory. Its lock file stays locked until this value is dropped, which keeps other labs from using it.
 pub(crate) struct Sandbox {
     dir: PathBuf,
     _lock: File,
@@ -127,7 +127,7 @@ pub(crate) fn enter(sandbox: &Sandbox, arguments: &[String]) -> Result<ExitCode,
     }
     let executable = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = namespaces();
-    // PID 1 of a namespace ignores SIGINT, so a shell takes that role and this program runs as its child.
+    // PID 1 of a namespace ignores SIGINT, so run a shell as PID 1 and this program as the shell's child.
     command.args(["sh", "-c", "mount -t tmpfs none /run && \"$@\"; exit $?", "sh"]);
     command.arg(executable).args(arguments);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -20,8 +20,7 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, Invalid> {
 
 /// One key to write, from a JSON object or a Redis dump.
 pub(crate) struct BatchEntry {
-    /// The number of the line on which the JSON object starts, or the key's position in the Redis dump. Both count from
-    /// 1.
+    /// The line on which the JSON object starts, or the key's position in the Redis dump. Both count from 1.
     pub(crate) number: u64,
     /// The key as text, for output. Empty if the key is unreadable.
     pub(crate) name: String,

@@ -38,7 +38,7 @@ pub struct Hedging {
     pub min: Duration,
     /// The maximum delay before failing over from an unresponsive node, however high the recent latency is. As an
     /// exception, the client always waits for at least two round trips to the node. This maximum does not apply to
-    /// hedging a request to a node that is alive but slow: that delay depends only on the recent latency.
+    /// hedging a request to a node that is alive but slow: that delay grows with the recent latency.
     pub max: Duration,
     /// The number of hedged requests allowed per 100 operations, in addition to a small burst. Failovers from
     /// unresponsive nodes do not count.
