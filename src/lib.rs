@@ -33,7 +33,8 @@
 //! The API documented here stays compatible in later releases. Modules that are public but undocumented are internal
 //! and may change in any release.
 
-// The modules in layer order: each one uses only those above it. ARCHITECTURE.md has the map.
+// The modules are listed in layer order: each module uses only the modules listed before it. ARCHITECTURE.md describes
+// the layers.
 
 #[doc(hidden)]
 pub mod common;

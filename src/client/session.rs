@@ -45,7 +45,7 @@ struct SessionState {
 /// The session's state for one key.
 #[derive(Debug, Default)]
 struct KeyState {
-    /// The versions that every later read must cover.
+    /// The versions that the session has seen. Every later read must return these versions or newer ones.
     min_context: Context,
     /// The context to send with the next write.
     write_context: CausalContext,
@@ -183,8 +183,8 @@ impl SessionState {
 
     fn record_read(&mut self, key: &Bytes, found: &Found) {
         let entry = self.key_state(key);
-        // A read that overlapped a write of this session may not include that write. In that case, keep the context
-        // that the write returned.
+        // If a read ran concurrently with a write of this session, the read's result may not include that write.
+        // `write_context` then keeps the context that the write returned.
         let is_current = found.context.0.context.includes(&entry.min_context);
         entry.min_context.merge(&found.context.0.context);
         if is_current {

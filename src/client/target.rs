@@ -7,8 +7,8 @@ use crate::client::choose::NodeState;
 use crate::client::load::Load;
 use crate::net::link::{Link, LinkState};
 
-/// The delay before the first probe of a suspect node. The delay doubles each time the node becomes suspect again
-/// without having responded to a real request in between.
+/// The delay before the first probe of a suspect node. The delay doubles each time the node becomes suspect again, and
+/// is reset when the node responds to a request other than a probe.
 const PROBE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum delay between probes.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ pub(crate) struct Target {
     last_response_us: AtomicU64,
     /// Whether the node is suspect: it failed to respond to a request and has not responded since.
     suspect: AtomicBool,
-    /// The number of times the node became suspect since it last responded to a real request.
+    /// The number of times that the node became suspect since it last responded to a request other than a probe.
     suspicions: AtomicU32,
 }
 
@@ -85,7 +85,7 @@ impl Target {
     /// Records a response to a request, and returns whether the node was suspect.
     pub(crate) fn record_response(&self, now_us: u64) -> bool {
         self.last_response_us.store(now_us, Ordering::Relaxed);
-        // This runs for every request, so avoid the store when a load suffices.
+        // This runs for every request, so write to the atomic only if its value has to change.
         if self.suspicions.load(Ordering::Relaxed) > 0 {
             self.suspicions.store(0, Ordering::Relaxed);
         }

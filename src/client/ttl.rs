@@ -11,7 +11,7 @@ use crate::wire::rpc::Request;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TtlAdjuster {
     called_at: Instant,
-    /// The namespace's default TTL, for values without their own.
+    /// The namespace's default TTL, which applies to values that have no TTL of their own.
     default_ttl: Option<Duration>,
 }
 

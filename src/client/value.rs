@@ -24,8 +24,8 @@ impl CausalContext {
         self.0.is_empty()
     }
 
-    /// Returns whether this context includes every version in `other`. If the context of a read covers that of an
-    /// earlier read of the same key, the two reads are monotonic.
+    /// Returns whether this context includes every version in `other`. Two reads of the same key are monotonic if the
+    /// context of the later read covers the context of the earlier read.
     pub fn covers(&self, other: &Self) -> bool {
         self.0.context.includes(&other.0.context)
     }
@@ -189,7 +189,7 @@ impl PutOptions {
     }
 
     /// Returns options for a write that replaces the versions covered by `context`, and succeeds only if the key has
-    /// not been written since.
+    /// not been written since `context` was obtained.
     pub fn if_current(context: &CausalContext) -> Self {
         Self { condition: Some(Condition::IfCurrent), ..Self::after(context) }
     }
@@ -202,9 +202,10 @@ pub struct GetOptions {
     pub r: Option<Consistency>,
     /// The timeout of the operation, including retries.
     pub timeout: Option<Duration>,
-    /// Whether the read is linearizable: no later read returns an older value, even if a write failed halfway. This
-    /// needs R to be a majority of the owners, as it is by default, and takes longer than a plain read only if the
-    /// replicas differ. With a lower R, the replicas that were read are merely repaired before the read returns.
+    /// Whether the read is linearizable: no later read returns an older value, even if a write reached only some
+    /// replicas. This guarantee requires R to be a majority of the owners, which is the default. A strict read takes
+    /// longer than a plain read only if the replicas differ. With a lower R, a strict read is not linearizable: it only
+    /// repairs the replicas that it read before it returns.
     pub strict: bool,
 }
 

@@ -38,7 +38,7 @@ use crate::wire::blob::{self, Blob};
 use crate::wire::changes::{ChangesReply, ChangesRequest, Continuation, NodeCursor, RecordScan, WatchPosition};
 use crate::wire::rpc::{Reply, Request, Traced};
 
-/// Time allowed for a response beyond the long-poll duration.
+/// Extra time that the client waits for a response, in addition to the maximum duration of a long poll.
 const GRACE: Duration = Duration::from_secs(5);
 /// Timeout for fetching a node's cursor when a watch starts.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
@@ -130,7 +130,8 @@ pub struct Watch {
     /// The position after the changes already returned to the caller. `None` until the watch has started.
     returned: Option<Arc<ResumeState>>,
     starting: Option<ReusableBoxFuture<'static, Result<ResumeState, ClientError>>>,
-    /// The position after everything in `ready`. Requests to nodes carry this position.
+    /// The position that the watch will have once all entries in `ready` are consumed. Requests to nodes carry this
+    /// position.
     received: WatchPosition,
     ready: VecDeque<QueueEntry>,
     recent: RecentChanges,
@@ -161,8 +162,8 @@ enum QueueEntry {
 #[derive(Debug)]
 struct NodePoll {
     target: Arc<Target>,
-    /// The progress of a record scan. A node scans its stored records for changes when its change journal does not
-    /// reach back to the watch's position.
+    /// The progress of a record scan. A node scans its stored records for changes when the watch's position is older
+    /// than the oldest entry in the node's change journal.
     record_scan: Option<RecordScan>,
     /// The backoff after a failed poll.
     backoff: Backoff,
@@ -178,7 +179,7 @@ type PollFuture = ReusableBoxFuture<'static, PollResult>;
 enum PollError {
     /// A transient failure, which is retried with backoff.
     Transient(String),
-    /// A failure that persists until something changes, and is reported to the caller.
+    /// A failure that retrying alone does not fix. It is reported to the caller.
     Permanent(ClientError),
 }
 
@@ -344,7 +345,8 @@ impl Watch {
         Poll::Ready(Ok(Resume(state)))
     }
 
-    /// Pops the next queued change and applies the cursor updates that surround it.
+    /// Pops the next queued change, and applies the cursor updates that are queued directly before and after that
+    /// change.
     fn take_ready(&mut self) -> Option<Change> {
         let mut change = None;
         loop {
@@ -356,7 +358,8 @@ impl Watch {
 
             match self.ready.pop_front()? {
                 QueueEntry::Change(key, found) => change = Some((key, found)),
-                // Cursor updates up to the following change are included in this change's resume token.
+                // Cursor updates that are queued before the next change become part of the resume token of the change
+                // that is being returned.
                 QueueEntry::NodeCursor(node_cursor) => {
                     if let Some(state) = &mut self.returned {
                         Arc::make_mut(state).position.update(node_cursor);
@@ -516,8 +519,8 @@ fn decode_response(target: &Target, response: Result<Bytes, NetError>) -> Result
     }
 }
 
-/// A bounded cache of the last reported state of recently changed keys. It deduplicates changes, which every owner of a
-/// key reports.
+/// A bounded cache of the last reported state of recently changed keys. Every owner of a key reports the same change,
+/// and the watch uses this cache to drop the duplicates.
 #[derive(Debug, Default)]
 struct RecentChanges {
     keys: BTreeMap<Bytes, (CausalContext, Vec<Dot>, u64)>,

@@ -83,8 +83,9 @@ impl Client {
         let deadline = self.deadline(timeout);
         let conflict = self.view().policy(&self.namespace).map(|policy| policy.conflict);
         let send = async |context: CausalContext, replaces: bool| {
-            // Send overwrites of a key to the same coordinator. The coordinator of the previous write already knows the
-            // versions to replace, and one clock orders writes more reliably than several.
+            // Send all overwrites of a key to the same coordinator. The coordinator of the previous write already knows
+            // the versions to replace. Also, timestamps from one node's clock order the writes more reliably than
+            // timestamps from several clocks.
             let overwrites = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
             let strategy = if overwrites { Strategy::Sticky } else { Strategy::First };
 
@@ -113,8 +114,8 @@ impl Client {
     }
 
     /// Writes several keys, grouped by owner into as few requests as the size limits allow. Returns one result per
-    /// item, in order; items succeed or fail independently. Each item has its own context, TTL and condition, and those
-    /// in `options` are ignored.
+    /// item, in order; items succeed or fail independently. Each item has its own context, TTL and condition. The
+    /// context, TTL and condition in `options` are ignored.
     pub async fn multi_put(&self, puts: Vec<BatchPut>, options: PutOptions) -> Vec<Result<Written, ClientError>> {
         let PutOptions { w, sloppy, timeout, .. } = options;
         self.write_all(&puts, BTreeMap::new(), false, w, sloppy, self.deadline(timeout)).await.into_values().collect()

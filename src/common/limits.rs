@@ -17,14 +17,16 @@ pub const COLLECTION_MEMBERS_MAX: usize = 128 * 1024;
 pub const SIBLINGS_MAX: usize = 32;
 /// Maximum total size of a key's siblings. A put that would exceed it is rejected.
 pub const SIBLINGS_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Number of superseded request IDs that a version remembers. The most recent ones are kept.
+/// Maximum number of request IDs that a version stores for the earlier writes that it superseded. The most recent IDs
+/// are kept.
 pub const SUPERSEDED_MAX: usize = 8;
 /// Maximum number of actors (pairs of a node and a storage epoch) in a causal context. Each owner of the key adds one
 /// actor per storage epoch, so a healthy cluster stays far below this limit.
 pub const CONTEXT_ACTORS_MAX: usize = 512;
 /// Maximum length of a namespace name.
 pub const NAMESPACE_NAME_MAX: usize = 64;
-/// Maximum length of a keyspace: a namespace name, a separator and a generation in decimal.
+/// Maximum length of a keyspace, which consists of a namespace name, a separator and the namespace's generation number
+/// in decimal.
 pub const KEYSPACE_MAX: usize = NAMESPACE_NAME_MAX + 1 + 20;
 /// Maximum length of a node name, which must be a DNS label.
 pub const NODE_NAME_MAX: usize = 63;
@@ -51,7 +53,8 @@ pub const TASKS_PAUSED_MAX: usize = 64;
 pub const MEMBERS_MAX: usize = 1024;
 /// Maximum number of namespaces in a cluster.
 pub const NAMESPACES_MAX: usize = 1024;
-/// Number of dropped namespaces that the catalog remembers, so that nodes that were down delete their data.
+/// Number of dropped namespaces that the catalog remembers, so that a node that was down during a drop still deletes
+/// the namespace's data when it returns.
 pub const DROPPED_NAMESPACES_MAX: usize = 1024;
 /// Maximum encoded size of the catalog.
 pub const CATALOG_BYTES_MAX: usize = 1024 * 1024;
@@ -82,16 +85,18 @@ pub const RECORD_MAX: usize = 3 * SIBLINGS_BYTES_MAX + RECORD_OVERHEAD_MAX;
 pub const LANE_FRAME_MAX: usize = 64 * 1024;
 /// Maximum size of any frame.
 pub const FRAME_MAX: usize = 64 * 1024 * 1024;
-/// Maximum size of a frame that is compressed. Compressing more would block a thread for too long.
+/// Maximum size of a frame that is compressed. Compressing a larger frame would block a thread for too long.
 pub const COMPRESSED_FRAME_MAX: usize = 1024 * 1024;
-/// Unsent bytes that a lane buffers before its senders wait.
+/// Number of unsent bytes that a lane may buffer. When the buffer is full, senders wait.
 pub const LANE_BUFFER_MAX: usize = 1024 * 1024;
-/// Number of requests in flight on a connection before its reader waits.
+/// Maximum number of requests in flight on a connection. At this limit, the node stops reading from the connection.
 pub const REQUESTS_PER_CONNECTION_MAX: usize = 8 * 1024;
-/// Total size of the requests in flight on a connection before its reader waits.
+/// Maximum total size of the requests in flight on a connection. At this limit, the node stops reading from the
+/// connection.
 pub const REQUEST_BYTES_PER_CONNECTION_MAX: usize = 128 * 1024 * 1024;
-/// Total size of the bulk requests that an endpoint reads or serves at once. Nodes and clients each have a budget of
-/// this size. Further streams wait unread.
+/// Maximum total size of the bulk requests that an endpoint reads or serves at once. Requests from nodes and requests
+/// from clients each have a budget of this size. When a budget is used up, further streams are not read until there is
+/// space.
 pub const BULK_REQUEST_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Requested size of a UDP socket's send and receive buffers.
 pub const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
@@ -103,10 +108,11 @@ pub const BULK_STREAMS_MAX: u32 = 64;
 pub const WATCHERS_MAX: usize = CONNECTIONS_MAX;
 /// Maximum duration of a long poll for the cluster view.
 pub const WATCH_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of long polls for key changes on one node. A client has one for each prefix that it watches.
+/// Maximum number of long polls for key changes on one node. A client has one long poll for each prefix that it
+/// watches.
 pub const KEY_WATCHERS_MAX: usize = 256;
-/// Size of the journal of recent changes that a node keeps while keys are watched. A watcher that falls further behind
-/// causes a scan of the records.
+/// Size of the journal of recent changes that a node keeps while keys are watched. If a watcher needs changes that are
+/// no longer in the journal, the node scans its stored records instead.
 pub const JOURNAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of changes in one reply.
 pub const CHANGES_MAX: usize = 256;
@@ -114,14 +120,15 @@ pub const CHANGES_MAX: usize = 256;
 pub const WATCHED_KEYS_MAX: usize = 64 * 1024;
 /// Maximum length of a watch's resume token.
 pub const RESUME_TOKEN_MAX: usize = 256 * 1024;
-/// Number of operations that a client has in flight before further ones wait. A large request counts once for each
-/// [`CLIENT_OPERATION_BYTES`].
+/// Maximum number of operations that a client has in flight. Further operations wait. A large request counts as one
+/// operation for every [`CLIENT_OPERATION_BYTES`] of its size.
 pub const CLIENT_OPERATIONS_MAX: usize = 16 * 1024;
 /// Request size that counts as one operation towards [`CLIENT_OPERATIONS_MAX`].
 pub const CLIENT_OPERATION_BYTES: usize = 16 * 1024;
 /// Maximum number of concurrent attempts of one operation, on different nodes.
 pub const CLIENT_ATTEMPTS_MAX: usize = 3;
-/// Number of nodes that a client tries in one round, after all owners of the key have failed.
+/// Maximum number of non-owner nodes that a client tries in one pass over the nodes, after all owners of the key have
+/// failed.
 pub const CLIENT_NON_OWNERS_MAX: usize = 4;
 /// Number of keys for which a session remembers a context. The least recently used ones are evicted.
 pub const SESSION_KEYS_MAX: usize = 64 * 1024;
@@ -164,7 +171,7 @@ pub const KEEPALIVE_BUFFER: usize = 256;
 pub const RECEIVE_WINDOW: u32 = 32 * 1024 * 1024;
 /// QUIC flow control window of a stream.
 pub const STREAM_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
-/// Unacknowledged bytes that a connection may have: the largest frame, plus headroom for the lanes.
+/// Maximum number of unacknowledged bytes on a connection: the size of the largest frame, plus headroom for the lanes.
 pub const SEND_WINDOW: usize = FRAME_MAX + 8 * 1024 * 1024;
 /// Initial congestion window. It lets a new connection send about twenty small requests before the first
 /// acknowledgement.
@@ -201,13 +208,14 @@ pub const RESTORED_RECORDS_MAX: usize = STORE_BATCH_MAX;
 pub const RESTORED_BYTES: usize = 256 * 1024;
 /// Size after which a block of a backup file ends.
 pub const BACKUP_BLOCK_BYTES: usize = 256 * 1024;
-/// Maximum size of a backup block, which ends after the record that fills it.
+/// Maximum size of a backup block. A block can exceed `BACKUP_BLOCK_BYTES`, because its last record is never split.
 pub const BACKUP_BLOCK_MAX: usize = BACKUP_BLOCK_BYTES + RECORD_MAX + 2 * STORE_KEY_MAX;
 /// Size after which a backup starts a new file.
 pub const BACKUP_FILE_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum size of a backup manifest.
 pub const BACKUP_MANIFEST_MAX: u64 = 64 * 1024 * 1024;
-/// Maximum length of a chain of incremental backups. After that, a full backup is required.
+/// Maximum length of a chain of incremental backups. When a chain has this length, the next backup must be a full
+/// backup.
 pub const BACKUP_CHAIN_MAX: usize = 1_000;
 /// Maximum memory for decoding one key of a Redis dump. This is enough for a value of the maximum size with the maximum
 /// number of members. A key that needs more memory could not be stored anyway, and is skipped.
@@ -243,15 +251,18 @@ pub const STORE_SYNC_INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub const STORE_DELETE_STEP: usize = 1_000;
 /// Minimum size of a log file of the embedded engine.
 pub const STORE_FILE_MIN: u64 = 1024 * 1024;
-/// Maximum size of a log file, except that a larger batch gets a file that fits it.
+/// Maximum size of a log file. As an exception, a write batch that exceeds this size gets a file that is large enough
+/// for the batch.
 pub const STORE_FILE_MAX: u64 = 512 * 1024 * 1024;
-/// Target number of log files, as long as the file sizes stay between the minimum and the maximum.
+/// Target number of log files. The file size is chosen to give this number, within `STORE_FILE_MIN` and
+/// `STORE_FILE_MAX`.
 pub const STORE_FILES_SHARE: u64 = 16;
-/// Log cleaning (compaction) starts when the garbage exceeds half of the live data plus this many files.
+/// Log cleaning (compaction) starts when the size of the garbage exceeds half the size of the live data plus the size
+/// of this many log files.
 pub const STORE_FILES_SLACK: u64 = 4;
 /// Number of bytes of the oldest log file that are cleaned (compacted) for each byte that a write batch appends.
 pub const STORE_CLEAN_SHARE: u64 = 3;
-/// Bytes that each batch cleans in addition to those from [`STORE_CLEAN_SHARE`].
+/// Number of bytes that are cleaned with each write batch, in addition to the amount given by [`STORE_CLEAN_SHARE`].
 pub const STORE_CLEAN_MIN: u64 = 16 * 1024;
 /// Size of one step of background log cleaning.
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
@@ -265,7 +276,7 @@ pub const STORE_MEDIA_ERROR_RETRIES: u32 = 2;
 pub const STORE_FILL_PIECE: u64 = 1024 * 1024;
 /// Bytes by which a log file is truncated in one step.
 pub const STORE_TRIM_PIECE: u64 = 8 * 1024 * 1024;
-/// Amount of unsynced data above which the embedded engine syncs before the interval ends.
+/// Amount of unsynced data above which the embedded engine syncs without waiting for the end of the sync interval.
 pub const STORE_UNSYNCED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Maximum size of a value in the embedded engine's cache.
 pub const STORE_CACHED_VALUE_MAX: usize = 1024 * 1024;
@@ -275,7 +286,7 @@ pub const STORE_RECOVERY_PAUSE_MAX: u32 = 64;
 pub const REDIS_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Initial delay between attempts to reconnect to Redis.
 pub const REDIS_BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Maximum size of the position file.
+/// Maximum size of the file in which a node records its store's position.
 pub const STORE_POSITION_FILE_MAX: u64 = 4 * 1024;
 
 // Admission control.
@@ -286,16 +297,17 @@ pub const CLIENT_WORK_MAX: usize = 2 * 1024;
 pub const CLIENT_WORK_WAITING_MAX: usize = 16 * 1024;
 /// Number of keys that a node reads or writes for other nodes concurrently. Further requests are rejected.
 pub const NODE_WORK_MAX: usize = 64 * 1024;
-/// Total size of the admitted and waiting requests. Nodes and clients each have a budget of this size.
+/// Maximum total size of the admitted and waiting requests. Requests from nodes and requests from clients each have a
+/// budget of this size.
 pub const WORK_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Capacity of a rate limit's token bucket, as time at the full rate.
+/// Capacity of a rate limit's token bucket. The bucket holds as many tokens as are refilled in this time.
 pub const RATE_BURST: Duration = Duration::from_secs(1);
 /// Maximum time for which a rate limit rejects requests because of earlier traffic. Traffic above the limit puts the
 /// token bucket into debt, and the debt is capped at the amount that is refilled in this time.
 pub const RATE_DEBT_MAX: Duration = Duration::from_secs(60);
 /// Number of recently active clients that have their own token buckets on a node. Further clients share one bucket.
 pub const RATE_LIMITED_NAMES_MAX: usize = 16 * 1024;
-/// Length of the replica's queue, beyond which callers wait.
+/// Capacity of the replica's queue. When the queue is full, callers wait.
 pub const REPLICA_QUEUE_MAX: usize = 4 * 1024;
 
 // Gossip transport and keys.
@@ -304,13 +316,14 @@ pub const REPLICA_QUEUE_MAX: usize = 4 * 1024;
 pub const GOSSIP_SOCKET_BUFFER: usize = 1024 * 1024;
 /// Maximum number of gossip requests in flight over QUIC. Further pings and state synchronisations fail.
 pub const GOSSIP_STREAMS_MAX: usize = 256;
-/// Length of the gossip task's command queue, beyond which callers wait.
+/// Capacity of the gossip task's command queue. When the queue is full, callers wait.
 pub const GOSSIP_QUEUE_MAX: usize = 1024;
 /// Number of consecutive datagrams that the gossip task handles while commands are waiting.
 pub const GOSSIP_RECEIVE_BURST: usize = 64;
 /// Timeout of a query to the gossip task.
 pub const GOSSIP_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of gossip messages that are deferred until a missing certificate arrives. The oldest ones are dropped.
+/// Maximum number of gossip messages that are deferred until a missing certificate arrives. Beyond this, the oldest
+/// messages are dropped.
 pub const GOSSIP_DEFERRED_MAX: usize = 64;
 /// Maximum number of concurrent gossip handshakes.
 pub const GOSSIP_HANDSHAKES_MAX: usize = 16;
@@ -326,7 +339,8 @@ pub const KEYS_MAX: usize = 256;
 pub const KEY_ACTIVATION_DELAY: Duration = Duration::from_secs(10);
 /// Size of the replay window for one sender's datagrams. Older datagrams count as replays. Must be a multiple of 64.
 pub const REPLAY_WINDOW: usize = 1024;
-/// Number of senders for which a node keeps a replay window. The least recently heard sender is evicted.
+/// Number of senders for which a node keeps a replay window. Beyond this, the sender that has been silent longest is
+/// evicted.
 pub const GOSSIP_SENDERS_MAX: usize = 2 * MEMBERS_MAX;
 /// A gossip datagram is normally rejected as old if its process ID is lower than the last ID seen from its sender. But
 /// the sender may have restarted with its clock set back, so the lower ID is accepted once the sender has been silent
@@ -337,10 +351,11 @@ pub const BOOT_SILENCE: Duration = Duration::from_secs(10);
 
 /// Maximum timeout of a request.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(300);
-/// Number of writes and read repairs that a node completes in the background after it has replied. Beyond this,
-/// requests wait for their slow replicas.
+/// Maximum number of writes and read repairs that a node completes in the background after it has replied to the
+/// client. At this limit, a request waits for its slow replicas instead of leaving that work to the background.
 pub const BACKGROUND_MAX: usize = 4 * 1024;
-/// Maximum number of open Paxos promises on one node. Beyond this, the node discards them all, as it does in a restart.
+/// Maximum number of open Paxos promises on one node. Beyond this, the node discards all promises, just as it does when
+/// it restarts.
 pub const PROMISES_MAX: usize = 64 * 1024;
 /// Maximum number of operations that one consensus round applies to a key.
 pub const ROUND_OPERATIONS_MAX: usize = 256;
@@ -359,7 +374,7 @@ pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_sec
 /// How long a round of garbage collection waits for delayed messages, which may still arrive after their senders have
 /// timed out.
 pub const GC_GRACE: Duration = DEADLINE_MAX;
-/// Timeout for a member's in-flight work during a round of garbage collection.
+/// How long a round of garbage collection waits for a member to finish the work that it has in flight.
 pub const GC_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of hash trees in one round of garbage collection.
 pub const GC_TREES_MAX: usize = 4 * PARTITIONS_MAX as usize;
@@ -388,17 +403,19 @@ pub const DROPPED_KEYS_MAX: usize = 256;
 /// Time for which a node remembers that a write request was superseded, in order to discard delayed duplicates. The
 /// node may forget a request sooner if it has more than [`REPLACED_MIN`] requests to remember.
 pub const REPLACED_RETENTION: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
-/// Number of retry markers (records of the request IDs of retried writes) that may wait to be stored. Further retried
-/// requests are rejected.
+/// Maximum number of retry markers that may wait to be stored. A retry marker records the request ID of a retried
+/// write. At this limit, further retried requests are rejected.
 pub const PENDING_RETRY_MARKERS_MAX: usize = 65_536;
 /// Number of stored retry markers above which a node warns that it is unable to delete old markers.
 pub const RETRY_MARKERS_WARNING: usize = 1_000_000;
-/// Number of superseded requests that a node is guaranteed to remember. The table then takes about 36 MiB.
+/// Number of superseded requests that a node is guaranteed to remember. A table of this many requests takes about 36
+/// MiB.
 pub const REPLACED_MIN: usize = 1_600_000;
 /// Maximum number of individual hints for one unreachable node. Beyond this, only the bucket of a missed write is
 /// recorded, and the whole bucket is repaired later.
 pub const HINTS_PER_TARGET_MAX: u64 = 1_000_000;
-/// With up to this many hints for a target, anti-entropy waits until they are delivered. With more, both run together.
+/// If a node holds at most this many hints for a peer, anti-entropy with that peer waits until the hints are delivered.
+/// If there are more hints, anti-entropy and hint delivery run concurrently.
 pub const HINTS_BEFORE_SYNC_MAX: u64 = 10_000;
 /// Number of hints that are read, delivered and deleted together.
 pub const HINT_PAGE_MAX: usize = 256;
@@ -414,11 +431,12 @@ pub const HINTS_PROBE_BYTES: usize = 256 * 1024;
 pub const LOG_FILTER_MAX: usize = 4 * 1024;
 /// Number of slow requests that are logged per second. The rest are only counted.
 pub const SLOW_LOGGED_PER_SECOND: u32 = 10;
-/// Number of namespaces whose settings a node reports for comparison. Gossip compares a hash of all of them.
+/// Maximum number of namespaces whose settings a node reports for comparison with other nodes. Gossip compares a hash
+/// of the settings of all namespaces.
 pub const REPORTED_NAMESPACES_MAX: usize = 32;
-/// Maximum number of requests that a node explains concurrently.
+/// Maximum number of `explain` requests that a node serves concurrently.
 pub const EXPLAINED_MAX: usize = 64;
-/// Maximum number of peer calls that are recorded for an explained request.
+/// Maximum number of calls to peers that are recorded for one `explain` request.
 pub const EXPLAINED_PEERS_MAX: usize = 256;
 /// The open-file limit that a process requests if its current limit is lower.
 pub const OPEN_FILES: u64 = 65_536;
@@ -443,7 +461,8 @@ pub const STORE_SIZE_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections. Further ones receive an error and are closed.
 pub const REDIS_CONNECTIONS_MAX: usize = 10_240;
-/// Number of commands of one connection that run concurrently. Further ones wait unread.
+/// Maximum number of commands of one connection that run concurrently. Further commands are not read until one
+/// finishes.
 pub const REDIS_IN_FLIGHT_MAX: usize = 128;
 /// Maximum length of an inline command.
 pub const REDIS_INLINE_MAX: usize = 64 * 1024;
@@ -469,8 +488,8 @@ pub const REDIS_UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
 pub const REDIS_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Buffer budget of one connection for commands and replies. A single command or reply may exceed it.
 pub const REDIS_CONNECTION_BYTES: usize = 16 * 1024 * 1024;
-/// Buffer budget of all connections together. Beyond it, large values are rejected, and a connection that keeps sending
-/// is closed.
+/// Buffer budget of all connections together. When this budget is used up, large values are rejected, and a connection
+/// that keeps sending is closed.
 pub const REDIS_BUFFERS_MAX: usize = 256 * 1024 * 1024;
 /// Size up to which replies are coalesced before they are sent.
 pub const REDIS_FLUSH_BYTES: usize = 64 * 1024;
@@ -478,8 +497,8 @@ pub const REDIS_FLUSH_BYTES: usize = 64 * 1024;
 pub const REDIS_REPLY_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of commands in a transaction.
 pub const REDIS_TRANSACTION_COMMANDS_MAX: usize = 100_000;
-/// Maximum number of commands on one key for which a transaction runs directly on a network thread. A longer
-/// transaction runs on a worker thread, as a script does.
+/// A transaction with at most this many commands on one key runs directly on a network thread. A longer transaction
+/// runs on a worker thread, like a script.
 pub const REDIS_TRANSACTION_INLINE_MAX: usize = 32;
 /// Maximum size of the commands in a transaction. Each argument counts for 32 bytes more than its length.
 pub const REDIS_TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -488,7 +507,7 @@ pub const REDIS_TRANSACTION_REPLY_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of bytes that a transaction scans or copies for one key. Each command is charged the size of the
 /// key's whole value.
 pub const REDIS_TRANSACTION_WORK_MAX: u64 = 2 * 1024 * 1024 * 1024;
-/// How long a `WATCH` of a key without a record stays valid.
+/// How long a `WATCH` stays valid if the watched key has no record.
 pub const REDIS_WATCH_ABSENT_MAX: Duration = Duration::from_secs(120);
 /// The longest time for which an `EXEC` that has already started may keep running after its `WATCH` has expired.
 pub const REDIS_WATCH_COMMIT_MAX: Duration = Duration::from_secs(30);
@@ -511,7 +530,8 @@ pub const PUBSUB_RETENTION: Duration = Duration::from_secs(10);
 pub const PUBSUB_BATCH_BYTES: usize = 1024 * 1024;
 /// Time for which a publisher or a query waits for another node.
 pub const PUBSUB_ACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for which a node holds a poll before it replies without messages.
+/// Maximum time for which a node keeps another node's long poll open. If no message arrives in this time, the node
+/// sends an empty reply.
 pub const PUBSUB_HEARTBEAT: Duration = Duration::from_secs(1);
 /// Time without a reply from a peer after which a node disconnects its subscribers.
 pub const PUBSUB_SILENCE_MAX: Duration = Duration::from_secs(4);
@@ -519,7 +539,8 @@ pub const PUBSUB_SILENCE_MAX: Duration = Duration::from_secs(4);
 pub const PUBSUB_SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of the unread messages of one subscriber. Beyond it, the subscriber is disconnected.
 pub const PUBSUB_SUBSCRIBER_BYTES: usize = 32 * 1024 * 1024;
-/// Maximum memory of the unread messages of a node's subscribers. Beyond it, the slowest are disconnected.
+/// Maximum memory of the unread messages of all subscribers on a node. Beyond this limit, the slowest subscribers are
+/// disconnected.
 pub const PUBSUB_QUEUED_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum memory of the subscriptions on a node.
 pub const PUBSUB_SUBSCRIPTION_BYTES: usize = 64 * 1024 * 1024;
@@ -539,7 +560,7 @@ const _: () = assert!(2 * PUBSUB_HEARTBEAT.as_secs() < PUBSUB_SILENCE_MAX.as_sec
 pub const SCRIPT_SOURCE_MAX: usize = 256 * 1024;
 /// Maximum number of scripts that a node runs at a time. Further ones wait.
 pub const SCRIPT_THREADS_MAX: usize = 16;
-/// Time after which a consensus round starts no further script. The remaining ones wait for the next round.
+/// Time after which a consensus round starts no further script. The remaining scripts wait for the next round.
 pub const SCRIPT_BATCH_TIME: Duration = Duration::from_millis(50);
 /// Maximum size of a script's reply, and of the messages that the script publishes.
 pub const SCRIPT_OUTPUT_MAX: usize = 16 * 1024 * 1024;
@@ -567,18 +588,20 @@ pub const TREE_LEAVES_MIN: u32 = 4;
 /// A node builds a partition's hash trees by reading its records page by page, and tracks the writes that happen during
 /// each read. This is the maximum number of tracked writes. If there are more, the page is read again.
 pub const TREE_WRITTEN_MAX: usize = 16 * 1024;
-/// Maximum number of records in a page that is read for the trees.
+/// Maximum number of records in a page that is read to build the hash trees.
 pub const TREE_PAGE_MAX: usize = 256;
-/// Size after which a page that is read for the trees ends early.
+/// Size after which a page that is read to build the hash trees ends early.
 pub const TREE_PAGE_BYTES: usize = 256 * 1024;
 /// Interval at which each partition is rescanned to verify its trees.
 pub const TREE_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of the file that stores the trees while the node is down.
 pub const TREE_FILE_MAX: u64 = 128 * 1024 * 1024;
-/// Interval at which an idle node polls conditions that raise no event: its store, its connections and due work. Waking
-/// up is most of the cost, so polling shares the wakeups that happen anyway (`Env::idle_tick`).
+/// Interval at which an idle node checks for changes that raise no event: the state of its store and its connections,
+/// and whether work is due. Most of the cost of a check is waking up the process, so the checks run when the process is
+/// already awake (see `Env::idle_tick`).
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between the turns of two pollers. There are five pollers, so each gets one turn per `POLL_INTERVAL`.
+/// Minimum time between two runs of the tasks that poll with `Env::idle_tick`. There are five such tasks, so each task
+/// runs once per `POLL_INTERVAL`.
 pub const POLL_SPACING: Duration = Duration::from_millis(200);
 /// Interval at which each tree is compared with the tree of each other owner.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -601,8 +624,8 @@ pub const SYNC_RECORDS_MAX: usize = 64;
 pub const BACKGROUND_WRITE_STEP: usize = 16;
 /// Number of records that background work drops before it yields to requests. Dropping is cheaper than writing.
 pub const BACKGROUND_DROP_STEP: usize = 64;
-/// Number of recent writes whose send times a node remembers. If more writes than this arrive while an overwrite is
-/// delayed, the overwrite may leave siblings.
+/// Number of recent writes for which a node remembers when they were sent. If more writes than this arrive while an
+/// overwrite is delayed, the overwrite may leave siblings.
 pub const SEND_TIMES_MAX: usize = 4096;
 /// Number of record pages that a node assembles for its peers concurrently.
 pub const SYNC_CONCURRENT_PAGES_MAX: usize = 4;
@@ -622,8 +645,8 @@ pub const PEM_FILE_MAX: u64 = 1024 * 1024;
 
 // The SWIM protocol.
 
-/// Maximum size of an outgoing gossip datagram, after encryption. It avoids fragmentation on common networks: WireGuard
-/// has the smallest MTU with 1420 bytes, and the IPv6 and UDP headers take 48 of them.
+/// Maximum size of an outgoing gossip datagram, after encryption. This size avoids fragmentation on common networks.
+/// Among them, WireGuard has the smallest MTU, 1420 bytes, of which the IPv6 and UDP headers take 48.
 pub const GOSSIP_DATAGRAM_SENT_MAX: usize = 1_372;
 /// Maximum size of an incoming gossip datagram. Earlier releases send larger datagrams than this release does.
 pub const GOSSIP_DATAGRAM_MAX: usize = 1_400;
@@ -645,20 +668,21 @@ pub const GOSSIP_SOFTWARE_MAX: usize = 32;
 pub const GOSSIP_KEY_MAX: usize = 96;
 /// Maximum length of a member record's signature.
 pub const GOSSIP_SIGNATURE_MAX: usize = 128;
-/// Maximum incarnation number. It is far above any wall clock in microseconds.
+/// Maximum incarnation number. It is far above any wall-clock time in microseconds.
 pub const INCARNATION_MAX: u64 = 1 << 56;
 /// Number of members that are remembered, including those that are dead or have left. The members that have been absent
 /// longest are evicted.
 pub const MEMBERS_REMEMBERED_MAX: usize = 2 * MEMBERS_MAX;
-/// Maximum number of accusers that are listed for a suspect member.
+/// Maximum number of accusers (members that reported a failed probe) that are listed for a suspect member.
 pub const ACCUSERS_MAX: usize = 4;
 /// Maximum number of members that a node probes concurrently.
 pub const PROBES_MAX: usize = 128;
-/// Maximum number of concurrent indirect probes that a node performs for others.
+/// Maximum number of concurrent indirect probes that a node performs on behalf of other members.
 pub const RELAYS_MAX: usize = 256;
 /// Maximum size of one state synchronisation message.
 pub const GOSSIP_SYNC_MAX: usize = 512 * 1024;
-/// Size of the records in one state synchronisation message. The rest follows in further messages.
+/// Maximum total size of the member records in one state synchronisation message. The remaining records follow in
+/// further messages.
 pub const GOSSIP_SYNC_RECORDS: usize = 256 * 1024;
 /// Maximum number of messages of one state synchronisation, in each direction.
 pub const GOSSIP_SYNC_ROUNDS: u32 = 16;
@@ -683,8 +707,8 @@ pub const BENCH_RATE_MAX: u64 = 10_000_000;
 /// Maximum number of keys in a data set of `dynamomini bench`. Key numbers have twelve digits, and inserts may double
 /// the count.
 pub const BENCH_KEYS_MAX: u64 = 500_000_000_000;
-/// Number of keys whose causal contexts `dynamomini bench` remembers. Further writes have no context, which the report
-/// mentions.
+/// Number of keys whose causal contexts `dynamomini bench` remembers. Writes to other keys are sent without a context,
+/// and the benchmark report says so.
 pub const BENCH_CONTEXTS_MAX: usize = 1_000_000;
 /// Maximum latency that the histograms of `dynamomini bench` resolve.
 pub const BENCH_LATENCY_MAX: Duration = Duration::from_secs(600);

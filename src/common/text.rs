@@ -72,7 +72,8 @@ impl<R: Read> Utf8Reader<R> {
             [0xef, 0xbb, 0xbf, ..] => (3, None),
             [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
             [0xfe, 0xff, ..] => (2, Some(u16::from_be_bytes)),
-            // Without a byte order mark, the zero bytes of two ASCII characters identify UTF-16 (RFC 4627).
+            // If there is no byte order mark, assume that the text starts with two ASCII characters. In UTF-16, each of
+            // them has a zero byte, whose position gives the byte order (RFC 4627).
             [b'\t'..=b'~', 0, b'\t'..=b'~', 0] => (0, Some(u16::from_le_bytes)),
             [0, b'\t'..=b'~', 0, b'\t'..=b'~'] => (0, Some(u16::from_be_bytes)),
             _ => (0, None),

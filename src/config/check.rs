@@ -39,7 +39,7 @@ pub(crate) fn node(merged: &mut MergedSettings, check_ports: bool, now_ms: u64) 
     }
 
     if check_ports {
-        // Hold every socket until the end, so that two settings with the same address cannot both succeed.
+        // Keep every socket open until all are bound, so that the check fails if two settings have the same address.
         let quic = udp(merged, "listen.quic");
         let gossip = udp(merged, "listen.gossip");
         let admin = tcp(merged, "listen.admin");

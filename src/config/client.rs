@@ -70,7 +70,8 @@ fn user_file() -> Option<PathBuf> {
     Some(dir.join("dynamomini").join("client.toml"))
 }
 
-/// Builds the configuration. Returns `None` if a required value is missing, which is already recorded as a problem.
+/// Builds the configuration. Returns `None` if a required value is missing. Merging the settings has already recorded
+/// the missing value as a problem.
 pub(crate) fn build(merged: &MergedSettings) -> Option<ClientConfig> {
     let nodes = match merged.get("nodes").map(|found| &found.value) {
         Some(Value::List(texts)) => texts.iter().filter_map(|text| text.parse().ok()).collect(),

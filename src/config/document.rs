@@ -21,7 +21,7 @@ pub struct Document {
     pub values: Vec<(String, Value, Source)>,
     /// The keys that were present but whose values were rejected.
     pub rejected: Vec<String>,
-    /// Namespaces that have a table, even an empty one.
+    /// The namespaces that have a `[namespaces.NAME]` table in the file, even if that table is empty.
     pub namespaces: Vec<String>,
     /// The location of each `[[members]]` table.
     pub members: Vec<Source>,
@@ -168,7 +168,8 @@ impl Flattener<'_> {
         self.document.members.push(source);
     }
 
-    /// Resolves a path value relative to the file, so that the directory can be moved as a whole.
+    /// Resolves a path value relative to the configuration file, so that the file can be moved together with the files
+    /// that it refers to.
     fn resolve_path(&self, kind: &Kind, value: Value) -> Value {
         match (kind, value) {
             (Kind::Path, Value::Text(path)) => Value::Text(resolve_relative(&self.path, &path)),

@@ -1,4 +1,4 @@
-//! Configuration of the Redis protocol listener: its users and the namespaces that they see.
+//! Configuration of the Redis protocol listener, including its users and the namespaces that Redis clients can access.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -42,8 +42,8 @@ pub enum RedisMode {
     Cluster,
 }
 
-/// Builds the listener configuration if `listen.redis` is set. The namespaces that it names may be created
-/// later, at run time.
+/// Builds the listener configuration if `listen.redis` is set. The namespaces in `redis.databases` and `redis.prefixes`
+/// need not exist yet, because they may be created at run time.
 pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
     let address: SocketAddr = merged.parsed("listen.redis")?;
     let databases = databases(merged.text("redis.databases")?).ok()?;

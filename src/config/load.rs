@@ -1,4 +1,5 @@
-//! Loads a node's or a client's configuration from all layers and validates it.
+//! Loads a node's or a client's configuration from the defaults, the file, the environment and the flags, and validates
+//! it.
 
 use std::path::PathBuf;
 
@@ -42,7 +43,8 @@ impl<T> Validated<T> {
         }
     }
 
-    /// Returns the configuration together with its transient problems, for callers that can wait for them to clear.
+    /// Returns the configuration together with its transient problems, which may go away without a configuration
+    /// change. This is for callers that can wait until those problems are gone.
     ///
     /// # Errors
     /// [`ConfigError::Invalid`] with all problems, if any of them is not transient.

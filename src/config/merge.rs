@@ -50,7 +50,8 @@ pub struct SourcedValue {
     pub source: Source,
 }
 
-/// The merged settings. Each value is valid on its own, but constraints between values are not checked on creation.
+/// The merged settings. Each value has been validated individually. Constraints between values are checked later, when
+/// the configuration is built.
 #[derive(Debug)]
 pub struct MergedSettings {
     /// The definitions of these settings.
@@ -59,7 +60,7 @@ pub struct MergedSettings {
     pub file: Option<PathBuf>,
     /// Values by full key.
     pub values: BTreeMap<String, SourcedValue>,
-    /// The namespaces that have a table.
+    /// The namespaces that have their own `namespaces.NAME` settings, and the default namespace.
     pub namespaces: BTreeSet<String>,
     /// The source of each member entry.
     pub members: Vec<Source>,
@@ -155,8 +156,8 @@ impl MergedSettings {
         self.warn_about_typos(env, &keys);
     }
 
-    /// Warns about unknown variables that resemble known ones. This is not an error, because orchestrators such as
-    /// Kubernetes inject variables with the same prefix.
+    /// Warns about each unknown environment variable whose name resembles that of a known variable. An unknown variable
+    /// is not an error, because orchestrators such as Kubernetes inject variables that also start with `DYNAMOMINI_`.
     fn warn_about_typos(&mut self, env: &BTreeMap<String, String>, keys: &[String]) {
         let mut known: BTreeSet<String> = [ENV_CONFIG, ENV_CLIENT_CONFIG, ENV_MEMBERS].map(str::to_owned).into();
         known.extend(keys.iter().map(|key| self.settings_table.env_name(key)));
@@ -243,7 +244,8 @@ impl MergedSettings {
         match setting.default {
             DefaultValue::Value(text) => match default_value(setting, text, self.file.as_deref()) {
                 Ok(value) => drop(self.values.insert(key, SourcedValue { value, source: Source::Default })),
-                // A test checks that every default is valid. An invalid one is reported like any other value.
+                // A test checks that every default is valid. If a default is invalid anyway, report it like any other
+                // invalid value.
                 Err(error) => self.problems.push(Problem::invalid_value(&Source::Default, &key, error)),
             },
             DefaultValue::Required if !self.unparsable && !self.rejected.contains(&key) => {

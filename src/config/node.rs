@@ -147,7 +147,7 @@ pub struct Timeouts {
     pub request: Duration,
     /// The timeout of a request to one replica.
     pub replica: Duration,
-    /// The longest delay before a read is hedged to one more replica.
+    /// The longest delay before a slow read is also sent to one more replica (hedging).
     pub hedge: Duration,
     /// The period of silence after which a connection is considered lost.
     pub idle: Duration,
@@ -377,7 +377,7 @@ fn members(merged: &mut MergedSettings) -> Vec<(usize, MemberConfig)> {
 }
 
 /// Fills unset settings from this node's entry in the member list, and reports settings that contradict the entry. All
-/// nodes must agree on a node's zone, weight and address, or they would compute different rings.
+/// nodes must agree on each node's zone, weight and address, because nodes that disagree would compute different rings.
 fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members: &[(usize, MemberConfig)]) {
     if members.is_empty() {
         return;
@@ -415,7 +415,8 @@ fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members:
 }
 
 /// Warns if the node listens on a different port than the port in its member entry, because other nodes then cannot
-/// reach it. Setting `advertise.quic` explicitly, which a node behind a NAT needs to do, suppresses the warning.
+/// reach it. There is no warning if `advertise.quic` is set explicitly. A node behind a NAT must set it, and its ports
+/// may then differ.
 fn warn_if_port_differs(merged: &mut MergedSettings, index: usize) {
     let key = format!("members[{index}].quic");
     let advertised_port = merged.parsed::<HostPort>(&key).map(|address| address.port());
@@ -563,7 +564,8 @@ fn consistency(merged: &MergedSettings, key: &str) -> Option<crate::model::types
     merged.parsed(key)
 }
 
-/// Returns the TLS file paths. A missing setting has already been reported.
+/// Returns the TLS file paths, or `None` if one of them is not set. Merging the settings has already reported a missing
+/// path.
 pub(crate) fn tls(merged: &MergedSettings) -> Option<TlsFiles> {
     Some(TlsFiles { ca: merged.path("tls.ca")?, cert: merged.path("tls.cert")?, key: merged.path("tls.key")? })
 }

@@ -43,7 +43,8 @@ pub struct Problem {
     pub message: String,
     /// The suggested fix. Empty if `message` already includes it.
     pub fix: String,
-    /// Whether the problem lies with the host and may clear without a configuration change.
+    /// Whether the problem is caused by the state of the host, such as a missing file, and may go away without a
+    /// configuration change.
     pub transient: bool,
 }
 

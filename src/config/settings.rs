@@ -1,8 +1,8 @@
 //! The settings tables: the single definition of each key, with its type, default, help text and derived names.
 //!
-//! Parsing, unknown-key errors, environment variable names, flags, provenance and the table in the manual are all
-//! driven by these tables. The tables constrain individual values. Constraints between values are checked when the
-//! configuration is built.
+//! Parsing, errors about unknown keys, environment variable names, flags, the reported source of each value and the
+//! table in the manual are all derived from these tables. The tables constrain individual values. Constraints between
+//! values are checked when the configuration is built.
 
 #[cfg(feature = "cli")]
 mod node;
@@ -93,7 +93,7 @@ impl Kind {
 pub enum DefaultValue {
     /// Use this default, given as unparsed text.
     Value(&'static str),
-    /// The setting has no value, or a computed default that its help text describes.
+    /// The setting has no value, or it gets a computed default. The setting's help text describes any computed default.
     Absent,
     /// The configuration is rejected.
     Required,
@@ -214,8 +214,8 @@ pub static CLIENT: SettingsTable = SettingsTable {
 
 /// The settings of a client, as the client library validates them. The library is more lenient than the command line.
 /// It accepts an empty node list, because a program may add nodes later, and it caps a long timeout instead of
-/// rejecting it. Paths are plain text in this table, because the library resolves them itself. That also works in a
-/// directory whose name is not UTF-8.
+/// rejecting it. Paths are plain text in this table, because the library resolves them itself. Unlike the resolution of
+/// `Kind::Path` values, the library's resolution also works in a directory whose name is not UTF-8.
 pub static LIBRARY: SettingsTable = SettingsTable {
     title: "client",
     settings: &client_settings(Kind::Strings, Kind::Text(any_text, "path"), Kind::Millis(0, u64::MAX)),

@@ -1,4 +1,4 @@
-//! Renders the effective configuration with the source of each value, and the settings reference.
+//! Renders the effective configuration, with the source of each value. Also renders the reference list of all settings.
 
 use std::fmt::Write;
 
@@ -17,7 +17,8 @@ fn display_value(merged: &MergedSettings, key: &str, sourced: &SourcedValue) -> 
     }
 }
 
-/// Returns the settings table's keys in documentation order, followed by those of members and other namespaces.
+/// Returns the keys of the settings table in documentation order, followed by the keys of members and of namespaces
+/// other than `default`.
 fn ordered_keys(merged: &MergedSettings) -> Vec<(String, Option<&SourcedValue>)> {
     let top_level = merged.settings_table.settings.iter().map(|setting| setting.key.to_owned());
     let mut keys: Vec<String> = top_level.collect();

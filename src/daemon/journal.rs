@@ -8,8 +8,9 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Returns whether standard error is connected to the journal. `JOURNAL_STREAM` is compared with the actual device and
-/// inode, because a child of a service may inherit the variable but have a different standard error.
+/// Returns whether standard error is connected to the journal. The environment variable `JOURNAL_STREAM` is compared
+/// with the device and inode of standard error, because a child of a service may inherit the variable but have a
+/// different standard error.
 pub(crate) fn reads_stderr() -> bool {
     let Ok(file) = rustix::fs::fstat(std::io::stderr()) else { return false };
     std::env::var("JOURNAL_STREAM").is_ok_and(|stream| stream == format!("{}:{}", file.st_dev, file.st_ino))

@@ -77,9 +77,9 @@ pub(crate) fn raise_open_file_limit() {
 
 /// Runs the node until it is told to shut down.
 ///
-/// If the configuration has transient problems, such as a missing certificate file, `pending_inputs` holds the file
-/// path, environment variables and flags that it was loaded from. The configuration is then reloaded from these inputs
-/// until the problems clear.
+/// `pending_inputs` is set if the configuration has transient problems, such as a missing certificate file. It holds
+/// the file path, environment variables and flags from which the configuration was loaded. The configuration is
+/// reloaded from these inputs until the problems are gone.
 pub(crate) async fn serve(
     env: &Env,
     config: &NodeConfig,
@@ -137,8 +137,8 @@ struct Started {
     reloader: Reloader,
     /// The task group of the Redis listener and its connections.
     redis_tasks: Env,
-    /// The lock on the data directory. It keeps a second process from using this node's name and keys, in which case
-    /// the cluster would mistake the two processes for one node.
+    /// The lock on the data directory. It keeps a second process from using this node's name and keys. Without the
+    /// lock, the cluster could mistake two processes for one node.
     lock: Lock,
 }
 
@@ -180,8 +180,8 @@ async fn start(
     let redis_tasks = env.child();
     match redis {
         Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
-        // A node without a Redis listener still needs an interpreter, because other nodes forward Redis commands to the
-        // owners of a key.
+        // A node without a Redis listener still needs a Redis command interpreter, because other nodes forward Redis
+        // commands to the owners of a key.
         None => node.local().set_interpreter(crate::resp::CommandInterpreter::new(redis::script_limits(config))),
     }
     // Scripts that were written for earlier releases wait for the words "node serves".

@@ -19,8 +19,9 @@ use crate::resp::Users;
 /// The interval between checks of the files.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A file's inode, modification time and length, or `None` if it is missing. The inode is needed because some
-/// installers give all files the same time, and certificates from one CA often have the same length.
+/// A file's inode, modification time and length, or `None` if the file is missing. The time and length alone could miss
+/// a change, because some installers give all files the same modification time, and certificates from one CA often have
+/// the same length.
 type FileStamp = Option<(u64, SystemTime, u64)>;
 
 /// Loads a node's certificates and CRLs.

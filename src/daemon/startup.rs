@@ -38,7 +38,7 @@ pub(super) struct ShutdownRequested(pub(super) &'static str);
 pub(super) struct Startup {
     /// The signals that abort startup.
     pub(super) signals: Signals,
-    /// The state behind `/health/ready`, once the admin listener is running.
+    /// The state that `/health/ready` reports. `None` until the admin listener is running.
     pub(super) admin_state: Option<AdminState>,
     wait_reason: Option<String>,
     /// Adds jitter, so that nodes waiting for the same server do not retry in lockstep.
@@ -122,7 +122,8 @@ fn is_transient(error: &anyhow::Error) -> bool {
         || error.chain().filter_map(|cause| cause.downcast_ref()).any(is_transient_io)
 }
 
-/// Mirrors `/health/ready` in the systemd status after startup. Never returns.
+/// Keeps the systemd status up to date after startup, so that it shows the same readiness as `/health/ready`. Never
+/// returns.
 pub(super) async fn update_systemd_status(node: &Observer, env: &Env) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return std::future::pending().await;

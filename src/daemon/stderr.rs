@@ -1,6 +1,6 @@
 //! A writer that drops lines instead of blocking. It is used for standard error and for the output of `dynamomini dev`.
-//! The process must keep running when the reader stalls, as with a pager, a terminal paused by Ctrl-S, or a stuck log
-//! shipper.
+//! The process must keep running even if the program that reads the output stalls. That program may be a pager, a
+//! terminal paused by Ctrl-S, or a stuck log shipper.
 
 use std::io;
 use std::io::Write;
@@ -31,7 +31,8 @@ impl ReaderState {
     }
 }
 
-/// A writer that drops lines while the reader is stalled, and reports their number once it resumes.
+/// A writer that drops lines while the reader is stalled. When the reader resumes, the writer reports how many lines
+/// were dropped.
 pub(crate) struct LossyWriter<'a, W>(pub(crate) &'a ReaderState, pub(crate) W);
 
 impl<W: Write + AsFd> LossyWriter<'_, W> {

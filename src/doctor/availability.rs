@@ -1,4 +1,4 @@
-//! Translates an outage of nodes into its effect on partitions.
+//! Counts the partitions that lose replicas or their quorum because some nodes are unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,13 +17,13 @@ pub struct Availability {
     pub namespaces: Vec<Namespace>,
     /// The replication factor.
     pub replicas: u8,
-    /// The partitions whose replicas are all available.
+    /// The number of partitions whose replicas are all available.
     pub all_replicas: u32,
     /// The number of partitions in which a majority of the replicas is available, but not all of them.
     pub quorum: u32,
     /// The number of partitions in which at least one replica is available, but not a majority.
     pub minority: u32,
-    /// The partitions without any available replica.
+    /// The number of partitions without any available replica.
     pub no_replica: u32,
 }
 

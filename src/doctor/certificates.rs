@@ -1,4 +1,5 @@
-//! Detects expired or soon-to-expire certificates: a node's own, and the CA certificates in its chain.
+//! Detects certificates that have expired or expire soon. Each node's own certificate and the CA certificates in its
+//! chain are checked.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ pub fn renewal_deadline(not_before_s: i64, not_after_s: i64) -> i64 {
 }
 
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
-    // The caller's clock may be wrong, so correct it by the median offset of the nodes.
+    // The clock of the host that collected the reports may be wrong, so correct its time by the median clock offset of
+    // the nodes.
     let median_offset = clocks::median(&clocks::offsets(queries));
     let mut expiring: BTreeMap<&CertificateExpiry, (Vec<&NodeName>, i64)> = BTreeMap::new();
     for (query, report) in responders(queries) {

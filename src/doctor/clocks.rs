@@ -20,7 +20,8 @@ fn describe_offset(offset_ms: i64) -> String {
     format!("{} s {direction}", offset_ms.unsigned_abs() / 1_000)
 }
 
-/// Returns each node's clock offset from the caller's clock and the uncertainty of that offset, in milliseconds.
+/// Returns each node's clock offset and the uncertainty of that offset, in milliseconds. Offsets are relative to the
+/// clock of the host that collected the reports.
 pub(super) fn offsets(queries: &[QueryResult]) -> Vec<(&NodeName, i64, i64)> {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     let offset = |(query, report): (&'_ QueryResult, &'_ crate::wire::examine::NodeReport)| {
@@ -29,7 +30,8 @@ pub(super) fn offsets(queries: &[QueryResult]) -> Vec<(&NodeName, i64, i64)> {
     responders(queries).map(|pair| (&pair.0.node, offset(pair), signed(pair.0.uncertainty_ms))).collect()
 }
 
-/// Returns the median offset from the caller's clock, which serves as the cluster's reference time.
+/// Returns the median of the nodes' clock offsets. The clock with the median offset serves as the cluster's reference
+/// time.
 pub(super) fn median(offsets: &[(&NodeName, i64, i64)]) -> i64 {
     let mut sorted: Vec<i64> = offsets.iter().map(|(_, offset, _)| *offset).collect();
     sorted.sort_unstable();

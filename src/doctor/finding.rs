@@ -39,7 +39,7 @@ pub enum Kind {
     StorageUnhealthy,
     /// A disk is almost full.
     DiskAlmostFull,
-    /// A store has lost records. They have not been repaired, and no operator has accepted the loss.
+    /// A store has lost records. The records have not been repaired, and no operator has accepted the loss.
     RecordsLost,
     /// A node is close to its memory limit.
     MemoryLow,
@@ -52,7 +52,7 @@ pub enum Kind {
     PortBlocked,
     /// Replicas do not converge.
     ReplicasDiffer,
-    /// Garbage collection cannot remove tombstones that are old enough.
+    /// Garbage collection is blocked: tombstones that are old enough to be removed remain in the store.
     TombstonesBlocked,
     /// Settings that must match differ between nodes.
     SettingsDiffer,

@@ -41,7 +41,8 @@ impl<'a> Observations<'a> {
             .collect()
     }
 
-    /// Returns whether every other responder sees the member as alive in gossip but persistently fails to connect.
+    /// Returns whether all other members that responded see this member as alive in gossip, but have been failing to
+    /// connect to it for at least `UNREACHABLE_MS`.
     fn is_cut_off(&self) -> bool {
         let is_persistent = |observation: &PeerReport| {
             observation.connect_failure.as_ref().is_some_and(|unreached| unreached.duration_ms >= UNREACHABLE_MS)
@@ -54,8 +55,8 @@ impl<'a> Observations<'a> {
     }
 }
 
-/// Finds members that are down, members that no peer can reach, and members whose only problem is that the caller could
-/// not get their health report.
+/// Finds members that are down, and members that no peer can reach. Also reports members that seem healthy to their
+/// peers but did not return a health report.
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     queries.iter().filter_map(|query| diagnose_member(query, queries)).collect()
 }
@@ -70,8 +71,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     if query.report.is_err() && 2 * down_or_left.len() > observations.others {
         return Some(down(node, query.process, &down_or_left, &connect_failures));
     }
-    // A member that responded to the caller is reported as cut off only if a majority of all members has considered it
-    // down for a while, and it has not just restarted.
+    // A member that returned a health report is reported as cut off only under two conditions: a majority of all
+    // members has considered it down for at least `UNREACHABLE_MS`, and it has not just restarted.
     let has_run_long = query.report.as_ref().is_ok_and(|report| report.uptime_s >= UNREACHABLE_MS / 1_000);
     let lasting =
         down_or_left.iter().filter(|(_, peer)| peer.state == MemberState::Failed && peer.since_ms >= UNREACHABLE_MS);

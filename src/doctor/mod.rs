@@ -1,7 +1,7 @@
 //! Diagnoses a cluster from its nodes' health reports, producing findings with evidence and a remedy, worst first.
 //!
-//! This module does no I/O. Its callers, the command line and the nodes, collect the reports and pass them in. All
-//! callers therefore apply the same rules.
+//! This module does no I/O. The command line and the nodes each collect the reports themselves and pass them to this
+//! module, so both apply the same rules.
 
 mod availability;
 mod certificates;
@@ -36,7 +36,8 @@ pub struct QueryResult {
     pub at_ms: u64,
     /// The uncertainty of `at_ms`, in milliseconds.
     pub uncertainty_ms: u64,
-    /// The state of the node's process, if the request failed and the caller found out by other means.
+    /// The state of the node's process. It is set only if the request failed and the caller determined the state in
+    /// another way, such as by connecting to the admin listener.
     pub process: Option<ProcessState>,
 }
 

@@ -7,8 +7,8 @@ use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
 
-/// Gossip is reported as blocked once `INDIRECT_PROBES` consecutive probes have only succeeded indirectly and no datagram has
-/// arrived for `SILENT_MS`.
+/// Gossip from a peer is reported as blocked when two conditions hold: `INDIRECT_PROBES` consecutive probes of the peer
+/// succeeded only through other members, and no datagram from the peer has arrived for `SILENT_MS`.
 const INDIRECT_PROBES: u32 = 3;
 const SILENT_MS: u64 = 30_000;
 

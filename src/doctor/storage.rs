@@ -5,7 +5,7 @@ use crate::common::meter::quantity::bytes;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
 
-/// The percentages of free disk space below which the finding is a warning or critical, respectively.
+/// Low disk space is a warning below the first of these percentages of free space, and critical below the second.
 const FREE_PERCENT_WARNING: u64 = 10;
 const FREE_PERCENT_CRITICAL: u64 = 3;
 /// The percentage of the open file limit above which usage is reported.

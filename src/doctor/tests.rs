@@ -89,7 +89,7 @@ fn unreached(node: &str, state: MemberState) -> PeerReport {
     PeerReport { state, connect_failure: Some(unreached), ..observation(node) }
 }
 
-/// Shortens the peer's connection failure to the last two seconds.
+/// Changes the peer's connection failure so that it started only two seconds ago.
 fn recently(mut peer: PeerReport) -> PeerReport {
     peer.connect_failure.iter_mut().for_each(|unreached| unreached.duration_ms = 2_000);
     peer
@@ -365,7 +365,7 @@ fn unhealthy_storage() {
     let state = |health: &'static str, reason: &'static str| {
         move |report: &mut NodeReport| {
             (report.storage.health, report.storage.reason) = (health.to_owned(), reason.to_owned());
-            // The node is not ready as a consequence, which must not produce a second finding.
+            // The storage problem also makes the node not ready. That must not produce a second finding.
             report.not_ready.push(format!("storage takes no writes: {reason}"));
         }
     };

@@ -31,8 +31,8 @@ pub(super) enum Reread {
 
 /// Reads from more replicas until the result covers `min_context` or no replica is left.
 ///
-/// If `r` requires only one replica, the first response that covers `min_context` by itself is returned as it is,
-/// without being merged with the other responses.
+/// If the consistency level `r` requires only one replica, the first response that covers `min_context` on its own is
+/// returned unchanged, without being merged with the other responses.
 pub(super) async fn reread(
     client: &Client,
     key: &Bytes,
@@ -48,7 +48,8 @@ pub(super) async fn reread(
     let gets = |r| Gets { namespace: client.namespace.clone(), r: Some(r), strict: false };
     let owners = owners(client, key);
     let mut responses: FuturesUnordered<_> = match &owners[..] {
-        // The client is pinned to one node or does not know the owners, so raise R instead.
+        // The client cannot read each owner separately, because it is pinned to one node or does not know the owners.
+        // It repeats the read with higher values of R instead.
         [] => [Consistency::Quorum, Consistency::All]
             .map(|r| read_from(client, key, None, gets(r), deadline))
             .into_iter()
@@ -95,7 +96,7 @@ fn owners(client: &Client, key: &[u8]) -> Vec<NodeName> {
     owners.iter().map(|owner| table.view.name_of(*owner)).collect()
 }
 
-/// Reads a key without retrying any node, through `owner` if one is given.
+/// Reads a key, trying each node at most once. If `owner` is given, the request is sent only to that node.
 async fn read_from(
     client: &Client,
     key: &Bytes,
@@ -158,7 +159,8 @@ mod tests {
         Dot { actor: Actor { node: NodeId(node), epoch: Epoch(1) }, counter }
     }
 
-    /// Builds a read result from the siblings' `(node, counter)` dots, further covered dots, and request IDs.
+    /// Builds a read result. `values` holds the `(node, counter)` dots of the siblings, and `seen` holds additional
+    /// dots that the context covers.
     fn found(values: &[(u64, u64)], seen: &[(u64, u64)], request_ids: &[u64]) -> Found {
         let mut context = Context::new();
         values.iter().chain(seen).for_each(|(node, counter)| context.add(dot(*node, *counter)));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::common::env::{Env, World};
 
-/// A world whose wall clock is fixed at the given milliseconds since the Unix epoch.
+/// A `World` whose wall clock is fixed at the given number of milliseconds since the Unix epoch.
 struct FrozenClock(u64);
 
 impl World for FrozenClock {

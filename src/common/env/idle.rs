@@ -1,8 +1,9 @@
 //! Periodic polling for conditions that raise no event, such as a restored connection or a replica comparison that is
 //! due.
 //!
-//! In an idle process, the main cost of polling is waking up and loading the code into the CPU's caches. Pollers
-//! therefore take turns, at times when the process is awake anyway. After a period without activity the process is
+//! In an idle process, the main cost of polling is waking up and loading the code into the CPU's caches. The polling
+//! tasks (pollers) therefore have no wakeup schedule of their own. A scheduler lets one poller run at a time (grants it
+//! a turn) when the process has already woken up for another reason. After a period without activity the process is
 //! *idle*, and polling becomes less frequent.
 
 use std::sync::Arc;
@@ -31,7 +32,8 @@ impl PollState {
     /// Waits until the scheduler grants this poller a turn to poll. If no turn is granted, returns anyway two polling
     /// intervals after `due`.
     pub(super) async fn wait(&self, due: Instant, interval: Duration) {
-        // Register before reading the idle flag, so that the end of an idle period cannot be missed.
+        // Register for the notification before reading the idle flag, so that the end of an idle period cannot be
+        // missed.
         let turn = self.turn.notified();
         let overdue = due + 2 * interval * self.slowdown();
         tokio::select! {
@@ -70,7 +72,7 @@ impl PollState {
     }
 }
 
-/// Grants turns to pollers. It should be driven by the one task that wakes up frequently anyway.
+/// Grants turns to pollers. Call `on_wakeup` from a single task that already wakes up frequently for its own work.
 #[derive(Debug)]
 pub struct PollScheduler {
     state: Arc<PollState>,
@@ -105,8 +107,8 @@ impl PollScheduler {
 
         let due = self.last_turn + self.spacing * self.state.slowdown();
         if now >= due {
-            // If turns were missed, later wakeups make up for them, one turn per wakeup. Turns that were due more than
-            // one `interval` ago are dropped.
+            // If the process was asleep when some turns were due, those turns are granted late, one per wakeup. Turns
+            // that were due more than one `interval` ago are dropped.
             self.last_turn = due.max(now.checked_sub(self.interval).unwrap_or(now));
             self.state.give_turn();
         }

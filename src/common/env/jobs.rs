@@ -1,9 +1,9 @@
 //! Background jobs, which run for the lifetime of a process independently of requests.
 //!
-//! A job repeatedly checks for work, does it, and sleeps. [`Env::job`](crate::common::env::Env::job) spawns the job, cancels it
-//! as soon as its scope stops, and lets operators see whether it is busy and its total busy time. A job must therefore
-//! be safe to cancel at every await point. Use a plain task instead for work that must finish what it has accepted
-//! (such as the replica's loops), that serves a queue, or that is short-lived.
+//! A job repeatedly checks for work, does it, and sleeps. [`Env::job`](crate::common::env::Env::job) spawns the job and
+//! cancels it as soon as its scope stops, so a job must be safe to cancel at every await point. Operators can see
+//! whether each job is busy, and its total busy time. Use a plain task instead of a job if the task must finish the
+//! work that it has accepted (as the replica's loops must), if it serves a queue, or if it is short-lived.
 //!
 //! A job counts as idle while it waits in `Env::tick`, `Env::idle_tick`, the background rate limiter or [`wait_idle`].
 //! Waiting for a disk or for another node counts as busy.
@@ -59,7 +59,7 @@ impl State {
 }
 
 impl Jobs {
-    /// Wraps `work` so that it is accounted to the named job.
+    /// Wraps `work` so that its busy time is counted towards the job called `name`.
     pub(super) fn run<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
         let job = self.0.lock().entry(name).or_default().clone();
         CURRENT.scope(job, counted(1, work))

@@ -87,7 +87,7 @@ impl World for RealWorld {}
 #[derive(Clone)]
 pub struct Env {
     world: Arc<dyn World>,
-    /// The origin of tick times, initialized on first use.
+    /// The time origin from which `tick` counts its intervals. It is initialized on first use.
     origin: Arc<OnceLock<Instant>>,
     idle: Arc<PollState>,
     jobs: Arc<Jobs>,
@@ -121,8 +121,8 @@ impl Env {
         }
     }
 
-    /// Creates a child scope. It stops when its parent stops, but its tasks are awaited separately, so that services
-    /// can shut down in order.
+    /// Creates a child scope. The child stops when its parent stops, but the child's tasks are awaited separately, so
+    /// that services can shut down one after another.
     pub fn child(&self) -> Self {
         Self {
             world: self.world.clone(),
@@ -138,7 +138,8 @@ impl Env {
     /// Spawns a task in this scope. The task should finish soon after [`Env::stopped`] completes, and is aborted if the
     /// scope's shutdown times out. `name` is used for tracing.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        // Box first: the wrappers would otherwise store the future three times.
+        // Box the future first. Without the box, the wrappers in `spawn_boxed` would reserve space for three copies of
+        // it.
         self.spawn_boxed(name, Box::pin(task));
     }
 
@@ -175,9 +176,9 @@ impl Env {
 
     /// Waits for the caller's turn to poll a condition that raises no event, about once per `interval`.
     ///
-    /// Turns are granted one at a time in FIFO order, when the process is awake anyway. Polling therefore causes no
-    /// extra wakeups in an idle process and needs no second thread. If no turn is granted for much longer than
-    /// `interval`, the wait times out.
+    /// Callers get their turns one at a time in FIFO order, when the process has already woken up for another reason.
+    /// Polling therefore causes no extra wakeups in an idle process and needs no second thread. If the caller gets no
+    /// turn for much longer than `interval`, this method returns anyway.
     pub async fn idle_tick(&self, interval: Duration) {
         wait_idle(self.idle.wait(self.next_tick(interval), interval)).await;
     }
@@ -188,8 +189,8 @@ impl Env {
         PollScheduler::new(self.idle.clone(), interval, spacing)
     }
 
-    /// Records activity, which may have changed the polled conditions. An idle process resumes polling at the normal
-    /// rate.
+    /// Records that the process did some work, which may have changed the conditions that `idle_tick` callers poll. If
+    /// the process was idle, polling returns to its normal rate.
     pub fn record_activity(&self) {
         self.idle.record_activity();
     }

@@ -3,8 +3,9 @@
 //! One thread runs a burst of jobs and then wakes all of their callers together. The callers therefore continue at the
 //! same time, which lets their later network messages and disk writes be batched.
 //!
-//! A slow job delays the other jobs only briefly, because a caller that is not woken in time checks on its own job. The
-//! caller takes the result if the job has finished, and starts another thread if the job is still queued.
+//! A slow job delays the other jobs only briefly, because each caller also checks the state of its own job periodically
+//! while it waits. The caller takes the result if its job has finished, and starts another thread if its job is still
+//! queued.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,7 +43,7 @@ struct State {
 
 struct Job {
     run: Box<dyn FnOnce() + Send>,
-    /// Wakes the caller when it is dropped.
+    /// Dropping this sender wakes the caller.
     waker: oneshot::Sender<()>,
 }
 

@@ -1,5 +1,5 @@
-//! Histogram buckets for durations: two per doubling from 32 µs to 8.4 s, plus an overflow bucket. Within that range,
-//! an estimate is off by less than 50%.
+//! Histogram buckets for durations. From 32 µs to 8.4 s there are two buckets for each doubling of the duration, and
+//! longer durations go into an overflow bucket. Within that range, an estimate is off by less than 50%.
 
 /// Number of buckets that have an upper bound.
 pub(crate) const BOUNDED_BUCKETS: usize = 37;

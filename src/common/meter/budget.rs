@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One token. Tokens are counted in thousandths.
+/// The value of one token in the internal unit, which is a thousandth of a token.
 const TOKEN: u64 = 1_000;
 
 /// The refill rates and capacity of a budget.
@@ -34,7 +34,7 @@ impl Budget {
         Self { config, thousandths: AtomicU64::new(config.burst * TOKEN), refilled_until_ms: AtomicU64::new(0) }
     }
 
-    /// Credits the start of one operation.
+    /// Adds the tokens that one operation earns. Called when the operation starts.
     pub(crate) fn earn(&self) {
         self.add(self.config.per_operation);
     }

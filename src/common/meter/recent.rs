@@ -1,15 +1,16 @@
 //! Tracks a percentile of recent latencies, to estimate how long a response normally takes. Reported metrics use
 //! histograms instead, which are cumulative and coarser.
 //!
-//! Nothing here reads a clock. There are four buckets per doubling (octave), so a percentile is at most 25% too high.
+//! Nothing here reads a clock. There are four buckets for each doubling of the latency (called an octave), so a
+//! percentile is at most 25% too high.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Base-2 logarithm of the number of buckets per octave.
 const SUB_BUCKET_BITS: u32 = 2;
-/// Number of octaves above the first. The buckets then reach at least 134 s. Only an operation with an explicitly
-/// longer deadline can take longer.
+/// Number of octaves above the first. With this number, the buckets cover latencies of up to at least 134 s. An
+/// operation can take longer only if its caller sets a longer timeout.
 const OCTAVES: usize = 26;
 const BUCKETS: usize = (OCTAVES + 1) << SUB_BUCKET_BITS;
 /// Number of samples between recomputations of the percentile.
