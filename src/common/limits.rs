@@ -434,9 +434,9 @@ pub const SLOW_LOGGED_PER_SECOND: u32 = 10;
 /// Maximum number of namespaces whose settings a node reports for comparison with other nodes. Gossip compares a hash
 /// of the settings of all namespaces.
 pub const REPORTED_NAMESPACES_MAX: usize = 32;
-/// Maximum number of `explain` requests that a node serves concurrently.
+/// Maximum number of requests that a node explains (traces step by step for the client) concurrently.
 pub const EXPLAINED_MAX: usize = 64;
-/// Maximum number of calls to peers that are recorded for one `explain` request.
+/// Maximum number of calls to peers that are recorded for one request that is traced step by step.
 pub const EXPLAINED_PEERS_MAX: usize = 256;
 /// The open-file limit that a process requests if its current limit is lower.
 pub const OPEN_FILES: u64 = 65_536;

@@ -1,9 +1,9 @@
-//! Keyed SipHash functions for key positions, record checksums, node IDs and hash trees. No other module holds hash
-//! keys.
+//! Keyed SipHash functions for the positions of keys in the hash space, record checksums, node IDs and hash trees. No
+//! other module holds the secret keys of hash functions.
 //!
 //! The hash key is derived from the cluster name. A client can therefore compute positions before it connects, while
-//! someone who does not know the name cannot craft colliding keys. Each use has a separate domain, so the same input
-//! gives unrelated hashes in different uses.
+//! someone who does not know the name cannot craft colliding keys. Each purpose uses a different variant of the hash
+//! key (domain separation), so the same input gives unrelated hashes for different purposes.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -90,9 +90,9 @@ impl ClusterHash {
         self.parts(Domain::TreeKey, &[namespaced_key])
     }
 
-    /// Returns the value that a record adds to the sum in its hash tree leaf. The arguments are the
-    /// [`ClusterHash::tree_key`] of the record's key and the record's digest. The sums for two different sets of
-    /// records collide with probability 2^-128.
+    /// Returns the value that a record adds to the sum in its hash tree leaf. `tree_key` is the result of
+    /// [`ClusterHash::tree_key`] for the record's key, and `digest` is the record's digest. The sums for two different
+    /// sets of records collide with probability 2^-128.
     pub fn tree_item(&self, tree_key: u64, digest: u64) -> u128 {
         let mut hasher = SipHasher13x128::new_with_keys(self.key.0 ^ (Domain::TreeItem as u64), self.key.1);
         write_number(&mut hasher, tree_key);

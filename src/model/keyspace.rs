@@ -29,7 +29,8 @@ impl Keyspace {
         Self(namespace.as_str().into())
     }
 
-    /// Returns the keyspace of a namespace that was created at run time. A generation is never used twice.
+    /// Returns the keyspace of a namespace that was created at run time. `generation` is the layout version that
+    /// created the namespace, so the same generation is never used twice.
     pub fn created(namespace: &Namespace, generation: u64) -> Self {
         Self(format!("{namespace}{SEPARATOR}{generation}").into())
     }
@@ -68,7 +69,7 @@ impl Keyspace {
     }
 }
 
-/// Returns the name of the namespace in a keyspace that was read from a stored key.
+/// Returns the namespace name from a keyspace string, such as the prefix of a stored key.
 pub fn namespace_name(keyspace: &str) -> &str {
     keyspace.bytes().position(|byte| char::from(byte) == SEPARATOR).map_or(keyspace, |end| &keyspace[..end])
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::model::types::{Invalid, RateLimit};
 
-/// The name that stands for every client or namespace without a rate of its own.
+/// The wildcard name. Its rate applies to every client or namespace that has no rate of its own.
 pub const ANY: &str = "*";
 
 /// The limits for clients and for namespaces.
@@ -29,7 +29,7 @@ impl RateTable {
         RateLimit { requests: self.requests.get(name), bytes: self.bytes.get(name) }
     }
 
-    /// Returns whether no name is limited.
+    /// Returns whether the table limits no client or namespace at all.
     pub fn is_unlimited(&self) -> bool {
         self.requests.0.values().chain(self.bytes.0.values()).all(Option::is_none)
     }

@@ -6,8 +6,9 @@
 //! serves as the digest that replicas compare.
 //!
 //! A record whose versions are all deleted or expired can be *stripped* of its values. Its layout is then `[format:
-//! u8][checksum: u64 LE][digest: u64 LE][header]`, with the digest and the header of the original, so that replicas
-//! compare it as equal to the original. It decodes to the same versions without their values.
+//! u8][checksum: u64 LE][digest: u64 LE][header]`. The digest and the header are copied from the original record, so a
+//! replica with the stripped record and a replica with the original have equal digests. A stripped record decodes to
+//! the same versions as the original, but without their values.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -127,7 +128,7 @@ fn estimated_size(siblings: &Siblings) -> usize {
     PREFIX_LEN + header + siblings.value_bytes()
 }
 
-/// Appends the encoding of a [`Header`] without building one.
+/// Appends the bytes that serializing a [`Header`] would produce, without allocating a `Header`.
 fn put_header(siblings: &Siblings, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
     let context = siblings.context().entries();
     let index_of = |actor| context.binary_search_by_key(&actor, |entry| entry.0).unwrap_or(usize::MAX);
@@ -165,7 +166,8 @@ pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
     decode_with(record, true)
 }
 
-/// Decodes a prefix of a verified record that includes the whole header. All values are returned as empty.
+/// Decodes the first part of a verified record. `prefix` must contain at least the whole header. All values are
+/// returned as empty.
 ///
 /// # Errors
 /// Fails if the header is malformed or has an unknown format.
@@ -218,10 +220,10 @@ pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) ->
 /// are milliseconds since the Unix epoch, and `u64::MAX` means never.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Lifetime {
-    /// The time from which the record has no value that a reader could see.
+    /// The time at which the last of the record's values expires. From then on, readers see no value.
     pub(crate) live_until: u64,
-    /// The time from which the record is dead: the timestamp of every version has passed, and every version is a delete
-    /// or has expired. Stripping the record does not change this time.
+    /// The time from which the record is dead. A record is dead when every version is a delete or has expired, and the
+    /// timestamps of all versions are in the past. Stripping the record does not change this time.
     pub(crate) dead_at: u64,
     /// Whether any version is an explicit delete.
     pub(crate) has_delete: bool,
@@ -245,7 +247,8 @@ pub(crate) fn lifetime(record: &[u8]) -> Option<Lifetime> {
     read_lifetime(record).map(|(lifetime, _)| lifetime)
 }
 
-/// Checks whether the bytes are a record that was cut off right after its header, although the header lists values.
+/// Checks whether the bytes are only the first part of a record: they end right after the header, although the header
+/// says that values follow.
 pub(crate) fn is_header_only(record: &[u8]) -> bool {
     read_lifetime(record).is_some_and(|(lifetime, header_end)| lifetime.value_bytes > 0 && header_end == record.len())
 }
@@ -299,9 +302,9 @@ pub fn check(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Resul
     if matches!(format, FORMAT | FORMAT_STRIPPED) { Ok(()) } else { Err(RecordError::UnknownFormat(format)) }
 }
 
-/// Computes the checksum, which also covers the format byte. Without that, a corrupt format byte would make the record
-/// look as if a newer release had written it, and the record would never be repaired. For format 1, the checksum is
-/// just the hash of the key and the body.
+/// Computes the checksum, which also covers the format byte. If the format byte were not covered, a corrupt format byte
+/// would make the record look as if a newer release had written it, and the record would never be repaired. For format
+/// 1, the checksum is just the hash of the key and the body.
 fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) -> u64 {
     hash.checksum(namespaced_key, body).wrapping_add(u64::from(format.wrapping_sub(1)))
 }
@@ -317,8 +320,8 @@ fn read_u64(record: &[u8], offset: usize) -> Option<u64> {
 
 /// Returns the ballot of a verified record without decoding its versions.
 pub fn ballot(record: &[u8]) -> Ballot {
-    // The ballot is the context's count for `Actor::REGISTER`. The header starts with the context, and that actor sorts
-    // first, so only the first entry has to be read.
+    // The consensus ballot is stored in the causal context, as the counter of the reserved actor `Actor::REGISTER`. The
+    // header starts with the context, and that actor sorts first, so only the first entry has to be read.
     let first_entry = |body: &[u8]| {
         let (entries, rest) = postcard::take_from_bytes::<usize>(body).ok()?;
         (entries > 0).then(|| postcard::from_bytes::<(Actor, u64)>(rest).ok())?

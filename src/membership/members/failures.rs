@@ -1,4 +1,5 @@
-//! Counts the recent failures of each member, because a flapping member does more harm than one that stays down.
+//! Counts the recent failures of each member in order to detect flapping. A member that repeatedly fails and recovers
+//! does more harm than a member that stays down.
 //!
 //! Gossip reports the failures. The caller supplies the time, so this module reads no clock.
 

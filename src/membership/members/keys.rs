@@ -1,5 +1,6 @@
-//! Persists the QUIC endpoint's stateless reset key and connection ID key. With the same keys after a quick restart,
-//! peers learn immediately that their connections are gone, instead of waiting for an idle timeout.
+//! Persists the QUIC endpoint's stateless reset key and connection ID key. A node that restarts quickly with the same
+//! keys can reset its old connections. Its peers then learn immediately that those connections are gone, instead of
+//! waiting for an idle timeout.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -1,8 +1,8 @@
 //! Detects that the process was paused, by a signal, a debugger or an overloaded host.
 //!
-//! The gossip driver wakes up regularly anyway, and records here when its next wakeup is due. If that time is long
-//! past, the process was paused. A request can therefore detect a pause even if it runs before the driver has woken up
-//! again.
+//! The gossip driver wakes up regularly, and records here when its next wakeup is due. If that time is long past and
+//! the driver has not woken up, the process was paused. After a pause, a request handler can therefore detect the pause
+//! even if it runs before the driver does.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,8 +21,9 @@ const NO_DEADLINE: u64 = (1 << DEADLINE_BITS) - 1;
 #[derive(Debug)]
 pub(crate) struct PauseDetector {
     created: Instant,
-    /// The number of past pauses, and the deadline for the next wakeup in milliseconds after `created`. They share one
-    /// atomic, so that a reader never counts a pause twice.
+    /// The number of past pauses, and the deadline for the next wakeup in milliseconds after `created`. A missed
+    /// deadline counts as one more pause. Both values are stored in one atomic, so that a reader never sees the
+    /// incremented number together with the old deadline and counts the same pause twice.
     state: AtomicU64,
 }
 

@@ -68,8 +68,8 @@ pub(crate) struct PeerState {
 }
 
 impl PeerState {
-    /// Returns whether the connection is up, however slow it is, and gossip does not consider the member dead or
-    /// departed. A member that has never responded is not connected.
+    /// Returns whether the connection is up and gossip does not report that the member is dead or has left. A slow
+    /// connection counts as up. A member that has never responded is not connected.
     pub(crate) fn is_connected(&self) -> bool {
         self.is_local
             || self.peer.as_ref().is_some_and(|peer| peer.is_up()) && self.health.is_none_or(MemberHealth::is_reachable)
@@ -104,7 +104,8 @@ impl PeerState {
         self.is_connected() && !matches!(self.storage(), StorageHealth::ReadOnly | StorageHealth::Down)
     }
 
-    /// Returns whether the member is catching up and therefore serves no reads.
+    /// Returns whether the member is still fetching data that it is missing (catching up), and therefore serves no
+    /// reads.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.storage() == StorageHealth::CatchingUp
     }
@@ -139,8 +140,9 @@ impl PeerState {
         self.accepts_reads() && !self.predates_consensus()
     }
 
-    /// Returns whether several requests to the member may be batched into one message. Batching needs a newer protocol
-    /// version, and is not used while the connection spreads requests over several lanes.
+    /// Returns whether several requests to the member may be batched into one message. Batching needs a protocol
+    /// version newer than `FIRST_PROTOCOL`, and is not used while the connection distributes requests over several
+    /// lanes.
     pub(crate) fn accepts_batches(&self) -> bool {
         self.protocol() > Some(FIRST_PROTOCOL)
             && !self.peer.as_ref().is_some_and(|peer| peer.link.uses_multiple_lanes())

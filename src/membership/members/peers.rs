@@ -1,4 +1,4 @@
-//! Connections to the other members, one per member, and typed requests over them.
+//! Maintains one connection to each other member, and sends typed requests over these connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -106,7 +106,8 @@ pub(crate) struct Peers {
     table: RwLock<PeerTable>,
     /// Records the peer calls of each request for which the client asked for an explanation (a step-by-step trace).
     call_recorder: CallRecorder,
-    /// Notified when a peer rejects a request because the local layout is outdated.
+    /// Notified when a peer's message shows that the local layout or catalog is outdated, for example when the peer
+    /// rejects a request because of an old layout.
     pub(crate) outdated: Notify,
 }
 
@@ -132,8 +133,8 @@ impl Peers {
         self.table.write()
     }
 
-    /// Reconciles the connections with the members in `view` and those known to gossip, excluding the local node.
-    /// Connections are established in the background and kept for as long as the peer is a member.
+    /// Updates the pool so that it has one connection for each member that is in `view` or known to gossip, except the
+    /// local node. Connections are established in the background and kept for as long as the peer is a member.
     pub(crate) fn reconcile(&self, view: &ClusterView) {
         self.env.record_activity();
         let mut table = self.table_mut();
@@ -190,8 +191,8 @@ impl Peers {
             table.failures.record(node, Instant::now());
         }
 
-        // The connection may look alive although the process behind it is gone. Check it now, so that the next request
-        // does not fail on it.
+        // The member's liveness or process ID has changed, so its process may be gone even though the connection still
+        // looks alive. Check the connection now, so that the next request does not fail on a dead connection.
         if before.is_none_or(|old| (old.liveness, old.process_id) != (health.liveness, health.process_id))
             && let Some(peer) = table.peers.get(&node)
         {
@@ -286,7 +287,8 @@ impl Peers {
         Some(ConnectFailure { address, error: PeerError::from(error).reason, duration_ms: millis(since.elapsed()) })
     }
 
-    /// Returns the recorder of peer calls for explained requests.
+    /// Returns the recorder that collects the peer calls of requests for which the client asked for a step-by-step
+    /// trace.
     pub(crate) fn call_recorder(&self) -> &CallRecorder {
         &self.call_recorder
     }
@@ -377,7 +379,8 @@ impl Peers {
         }
     }
 
-    /// Asks an owner which of the versions in `request` it has dropped. The response has one entry per key.
+    /// Asks an owner which of the versions in `request` it has already removed from its store. The response has one
+    /// entry per key.
     pub(crate) async fn dropped(
         &self,
         node: NodeId,
@@ -394,7 +397,8 @@ impl Peers {
         }
     }
 
-    /// Sends a request to a peer, and records the call if the request is being explained.
+    /// Sends a request to a peer. If the client asked for a step-by-step trace of its request, the call is also
+    /// recorded.
     pub(crate) async fn request(
         &self,
         node: NodeId,
@@ -440,8 +444,9 @@ impl Peers {
         Ok(reply)
     }
 
-    /// Sends a background request in a way that does not delay other requests. Unlike in `request`, a timeout does not
-    /// cause the peer to be deprioritized. Returns the reply, and the sizes of the request and the reply.
+    /// Sends a background request on a low-priority bulk stream, so that it does not delay other requests. Unlike in
+    /// `request`, a timeout does not cause the peer to be deprioritized. Returns the reply, and the sizes of the
+    /// request and the reply.
     pub(crate) async fn request_in_bulk(
         &self,
         node: NodeId,

@@ -157,7 +157,7 @@ impl Views {
         })
     }
 
-    /// Updates a member's data plane address, and returns whether the view changed.
+    /// Updates a member's QUIC address, and returns whether the view changed.
     pub(crate) fn update_address(&self, node: NodeId, quic: &str) -> bool {
         let changed = self.change(|info| {
             let has_moved = |member: &MemberInfo| ClusterHash::node_id(&member.name) == node && member.quic != quic;
@@ -190,7 +190,8 @@ pub(crate) fn override_warnings(view: &ClusterView) -> Vec<String> {
 
 /// Returns the namespace settings that all nodes must agree on.
 pub(crate) fn shared_policies(view: &ClusterView) -> Vec<(&Namespace, NamespacePolicy)> {
-    // The layout's replication factor takes precedence. The configured one applies only if the layout has none.
+    // The replication factor in the layout takes precedence. The configured factor applies only if the layout has no
+    // factor for the namespace.
     let from_layout = |name| view.copies(name).map(|copies| copies.next);
     let namespaces = view.info().namespaces.iter();
     namespaces.map(|(name, policy)| (name, policy.with_copies(from_layout(name).unwrap_or(policy.n)))).collect()

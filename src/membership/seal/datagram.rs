@@ -1,9 +1,9 @@
 //! Encryption (sealing) and decryption (opening) of datagrams with ChaCha20-Poly1305.
 //!
 //! A datagram consists of a header, the ciphertext and a 16-byte authentication tag. The header holds the version (1
-//! byte), a cluster tag (2), the key ID (4), the sender (8), the sender's process ID (8) and a counter (6). The header
-//! and the full cluster ID are authenticated as associated data. Each sender process has its own key, derived from the
-//! shared key with HKDF, and uses the counter as the nonce.
+//! byte), a cluster tag (2 bytes), the key ID (4 bytes), the sender (8 bytes), the sender's process ID (8 bytes) and a
+//! counter (6 bytes). The header and the full cluster ID are authenticated as associated data. Each sender process has
+//! its own key, derived from the shared key with HKDF, and uses the counter as the nonce.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,7 +40,8 @@ impl ProcessId {
     }
 }
 
-/// A hash of the cluster name, which binds every datagram to its cluster.
+/// A hash of the cluster name. It goes into the key derivation and the associated data, so a datagram is valid only in
+/// its own cluster.
 #[derive(Debug, Clone)]
 struct ClusterBinding {
     id: [u8; 32],
@@ -106,8 +107,8 @@ impl Sealer {
         }
     }
 
-    /// Selects the key to encrypt with. The sealer switches to a new preferred key only
-    /// [`limits::KEY_ACTIVATION_DELAY`] after it first saw that key, which gives peers time to receive it. If the
+    /// Selects the key to encrypt with. When the keyring prefers a new key, the sealer switches to it only after it has
+    /// known that key for [`limits::KEY_ACTIVATION_DELAY`]. The delay gives peers time to receive the key. If the
     /// sealer has no key or its key was removed, it switches immediately.
     ///
     /// Call this periodically and whenever the keyring changes. `now` is monotonic time from any fixed origin.
@@ -278,7 +279,8 @@ impl Opener {
         }
     }
 
-    /// Discards cached keys that were derived from removed keys. Call this after the keyring changes.
+    /// Discards each cached per-sender key whose shared key has been removed from the keyring. Call this after the
+    /// keyring changes.
     pub fn keys_changed(&mut self, keyring: &Keyring) {
         for sender in self.senders.values_mut() {
             sender.key.take_if(|(id, _)| keyring.key(*id).is_none());
@@ -326,7 +328,8 @@ impl Opener {
         Ok(message)
     }
 
-    /// Tries every key that matches the header's short key ID. There is more than one only if short IDs collide.
+    /// Tries to decrypt the datagram with every key that matches the header's short key ID. Several keys match only if
+    /// their short IDs collide.
     #[expect(clippy::type_complexity, reason = "the plaintext and the key that decrypted it")]
     fn unseal_with_any(
         &self,

@@ -1,4 +1,4 @@
-//! Ties the gossip keyring to the revocations that a node enforces, so that a revoked node never learns a new key.
+//! Replaces the gossip keyring whenever a node is revoked, in such a way that the revoked node never learns a new key.
 //!
 //! The *epoch* of a keyring is the number of node revocations in the cluster catalog. It is unrelated to storage
 //! epochs. A node discards all keys when its epoch changes, and merges only keyrings of its own epoch. A node therefore
@@ -21,9 +21,10 @@ pub struct EpochKeyring {
     pub ring: Arc<Keyring>,
 }
 
-/// The encoding stays compatible with releases that predate revocation, which decode one keyring and ignore any bytes
-/// after it. In epoch 0, only the keyring is encoded. In later epochs, an empty keyring comes first, followed by the
-/// epoch and the real keyring, so those releases get no keys.
+/// The encoding stays compatible with older releases that do not support revocation. Those releases decode one keyring
+/// and ignore any bytes after it. In epoch 0, only the keyring is encoded. In later epochs, an empty keyring comes
+/// first, followed by the epoch and the real keyring. The older releases then see only the empty keyring and get no
+/// keys.
 impl Serialize for EpochKeyring {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.epoch {
@@ -49,7 +50,8 @@ impl EpochKeyring {
         Ok(Self { epoch, ring: Arc::new(ring) })
     }
 
-    /// Merges a keyring of the same epoch and ignores any other. Returns whether anything changed.
+    /// Merges `other` if it has the same epoch as this keyring, and ignores it if the epochs differ. Returns whether
+    /// anything changed.
     ///
     /// # Errors
     /// See [`Keyring::merge`].

@@ -182,8 +182,9 @@ impl Keyring {
         Ok(*self != before)
     }
 
-    /// Returns the key that all nodes should encrypt with: the most recently activated key, or the oldest key if none
-    /// was activated. A node that started alone therefore adopts the key of the cluster that it joins.
+    /// Returns the key that all nodes should encrypt with: the most recently activated key, or the oldest key if no key
+    /// was ever activated. If a node starts alone and generates its own key, it therefore switches to the cluster's
+    /// older key when it joins.
     pub fn preferred(&self) -> Option<KeyId> {
         let usable = self.0.iter().filter(|(_, entry)| entry.key.is_some());
         usable.max_by_key(|(id, entry)| (entry.used, Reverse(entry.made_ms), **id)).map(|(id, _)| *id)

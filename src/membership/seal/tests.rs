@@ -54,8 +54,8 @@ fn invalid_datagrams_report_their_drop_reason() {
     let mut opener = opener();
     let foreign = sealer("b", 1, 1, &ring).seal(b"x").unwrap();
     assert_eq!(opener.open(&foreign, &ring, NOW), Err(DropReason::WrongCluster));
-    // The datagram from the other cluster is still rejected if it is given this cluster's tag, because the full cluster
-    // ID is authenticated.
+    // Overwrite the cluster tag in the header of the foreign datagram with this cluster's tag. The datagram is still
+    // rejected, because the full cluster ID is authenticated.
     let mut marked = foreign.clone();
     marked[1..3].copy_from_slice(&sealer("a", 1, 1, &ring).seal(b"x").unwrap()[1..3]);
     assert_eq!(opener.open(&marked, &ring, NOW), Err(DropReason::Forged));

@@ -27,7 +27,8 @@ impl ReplayWindow {
     pub(crate) fn mark(&mut self, counter: u64) {
         if counter >= self.next {
             let steps = (counter - self.next).min(limits::REPLAY_WINDOW as u64);
-            // The bits of skipped counters still describe counters from a full window ago, so clear them.
+            // The bitmap is circular, so the bits for the skipped counters still hold the state of counters that are
+            // one window size lower. Clear those bits.
             (counter - steps..counter).for_each(|skipped| self.set(skipped, false));
             self.next = counter + 1;
         }

@@ -12,7 +12,8 @@ use crate::model::types::NodeId;
 
 /// Delay before a new update is gossiped, so that simultaneous updates share a datagram.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// Maximum number of gossip rounds that may run early in a burst, without waiting for the regular interval.
+/// Maximum number of gossip rounds in a burst. The rounds of a burst start right after an update is queued, without
+/// waiting for the regular gossip interval.
 const BURST_ROUNDS: u32 = 10;
 /// A datagram with fewer free bytes than this counts as full, and no more updates are added to it.
 const UPDATE_SIZE_MIN: usize = 32;
@@ -74,7 +75,7 @@ impl Swim {
         }
     }
 
-    /// Builds a datagram header. `belief` is the local view of the receiver.
+    /// Builds a datagram header. `belief` is the state that the local member believes the receiver to be in.
     pub(super) fn header(&self, belief: Belief) -> Header {
         let [a, b, c, d, ..] = self.view_digest().to_le_bytes();
         Header {
@@ -116,8 +117,8 @@ impl Swim {
             if writer.remaining() < UPDATE_SIZE_MIN {
                 return;
             }
-            // Skip the update about the receiver, because the header already carries this member's view of the
-            // receiver.
+            // Skip the update about the receiver itself, because the header already tells the receiver which state the
+            // local member believes it to be in.
             if node == to {
                 continue;
             }
@@ -144,7 +145,7 @@ impl Swim {
         })
     }
 
-    /// Builds the update about `node`: its record, a suspicion or a death claim.
+    /// Builds the update about `node`: its record, a suspicion, or a death claim (a statement that `node` is dead).
     fn update_for(&self, now: Duration, node: NodeId) -> Option<Part<'_>> {
         if node == self.me {
             return Some(Part::Record(self.own.envelope()));

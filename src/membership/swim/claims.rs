@@ -1,7 +1,9 @@
-//! State transitions caused by records, suspicions and death claims.
+//! State transitions caused by member records, suspicions and death claims. A death claim is a message that declares a
+//! member dead. Suspicions and death claims are both called accusations, and a member whose own probe of the suspect
+//! failed is called an accuser.
 //!
-//! A record is accepted only if it is newer than the known one and is signed by its member. An accusation applies only
-//! to the record version (`RecordVersion`) that it names, so any newer record refutes it.
+//! A record is accepted only if it is newer than the stored record and is signed by its member. An accusation applies
+//! only to the record version (`RecordVersion`) that it names, so any newer record refutes the accusation.
 
 use std::time::Duration;
 
@@ -21,16 +23,16 @@ const DEATH_CLAIM_MAX_AGE: u32 = 100;
 /// The number of members that probe a suspect immediately to confirm the suspicion. They are the members that directly
 /// precede the suspect in node ID order.
 const CONFIRMING_PREDECESSORS: usize = 3;
-/// Number of accusers that must have found the port closed for the short suspicion timeout to apply. Hosts rate-limit
-/// ICMP errors, so not every accuser receives one.
+/// Number of accusers that must have found the suspect's port closed for the short timeout `Config::suspicion_refused`
+/// to apply. Hosts rate-limit their ICMP port-unreachable errors, so not every accuser receives such an error.
 const CLOSED_PORT_ACCUSERS: usize = 2;
-/// If the local member failed to reach a member within this time, in a probe or as a relay, it probes that member again
-/// as soon as a peer accuses it.
+/// A failed ping is remembered for this long, whether the local member sent it for its own probe or as a relay. If a
+/// peer accuses the ping's target within this time, the local member probes the target again immediately.
 const FAILED_PROBE_TTL: Duration = Duration::from_secs(3);
 
 impl Swim {
-    /// Applies a record if it is newer than the known one and correctly signed, and returns whether it was applied.
-    /// `dead` means that the sender considers this version of the record dead.
+    /// Applies a record if it is newer than the stored record and correctly signed, and returns whether it was applied.
+    /// `dead` means that the sender considers the member dead at this version of the record.
     pub(super) fn on_record(&mut self, now: Duration, envelope: &Envelope<'_>, dead: bool) -> bool {
         let record = match envelope.open(self.own.record().cluster) {
             Ok(record) => record,
@@ -143,8 +145,9 @@ impl Swim {
         true
     }
 
-    /// Ensures that the table has space for another member, evicting the longest-absent member if necessary. Returns
-    /// `false` if the limit on reachable members is reached or no member can be evicted.
+    /// Ensures that the table has space for another member. If the table is full, evicts the member that has been
+    /// absent longest. Returns `false` if the number of reachable members is at its limit, or if no member can be
+    /// evicted.
     fn ensure_capacity(&mut self) -> bool {
         if self.table.reachable().len() + 1 >= limits::MEMBERS_MAX {
             return false;
@@ -172,8 +175,8 @@ impl Swim {
     }
 
     /// Handles a newer record from a member that was dead, had left or was unverified. `refuted` means that the member
-    /// was declared dead but had not restarted, and has now refuted the claim. Only in that case can it be put on
-    /// probation for flapping, during which it is still reported as dead.
+    /// was declared dead without having restarted, and has now refuted the death claim. Only such a member can be put
+    /// on probation for flapping. During its probation, a member is still reported as dead.
     fn on_return(&mut self, now: Duration, node: NodeId, refuted: bool) {
         self.add_to_probe_list(node);
         let Some(member) = self.table.get_mut(node) else { return };
@@ -220,7 +223,8 @@ impl Swim {
         }
     }
 
-    /// Applies an accusation received from `from`. It is a death claim if `age` is set, and a suspicion otherwise.
+    /// Applies an accusation received from `from`. If `age` is set, the accusation is a death claim of that age. If
+    /// `age` is `None`, it is a suspicion.
     pub(super) fn on_accusation(&mut self, now: Duration, from: NodeId, accusation: Accusation, age: Option<u32>) {
         let Accusation { node, record_version: version, accusers } = accusation;
         if node == self.me {
@@ -266,8 +270,8 @@ impl Swim {
 
     /// Returns the number of accusers needed to confirm a suspicion at the current cluster size.
     fn required_accusers(&self) -> usize {
-        // The observers are all members except the suspect. The reachable list includes the suspect but omits the local
-        // member, so it has the same length.
+        // Every member except the suspect can probe the suspect. The list of reachable members includes the suspect but
+        // omits the local member, so its length equals the number of members that can probe.
         self.config.required_accusers(self.table.reachable().len())
     }
 
@@ -314,7 +318,8 @@ impl Swim {
     }
 
     /// Tries to confirm a peer's accusation. The local member takes part only if it recently failed to reach the
-    /// suspect or is one of the suspect's closest predecessors.
+    /// suspect, or if it is one of the `CONFIRMING_PREDECESSORS` members that directly precede the suspect in node ID
+    /// order.
     fn confirm(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get(node) else { return };
         let since_failure =
@@ -326,7 +331,8 @@ impl Swim {
             _ => {
                 let predecessors =
                     self.table.before(node).filter(|(_, member)| member.is_up() || member.is_reachable());
-                // The local member is not in the table, so count the members between it and the suspect.
+                // The local member is not in the table. To find its rank among the suspect's predecessors, count the
+                // members whose IDs lie between the local ID and the suspect's ID.
                 let between = predecessors
                     .take(CONFIRMING_PREDECESSORS)
                     .filter(|(other, _)| closer(*other, self.me, node))
@@ -381,8 +387,8 @@ impl Swim {
             self.counters.declared += 1;
             self.declare_dead(now, node, accusers);
         } else {
-            // Neither a death claim nor a refutation has arrived. Only an accuser may declare the suspect dead, and the
-            // local member is not one, so it probes the suspect itself.
+            // Neither a death claim nor a refutation has arrived. Only an accuser may declare the suspect dead. The
+            // local member is not an accuser, so it first probes the suspect itself.
             let mut suspicion = suspicion.clone();
             suspicion.deadline = now + self.config.suspicion_max;
             self.timers.schedule(suspicion.deadline, Timer::Suspicion(node));
@@ -413,7 +419,7 @@ impl Swim {
         }
     }
 
-    /// Declares a restored member dead because it has not responded since startup.
+    /// Declares a member dead that was restored from the saved membership and has not responded since startup.
     pub(super) fn expire_unverified(&mut self, now: Duration, node: NodeId) {
         self.declare_dead(now, node, vec![Accuser { node: self.me, port_closed: false }]);
         self.events.push(Event::Dead(node));
@@ -451,7 +457,8 @@ fn merge(accusers: &mut Vec<Accuser>, others: &[Accuser]) -> bool {
     changed
 }
 
-/// Returns whether `one` is a closer predecessor of `end` than `other` is, in wrapping ID order.
+/// Returns whether the ID `one` precedes the ID `end` more closely than the ID `other` does. IDs are treated as a
+/// circle, so the highest ID precedes the lowest.
 fn closer(one: NodeId, other: NodeId, end: NodeId) -> bool {
     end.0.wrapping_sub(one.0) < end.0.wrapping_sub(other.0)
 }

@@ -7,22 +7,23 @@ use crate::common::limits;
 /// Timing parameters for probing, suspicion and dissemination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Average time between probes sent by a healthy member. Three out of four probes target the successor in ID order;
-    /// the rest go round-robin through a shuffled list.
+    /// Average time between probes sent by a healthy member. Three out of four probes target the member with the next
+    /// node ID. The remaining probes go round-robin through a shuffled list of all members.
     pub probe_interval: Duration,
-    /// Time to wait for a direct ack before trying relays and a stream. For distant members, the timeout is four times
-    /// the round-trip time, up to five times this value.
+    /// Time to wait for a direct ack before also pinging through other members (relays) and over a QUIC stream. For a
+    /// distant member, the timeout is raised to four times the round-trip time, but to at most five times this value.
     pub ping_timeout: Duration,
-    /// Time to wait for the relays and the stream before suspecting the member.
+    /// Time to wait for an ack through the relays or the QUIC stream before suspecting the member.
     pub relay_timeout: Duration,
     /// Number of members used for indirect pings.
     pub relays: usize,
-    /// Suspicion timeout once there are enough accusers.
+    /// Suspicion timeout once the number of accusers has reached `accusers`. An accuser is a member whose own probe of
+    /// the suspect has failed.
     pub suspicion_min: Duration,
-    /// Suspicion timeout when no other member confirms the suspicion. A member whose own probe of the suspect has
-    /// failed is called an accuser.
+    /// Suspicion timeout when there is only one accuser.
     pub suspicion_max: Duration,
-    /// Suspicion timeout when there are enough accusers and two of them found the port closed.
+    /// Suspicion timeout when the number of accusers has reached `accusers` and two of them found the suspect's gossip
+    /// port closed.
     pub suspicion_refused: Duration,
     /// Number of independent accusers, including the first, at which the suspicion timeout reaches its minimum.
     pub accusers: usize,
@@ -33,10 +34,10 @@ pub struct Config {
     /// Retransmit multiplier. The number of times that each update is sent is this value multiplied by the base-10
     /// logarithm of the cluster size, rounded up.
     pub retransmit: u32,
-    /// Minimum time between syncs initiated by one member.
+    /// Minimum time between two full state syncs that one member initiates.
     pub sync_interval: Duration,
-    /// Initial backoff before a dead member is pinged again. Once the backoff has reached its maximum, all members
-    /// together ping a dead member at most about twice per `retry_interval`.
+    /// Initial backoff before a dead member is pinged again. The maximum backoff grows with the cluster size. Once it
+    /// is reached, a dead member receives at most about two pings per `retry_interval` from the whole cluster.
     pub retry_interval: Duration,
     /// Maximum datagram size in bytes, before encryption.
     pub datagram_max: usize,

@@ -27,7 +27,7 @@ pub struct Counters {
     pub syncs: u64,
     /// Pauses detected in the local process.
     pub pauses: u64,
-    /// Times that a returning member was put on probation for flapping.
+    /// Times that a member came back after failing repeatedly, and was still reported as dead for a while (probation).
     pub damped: u64,
     /// Datagrams rejected for exceeding the size limit.
     pub oversized: u64,

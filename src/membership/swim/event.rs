@@ -37,7 +37,7 @@ pub enum Input<'a> {
     },
     /// The currently resolved seed addresses. They replace the previous list.
     Seeds(&'a [SocketAddr]),
-    /// The deadline was reached.
+    /// The time returned by `Swim::deadline` was reached.
     Timer,
 }
 
@@ -95,7 +95,7 @@ pub enum Event {
     Forgotten(NodeId),
     /// A member's metadata changed.
     Updated(Arc<Record>),
-    /// A member responds on its data plane, but nothing is listening at its advertised gossip address.
+    /// A member responds over QUIC, but nothing is listening at its advertised gossip address.
     WrongGossipAddress(Arc<Record>),
     /// Two live processes are using the same name.
     Conflict {
@@ -115,7 +115,7 @@ pub enum Liveness {
     Alive,
     /// The member failed a probe, but still has time to refute the suspicion.
     Suspect,
-    /// The member is considered dead. It is retried indefinitely.
+    /// The member is considered dead. It is still pinged periodically, without a time limit.
     Dead,
     /// The member left voluntarily.
     Left,

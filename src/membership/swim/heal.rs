@@ -1,5 +1,5 @@
-//! Discovers members and recovers from network partitions. It periodically contacts dead members, seeds, and members
-//! that were restored from disk but have not responded yet (unverified members).
+//! Discovers members and recovers from network partitions. This module periodically contacts dead members, seeds and
+//! unverified members. A member is unverified if it was restored from disk and has not responded yet.
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::model::types::NodeId;
 const RETRY_ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of dead members retried in one round.
 const RETRIES_PER_ROUND: usize = 4;
-/// Maximum backoff between one member's retries of a dead peer.
+/// Maximum backoff between the local member's pings to a dead peer.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Time for which a restored member may remain unverified before it is declared dead.
 const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(15);
@@ -23,7 +23,8 @@ const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(15);
 const EARLY_RETRIES_MAX: usize = 32;
 /// Maximum backoff between attempts to contact seeds while no peer is reachable.
 const ISOLATED_SEED_BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// Interval between attempts to contact a seed that is not a reachable member, while other peers are reachable.
+/// Interval between attempts to contact a seed address that belongs to no reachable member. This interval applies while
+/// at least one peer is reachable.
 const SEED_RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Number of seeds contacted per attempt while no peer is reachable.
 const SEEDS_PER_ATTEMPT: usize = 4;
@@ -37,8 +38,8 @@ pub(super) struct Seeds {
 }
 
 impl Swim {
-    /// Pings the dead and unverified members whose retry is due. Once the backoff has reached its maximum, all live
-    /// members together ping each such member at most about twice per retry interval.
+    /// Pings the dead and unverified members whose retry is due. Once the backoff has reached its maximum, each such
+    /// member receives at most about two pings per retry interval from the whole cluster.
     pub(super) fn retry_dead(&mut self, now: Duration) {
         if self.left || self.retries_due.is_none_or(|at| now < at) {
             return;
@@ -103,7 +104,8 @@ impl Swim {
         }
     }
 
-    /// Retries dead members early after one of them has returned, because a partition may have healed.
+    /// Pings the dead members ahead of schedule. This is called when a dead member has come back, because a network
+    /// partition may have healed.
     pub(super) fn retry_dead_early(&mut self, now: Duration) {
         let down = self.table.iter().filter(|(_, member)| matches!(member.state, State::Down(_)));
         let mut nodes: Vec<NodeId> = down.map(|(node, _)| node).collect();
@@ -130,8 +132,9 @@ impl Swim {
         self.timers.schedule(now, Timer::Seeds);
     }
 
-    /// Contacts seeds that are not reachable members. This happens frequently while no peer is reachable, and
-    /// occasionally otherwise, because a separate part of the cluster may have formed around such a seed.
+    /// Contacts the seed addresses that belong to no reachable member. This happens frequently while no peer is
+    /// reachable. It also happens occasionally while peers are reachable, because such a seed may belong to a part of
+    /// the cluster that the local member does not know.
     pub(super) fn retry_seeds(&mut self, now: Duration) {
         if now < self.seeds.next || self.left || self.seeds.addresses.is_empty() {
             return;

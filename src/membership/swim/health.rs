@@ -1,6 +1,8 @@
-//! Lifeguard's local health multiplier, which estimates whether the local member is itself slow or isolated.
+//! The local health multiplier from Lifeguard, an extension of SWIM. It estimates whether the local member is itself
+//! slow or isolated.
 //!
-//! A worse score makes the member probe less often and wait longer for acks. It says nothing about peers.
+//! A worse score makes the local member probe less often and wait longer for acks. The score says nothing about the
+//! health of peers.
 
 /// The worst score. The multiplier is the score plus one.
 const WORST: u32 = 8;

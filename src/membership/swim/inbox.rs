@@ -1,7 +1,7 @@
 //! Handling of incoming datagrams.
 //!
-//! Records are applied first, so that the header and the other messages are checked against the newest state. Each
-//! datagram produces at most one datagram in reply.
+//! The member records in a datagram are applied first, so that its header and its other messages are checked against
+//! the newest state. Each datagram produces at most one datagram in reply.
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use crate::membership::swim::record::RecordVersion;
 use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
-/// Minimum time between corrections sent to one member. A correction is a datagram that the member did not request,
-/// sent because its view or the local view is out of date.
+/// Minimum time between corrections sent to one member. A correction is an unrequested datagram that is sent to a
+/// member when that member and the local member disagree about each other's state.
 const CORRECTION_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of member records that one reply carries. The same limit applies to the records that a reply
-/// requests.
+/// Maximum number of member records that one reply carries. It is also the maximum number of records that one reply may
+/// request from its receiver.
 const RECORDS_PER_REPLY: usize = 8;
 
 /// The contents of a reply, collected while a datagram is processed.
@@ -27,14 +27,15 @@ const RECORDS_PER_REPLY: usize = 8;
 struct PendingReply {
     acks: Vec<u32>,
     nacks: Vec<u32>,
-    /// Members whose records to send, because the sender requested them or has outdated versions of them.
+    /// The members whose records go into the reply, because the sender requested those records or has outdated versions
+    /// of them.
     records: Vec<NodeId>,
     /// Members whose records to request from the sender.
     want: Vec<NodeId>,
     /// Whether to include the local record, ahead of any other records.
     send_local_record: bool,
-    /// Whether to send the reply even if it has no messages. Its header tells the sender how the local member sees it,
-    /// which lets the sender correct that view.
+    /// Whether to send the reply even if it has no messages. The reply's header tells the sender which state the local
+    /// member believes it to be in. If that belief is wrong, the sender can then correct it.
     needs_correction: bool,
 }
 
@@ -129,7 +130,8 @@ impl Swim {
         u32::from_le_bytes([a, b, c, d])
     }
 
-    /// Processes the sender's record version, its view of the local member and its view digest.
+    /// Processes a datagram header: the version of the sender's record, the state that the sender believes the local
+    /// member to be in, and the digest of the sender's membership view.
     fn on_header(&mut self, now: Duration, header: &Header, reply: &mut PendingReply) {
         let (send_own, want_proof) = self.on_belief(now, header.belief);
         reply.send_local_record |= send_own;
@@ -188,8 +190,8 @@ impl Swim {
         }
     }
 
-    /// Compares the record version in an accusation with the version known locally. If the local record is newer, adds
-    /// it to the reply. If it is older, makes the reply request the newer record.
+    /// Compares the record version in an accusation with the version of the locally stored record. If the stored record
+    /// is newer, adds it to the reply. If the stored record is older, makes the reply request the newer record.
     fn reconcile_version(&mut self, node: NodeId, version: RecordVersion, reply: &mut PendingReply) {
         if node == self.me {
             reply.send_local_record |= version != self.own.record().version();
@@ -208,7 +210,8 @@ impl Swim {
     /// Applies the rate limit for unsolicited corrections, and returns whether one may be sent to `node`. The limit
     /// keeps two members that cannot agree from flooding each other.
     fn allow_correction(&mut self, now: Duration, node: NodeId) -> bool {
-        // All unknown senders share one rate limit, so that limit allows more corrections per second.
+        // All unknown senders share a single rate limit, so the shared limit is higher than the limit for one known
+        // member.
         let (last_sent, interval) = match self.table.get_mut(node) {
             Some(member) => (&mut member.last_correction, CORRECTION_INTERVAL),
             None => (&mut self.last_unknown_correction, CORRECTION_INTERVAL / 50),
@@ -251,8 +254,8 @@ impl Swim {
         self.finish_datagram(writer)
     }
 
-    /// Returns the local view of `node` for a datagram header. `process_id` is the peer's current process ID, if known
-    /// from the datagram being answered.
+    /// Returns the state that the local member believes `node` to be in, for use in a datagram header. When a datagram
+    /// from `node` is being answered, `process_id` is the process ID in that datagram.
     pub(super) fn belief(&self, node: NodeId, process_id: Option<u64>) -> Belief {
         let Some(member) = self.table.get(node) else { return Belief::Unknown };
         let version = member.version();
@@ -291,8 +294,9 @@ impl Swim {
         bytes
     }
 
-    /// Announces a flapping member as alive if its probation is over. Checks again later if the probation is still
-    /// running or the member is suspect.
+    /// Announces a flapping member as alive if its probation is over. The probation is the period during which the
+    /// member is still reported as dead after it has come back. Checks again later if the probation is still running or
+    /// the member is suspect.
     pub(super) fn on_probation_timer(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get_mut(node) else { return };
         let Some(until) = member.probation else { return };

@@ -1,7 +1,7 @@
 //! The local state of each peer, and the membership table.
 //!
-//! The table keeps its derived state consistent with its members: the address index, the list of reachable members, and
-//! the digest that lets two members detect that their views differ.
+//! The table also holds data that is derived from the members, and updates it on every change: the address index, the
+//! list of reachable members, and the digest that lets two members detect that their views differ.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, VecDeque};
@@ -30,8 +30,8 @@ const PROBATION_MAX: Duration = Duration::from_secs(15);
 pub(super) struct Suspicion {
     pub(super) began: Duration,
     pub(super) accusers: Vec<Accuser>,
-    /// When this deadline passes, the local member declares the suspect dead if the local member is one of the
-    /// accusers. Otherwise it probes the suspect.
+    /// The end of the suspicion timeout. If the local member is one of the accusers, it then declares the suspect dead.
+    /// If it is not an accuser, it probes the suspect instead.
     pub(super) deadline: Duration,
 }
 
@@ -49,7 +49,8 @@ pub(super) enum State {
     Suspect(Suspicion),
     Down(Death),
     Left,
-    /// Restored from a snapshot and not heard from since. Members in this state are not gossiped.
+    /// Restored from the saved membership and not heard from since. No updates are gossiped about members in this
+    /// state.
     Unverified,
 }
 
@@ -68,11 +69,11 @@ pub(super) struct Member {
     pub(super) failed_probe: Option<(Duration, bool)>,
     /// Sequence number and start time of a failed probe whose ack may still arrive.
     pub(super) timed_out_probe: Option<(u32, Duration)>,
-    /// Time of the last port-unreachable error for the member's address. Errors that the local rate limit ignored do
-    /// not count.
+    /// Time of the last port-unreachable error for the member's address. This is not updated for errors that arrive too
+    /// soon after the previous error to trigger a probe.
     pub(super) port_closed_at: Option<Duration>,
-    /// Number of consecutive stream pings answered although the gossip port was closed, which indicates that the member
-    /// advertises the wrong address.
+    /// Number of consecutive pings over a QUIC stream that the member answered although its gossip port was closed.
+    /// Such answers indicate that the member advertises the wrong gossip address.
     pub(super) closed_port_acks: u32,
     /// Time at which the member was last sent a correction, which is an unrequested datagram that updates its view.
     /// Used for rate limiting.
@@ -146,7 +147,8 @@ impl Member {
         self.probation = None;
     }
 
-    /// Returns the probation for a member that returns at `now`, or `None` if the member is not flapping.
+    /// Returns how long a member that comes back at `now` must still be reported as dead (its probation), or `None` if
+    /// the member is not flapping.
     pub(super) fn damping(&mut self, now: Duration) -> Option<Duration> {
         self.deaths.retain(|at| now.saturating_sub(*at) < FLAP_WINDOW);
         let beyond = self.deaths.len().checked_sub(FLAP_THRESHOLD)?;

@@ -26,13 +26,13 @@ mod id {
     }
 }
 
-/// The sender's view of the receiver. Every datagram carries it, so a member that is wrongly considered dead finds out
-/// quickly.
+/// The state that the sender believes the receiver to be in. Every datagram carries this belief, so a member that is
+/// wrongly considered dead finds out quickly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Belief {
     /// The sender has no verified record of the receiver.
     Unknown,
-    /// The sender has a record from another process with the receiver's name, at this incarnation.
+    /// The sender's record for the receiver's name comes from a different process, and has this incarnation.
     Other(u64),
     /// The receiver is up at this incarnation.
     Up(u64),
@@ -97,7 +97,8 @@ pub(super) enum Part<'a> {
         target: NodeId,
         incarnation: u64,
     },
-    /// A relay's report that the target has not responded. `port_closed` is set if the target's port was closed.
+    /// Sent by a member that was asked for an indirect ping, to report that the target has not responded. `port_closed`
+    /// is set if the target's port was closed.
     Nack { seq: u32, port_closed: bool },
     /// Requests the receiver's record. Sent to seeds, whose IDs are not known in advance.
     Hello,
@@ -211,7 +212,8 @@ pub(super) struct SyncRequest<'a> {
     pub(super) digests: Vec<MemberDigest>,
 }
 
-/// A sync response: the records and deaths that the requester is missing, and the records that the responder needs.
+/// A sync response. It holds the records and death claims that the requester is missing, and lists the records that the
+/// responder needs.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SyncReply<'a> {
     pub(super) version: u8,

@@ -6,10 +6,12 @@
 //!
 //! # Protocol
 //!
+//! A name in parentheses at the end of a sentence is the submodule that implements that step.
+//!
 //! 1. Each member describes itself in a signed [`Record`]. Records of one member are ordered by their `RecordVersion`: the
 //!    incarnation number, then the process ID.
-//! 2. Each member periodically probes others: first with direct pings, then through relays (SWIM's `ping-req`) and over
-//!    a QUIC stream (`probe`).
+//! 2. Each member periodically probes others: first with direct pings, then through other members that act as relays
+//!    (SWIM's `ping-req`) and over a QUIC stream (`probe`).
 //! 3. A member whose probe fails marks the target as suspect and gossips the suspicion. That member is an *accuser*.
 //!    Each additional accuser shortens the suspicion timeout (`claims`).
 //! 4. The suspect refutes the suspicion by publishing its record with a higher incarnation (`own`). Otherwise an
@@ -25,7 +27,7 @@
 //!
 //! - Call [`Swim::new`] with a [`Config`], the local [`Record`] and the persisted records ([`Restored`]). The record's
 //!   `process_id` must be new on every start. Its `incarnation` may be the persisted value or zero: if peers know a
-//!   higher incarnation, they report it and the member moves past it.
+//!   higher incarnation, they report it, and the member then raises its own incarnation above the reported value.
 //! - Pass the seed addresses in [`Input::Seeds`], and again whenever name resolution changes them. The state machine
 //!   retries the seeds itself.
 //! - In a loop, wait for [`Swim::deadline`] or an input, call [`Swim::handle`], execute [`Swim::take_effects`] and
@@ -40,42 +42,45 @@
 //!
 //! # Differences from the papers
 //!
-//! - *Only an accuser declares a member dead.* A suspicion received through gossip never expires into a death. To
-//!   confirm a suspicion, some members probe the suspect immediately: the three members that precede it in ID order,
-//!   and any relay that failed to ping it. Accusers keep probing until the suspicion ends, and withdraw their
-//!   accusation after a single ack. A death claim is accepted only if it lists enough accusers; otherwise it is
-//!   treated as a suspicion.
-//! - *Every datagram carries the sender's view of the receiver.* A member that is wrongly suspected, considered dead or
-//!   known by a stale record learns this from any datagram, and replies with its current record.
+//! - *Only an accuser declares a member dead.* A member that only heard of a suspicion through gossip never declares
+//!   the suspect dead when the timeout expires. To confirm a suspicion, some members probe the suspect immediately:
+//!   the three members that precede it in ID order, and any relay that failed to ping it. Accusers keep probing until
+//!   the suspicion ends, and withdraw their accusation after a single ack. A message that declares a member dead (a
+//!   death claim) is accepted only if it lists enough accusers. With too few accusers, it is treated as a suspicion.
+//! - *Every datagram says which state the sender believes the receiver to be in.* From any datagram, a member
+//!   therefore learns that it is wrongly suspected or considered dead, or that the sender has an outdated record of it.
+//!   The member then replies with its current record.
 //! - *Every datagram carries a digest of the sender's membership view.* Members sync over QUIC only when their digests
 //!   keep differing.
 //! - *Three out of four probes target the sender's successor in ID order*, at regular intervals. Every member is
 //!   therefore probed in every protocol period, not only on average. The remaining probes go round-robin through a
 //!   shuffled list.
-//! - *A closed port (ICMP port unreachable) counts as evidence.* It triggers a short probe over all paths at once. A
-//!   suspicion has a short timeout if it has enough accusers and two of them saw the closed port. A forged ICMP error
-//!   does little harm: it triggers one probe, which the healthy member acknowledges.
+//! - *A closed port (ICMP port unreachable) counts as evidence of failure.* It triggers a short probe that uses direct
+//!   pings, relays and a QUIC stream at once. A suspicion has a short timeout if it has enough accusers and two of them
+//!   saw the closed port. A forged ICMP error does little harm: it triggers one probe, which the healthy member
+//!   acknowledges.
 //! - *A paused process does not accuse others.* When deadlines are found to be long overdue, probes and suspicions are
 //!   extended by the length of the pause.
-//! - *Dead members are retried indefinitely*, up to about twice per second by the cluster as a whole. When one
-//!   returns, the others are retried early, because a partition may have healed. A flapping member is reported as
-//!   dead for a while after it returns.
+//! - *Dead members are pinged indefinitely.* Each dead member receives up to about two pings per second from the
+//!   whole cluster. When a dead member comes back, the other dead members are pinged ahead of schedule, because a
+//!   network partition may have healed. A flapping member is still reported as dead for a while after it comes back.
 //!
 //! # Choice of parameters
 //!
-//! The times below are those of [`Config::lan`]. The measurements are printed by `figures` in `tests/sim/gossip`, in a
-//! release build.
+//! The times below apply to [`Config::lan`]. The test `figures` in `tests/sim/gossip` prints the measurements when it
+//! is run in a release build.
 //!
 //! The goal is that all members detect an unresponsive host within 5 s, at any cluster size. The first probe starts
-//! within 1.5 s (a protocol period is 1.3 s) and fails after 0.7 s. The suspicion then lasts 1.8 s, because it
-//! gathers three accusers within that time. New updates are forwarded immediately. Only dissemination depends on the
-//! cluster size: it takes 0.4 s longer with 1,000 members than with three. In simulation, the minimum suspicion timeout
-//! could be 1.4 s or less without false positives; the rest of the 5 s is a margin for scheduling delays.
+//! within 1.5 s (a protocol period is 1.3 s) and fails after 0.7 s. The suspicion then lasts for the minimum timeout
+//! of 1.8 s, because three members become accusers within that time. New updates are forwarded immediately. Only
+//! dissemination depends on the cluster size: it takes 0.4 s longer with 1,000 members than with three. In simulation,
+//! the minimum suspicion timeout could be 1.4 s or less without false positives. The rest of the 5 s is a margin for
+//! scheduling delays.
 //!
-//! A probe sends up to four direct pings, uses three relays that each ping twice, and tries a stream, because at 40%
-//! loss in each direction a single round trip fails 64% of the time. During a suspicion, each accuser repeats its probe
-//! every 0.4 s. A healthy member thus has about nine direct and two dozen relayed chances to answer each accuser, in
-//! addition to its refutation.
+//! At 40% packet loss in each direction, a single round trip fails 64% of the time. A probe therefore sends up to four
+//! direct pings, uses three relays that each ping twice, and tries a QUIC stream. During a suspicion, each accuser
+//! repeats its probe every 0.4 s. A healthy member thus gets about nine direct pings and two dozen relayed pings from
+//! each accuser, and needs to answer only one of them. It can also end the suspicion by refuting it.
 //!
 //! Time until all members have detected a failure:
 //!
@@ -137,7 +142,8 @@ use self::timers::{Timer, Timers};
 use crate::common::limits;
 use crate::model::types::NodeId;
 
-/// Maximum number of timers fired in one call. Any others remain due, so the driver calls again immediately.
+/// Maximum number of timers fired in one call. Any further expired timers stay in the queue, so the driver calls again
+/// immediately.
 const TIMERS_PER_CALL: usize = 4 * limits::MEMBERS_REMEMBERED_MAX;
 
 /// A member restored from a persisted snapshot.

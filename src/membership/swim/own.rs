@@ -12,8 +12,9 @@ use crate::membership::swim::record::{Envelope, Record, RecordError, Signed, Sto
 /// Time for which a leaving member keeps gossiping, so that peers learn of its departure.
 const LEAVE_DURATION: Duration = Duration::from_millis(1_500);
 
-/// Returns whether the local process loses a name conflict. If exactly one process is catching up, it loses, because it
-/// lacks the member's data. Otherwise the higher process ID loses. Both processes reach the same decision.
+/// Returns whether the local process loses a name conflict with another process. If the store of exactly one process is
+/// still catching up, that process loses, because it lacks the member's data. In all other cases, the process with the
+/// higher process ID loses. Both processes reach the same decision.
 fn yields(own: &Record, other: &Record) -> bool {
     let is_catching_up = |record: &Record| record.storage == StorageHealth::CatchingUp;
     match (is_catching_up(own), is_catching_up(other)) {
@@ -78,11 +79,11 @@ impl Swim {
         self.broadcast(now, self.me);
     }
 
-    /// Processes a peer's view of the local member, and refutes it if necessary. Returns two flags: whether to send the
-    /// local record to the peer, and whether to request the peer's copy of that record.
+    /// Processes the state that a peer believes the local member to be in, and refutes it if necessary. Returns two
+    /// flags: whether to send the local record to the peer, and whether to request the peer's copy of that record.
     ///
-    /// The peer's copy is needed when the peer claims to know a higher incarnation of the local member than the local
-    /// member has itself. That claim is not signed, so only the signed record can prove it.
+    /// The peer's copy is needed when the peer claims to know an incarnation of the local member that is higher than
+    /// the local member's current incarnation. The claim is not signed, so only the signed record can prove it.
     pub(super) fn on_belief(&mut self, now: Duration, belief: Belief) -> (bool, bool) {
         let incarnation = self.own.record().incarnation;
         match belief {
@@ -127,7 +128,8 @@ impl Swim {
         let own = self.own.record();
         let other = other.record();
         if conflict {
-            // The other process knows this process's ID, so it cannot be a run that ended before this one started.
+            // The other record names this process as its rival. The other process therefore knows this process's ID, so
+            // it cannot be an earlier run that ended before this process started.
             let yields = yields(own, other);
             let addresses = [own.gossip, other.gossip];
             self.yielded = yields;

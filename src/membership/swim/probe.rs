@@ -1,4 +1,4 @@
-//! Failure detection: probing peers, and relaying pings for them.
+//! Failure detection: probing peers, and pinging a peer on behalf of another member (acting as a relay).
 //!
 //! A probe escalates through these steps until an ack arrives:
 //!
@@ -8,8 +8,8 @@
 //! 4. Halfway through the relay timeout, send a last direct ping.
 //! 5. After the relay timeout, accuse the target and probe it again, starting from step 3.
 //!
-//! A port-unreachable error skips ahead to step 3. If all relays then send nacks and one of them also found the port
-//! closed, the probe fails early.
+//! A port-unreachable error makes the probe skip ahead to step 3. The probe then fails early if every relay reports
+//! that it got no response (a nack) and at least one relay also found the port closed.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::model::types::NodeId;
 /// Minimum time between probes of one member that are triggered by port-unreachable errors.
 const CLOSED_PORT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Time for which a locally observed port-unreachable error counts as evidence.
+/// Time for which a locally observed port-unreachable error counts as evidence that the member has failed.
 pub(super) const CLOSED_PORT_TTL: Duration = Duration::from_secs(2);
 
 /// If a member answers this many consecutive stream pings although its gossip port is closed, it advertises the wrong
@@ -35,8 +35,8 @@ const WRONG_ADDRESS_ACKS: u32 = 3;
 const OVERDUE_TRIPS: u32 = 8;
 const OVERDUE_MIN: Duration = Duration::from_millis(30);
 
-/// Every protocol period probes the local member's successor in node ID order. Once in this many periods, a second
-/// member is also probed, taken from a shuffled list of all members.
+/// In every protocol period, the local member probes its successor in node ID order. Once in this many periods, it also
+/// probes a second member, taken from a shuffled list of all members.
 const RANDOM_PROBE_PERIODS: u32 = 3;
 
 /// The next step of a probe.
@@ -71,7 +71,8 @@ pub(super) struct Probe {
     port_closed: bool,
     /// Whether a relay reported that the target's port is closed.
     relay_saw_closed_port: bool,
-    /// Whether this is a periodic probe. Only periodic probes affect the local health score.
+    /// Whether this is a periodic probe, as opposed to a probe triggered by a suspicion or a closed port. Only periodic
+    /// probes affect the local health score.
     periodic: bool,
 }
 
@@ -83,7 +84,8 @@ pub(super) struct Relayed {
     target: NodeId,
     /// The target's incarnation as known to the requester.
     known_incarnation: u64,
-    /// The next step: 0 pings again, 1 sends a nack and 2 discards this entry.
+    /// The next step: 0 means ping the target again, 1 means send a nack to the requester, and 2 means discard this
+    /// entry.
     steps: u8,
     due: Duration,
 }
@@ -140,7 +142,7 @@ impl Swim {
         }
     }
 
-    /// Probes a member over all paths at once, skipping the direct-only phase.
+    /// Probes a member with direct pings, relays and a QUIC stream at once, without first trying direct pings alone.
     pub(super) fn recheck(&mut self, now: Duration, node: NodeId) {
         let timeout = self.config.ping_timeout_for(self.table.get(node).and_then(|member| member.rtt));
         let indirect_timeout = self.config.relay_timeout.max(timeout) * self.health.factor();
@@ -217,7 +219,8 @@ impl Swim {
         match step {
             ProbeStep::SecondPing => {
                 self.ping(now, seq);
-                // Check early: the target's ICMP rate limit may suppress the error for up to a second.
+                // Check the port early, because the target's host rate-limits ICMP errors and may send none for up to a
+                // second.
                 self.probe_port(seq);
             }
             ProbeStep::LastPing => self.ping(now, seq),
@@ -238,7 +241,8 @@ impl Swim {
         let usable = |node: NodeId| node != target && table.get(node).is_some_and(|member| member.is_up());
         let relays = self.rng.sample(table.reachable(), self.config.relays, usable);
 
-        // Include any suspicion, so that the relay's ping informs the suspect and lets it refute.
+        // If the target is suspect, include the suspicion. The relay then passes it on with its ping, which lets the
+        // target refute it.
         let accusation = self.accusation(target);
         for relay in &relays {
             let mut parts = vec![Part::Relay { seq, target, incarnation: known_incarnation }];
@@ -300,7 +304,8 @@ impl Swim {
         let (before, indirect_acks) = before;
         member.indirect_acks = indirect_acks.saturating_add(u32::from(in_time));
 
-        // ICMP errors are rate-limited, so a stream ack without a recent error leaves the count unchanged.
+        // ICMP errors are rate-limited, so the absence of a recent error does not prove that the port is open. In that
+        // case, keep the count instead of resetting it.
         let port_closed = member.port_closed_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_TTL);
         member.closed_port_acks = before.saturating_add(u32::from(port_closed));
         if port_closed && member.closed_port_acks == WRONG_ADDRESS_ACKS {
@@ -325,8 +330,8 @@ impl Swim {
         }
     }
 
-    /// Takes a round-trip sample from the ack of a failed probe. Otherwise a member whose round-trip time exceeds the
-    /// probe timeout would never be measured, and every probe would accuse it again.
+    /// Takes a round-trip sample from an ack that arrived after its probe had failed. Without such samples, a member
+    /// whose round-trip time exceeds the probe timeout would never be measured, and every probe would accuse it again.
     fn sample_late_ack(&mut self, now: Duration, from: NodeId, seq: u32) {
         let Some(member) = self.table.get_mut(from) else { return };
         let elapsed = member
@@ -386,7 +391,8 @@ impl Swim {
         }
 
         let node = probe.target;
-        // ICMP errors are rate-limited, so recent errors and those seen by other accusers also count.
+        // ICMP errors are rate-limited, so this probe may have received none although the port is closed. Recent errors
+        // from earlier probes, and errors that other accusers saw, therefore also count.
         let port_closed = probe.port_closed || self.port_recently_closed(now, node);
         let corroborated = probe.relays.is_empty()
             || probe.relay_saw_closed_port
@@ -436,7 +442,8 @@ impl Swim {
         }
 
         if member.closed_port_acks >= WRONG_ADDRESS_ACKS {
-            // The member is alive but advertises the wrong port. If it does fail, timeouts will detect that.
+            // The member is alive but advertises the wrong port, so ignore the closed port. If the member really fails,
+            // probe timeouts will detect the failure.
             member.port_closed_at = Some(now);
             return;
         }
@@ -472,7 +479,8 @@ impl Swim {
         }
     }
 
-    /// Fails a probe early if the port is closed and all relays have sent nacks, at least one for a closed port.
+    /// Fails a probe early if all of these hold: the local member found the target's port closed, all relays have sent
+    /// nacks, and at least one relay also found the port closed.
     fn fail_if_port_closed(&mut self, now: Duration, seq: u32) {
         let Some(target) = self.probes.get(&seq).map(|probe| probe.target) else { return };
         // If the local member already accuses the target, let the probe run for its full timeout. An accuser starts a
@@ -496,7 +504,8 @@ impl Swim {
     pub(super) fn postpone_probes(&mut self, late: Duration) {
         for (seq, probe) in &mut self.probes {
             probe.due += late;
-            // Count an extra ping, so that the pause is not taken as a round-trip sample.
+            // Count an extra ping. This keeps `succeed` from using a delay that includes the pause as a round-trip
+            // sample.
             probe.pings += 1;
             self.timers.schedule(probe.due, Timer::Probe(*seq));
         }
@@ -539,8 +548,8 @@ impl Swim {
         self.timers.schedule(due, Timer::Relay(relay_seq));
 
         self.send_parts(now, target, &[Part::Ping { seq: relay_seq, target }]);
-        // The requester mentions a closed port in its accusation only if another member has also seen it, so the relay
-        // checks the port too.
+        // The requester mentions a closed port in its accusation only if another member has also found the port closed.
+        // The relay therefore checks the port too.
         self.effects.push(Effect::ProbePort { peer: target });
         true
     }

@@ -1,6 +1,7 @@
-//! Member records: the metadata that each member publishes about itself, and its signature.
+//! Member records: the metadata that each member publishes about itself, and the signature over that metadata.
 //!
-//! The [`Signer`] implements the signature scheme and binds keys to member names.
+//! The [`Signer`] implements the signature scheme, and checks that a signing key belongs to the member that a record
+//! names.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ pub enum ClusterState {
     Joining,
     /// The member owns its share of the data.
     Active,
-    /// The member is handing off its data.
+    /// The member is transferring its data to the new owners.
     Leaving,
     /// The member no longer owns data.
     Removed,
@@ -69,7 +70,8 @@ impl StorageHealth {
         }
     }
 
-    /// Like `rank`, but for reads, where a read-only store is as good as a healthy one.
+    /// Like `rank`, but for choosing a replica to read from. For reads, a read-only store is as good as a healthy
+    /// store.
     pub fn read_rank(self) -> u8 {
         if self == Self::ReadOnly { Self::Ok.rank() } else { self.rank() }
     }
@@ -93,22 +95,22 @@ pub struct Record {
     pub cluster: u64,
     /// The member's name.
     pub name: NodeName,
-    /// Generated on every process start, with the start time in the high bits. If two live processes share a name, the
-    /// process with the higher ID exits. The exception is when the store of exactly one process is catching up: then
-    /// that process exits.
+    /// The ID of the member's process. It is generated on every start, with the start time in the high bits. If two
+    /// live processes share a name, the process with the higher ID exits. As an exception, if the store of exactly one
+    /// process is catching up, that process exits.
     #[serde(with = "postcard::fixint::le")]
     pub process_id: u64,
     /// Incremented on every change to the record and on every refutation.
     pub incarnation: u64,
-    /// The ID of another process that has published a record under the same name, which this process has superseded
-    /// with a higher incarnation. If two processes name each other as rivals, they are running at the same time, which
-    /// is a name conflict. Set by the state machine.
+    /// The ID of another process that has published a record under the same name. This process has superseded that
+    /// record by publishing a higher incarnation. If two processes name each other as rivals, they are running at the
+    /// same time, which is a name conflict. Set by the state machine.
     pub rival: Option<u64>,
     /// Whether the member has left voluntarily. Set by the state machine.
     pub left: bool,
     /// The member's UDP address for gossip.
     pub gossip: SocketAddr,
-    /// The host and port of the member's data plane.
+    /// The host and port at which the member accepts QUIC connections.
     pub quic: String,
     /// The host and port of the member's admin listener, if it has one.
     pub admin: Option<String>,
@@ -177,8 +179,8 @@ pub struct RecordVersion {
 pub trait Signer: Send + Sync {
     /// Signs the encoded local record. The signature must not exceed [`limits::GOSSIP_SIGNATURE_MAX`] bytes.
     fn sign(&self, bytes: &[u8]) -> Vec<u8>;
-    /// Returns whether the member named in `record` made `signature` over `bytes`, the encoding of `record`. Not called
-    /// for records that are already known or superseded.
+    /// Returns whether `signature` is a valid signature of `bytes` by the member that `record` names. `bytes` is the
+    /// encoding of `record`. This method is not called for records that are already known or superseded.
     fn verify(&self, record: &Record, bytes: &[u8], signature: &[u8]) -> bool;
 }
 

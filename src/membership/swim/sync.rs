@@ -4,7 +4,7 @@
 //! 2. The request summarizes the record version and liveness of every member that the requester knows.
 //! 3. The response contains the records and deaths that the requester is missing, and lists the records that the
 //!    responder needs.
-//! 4. If either side is still missing records, the exchange repeats for a bounded number of rounds.
+//! 4. If either side is still missing records, the exchange repeats, up to a maximum number of rounds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::model::types::NodeId;
 const MISMATCH_GRACE_PERIOD: Duration = Duration::from_millis(700);
 /// Timeout for a sync response.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
-/// Maximum backoff multiplier for the sync interval while syncs yield no updates.
+/// Maximum factor by which the sync interval grows while syncs bring no new information.
 const BACKOFF_FACTOR_MAX: u32 = 8;
 
 /// Scheduling state for syncs.
@@ -39,8 +39,9 @@ pub(super) struct SyncState {
 }
 
 impl Swim {
-    /// Compares a peer's view digest with the local one, and starts a sync if one is due. Until one sync has succeeded,
-    /// a mismatch triggers a sync without the usual delay, so that a new member learns the membership quickly.
+    /// Compares a peer's view digest with the local digest, and starts a sync if one is due. Before the first
+    /// successful sync, a mismatch triggers a sync without waiting for `MISMATCH_GRACE_PERIOD`, so that a new member
+    /// learns the membership quickly.
     pub(super) fn compare_views(&mut self, now: Duration, from: NodeId, view: u32) {
         if self.header(Belief::Unknown).view == view {
             self.sync.mismatch_since = None;
@@ -229,8 +230,9 @@ impl Swim {
         self.sync.next = now + self.rng.jitter(self.config.sync_interval) * self.sync.empty_syncs.max(1);
     }
 
-    /// Applies a sync response. Returns whether it contained new records, the records that the peer requested, and
-    /// whether the peer has more to send. Returns `None` if the response is invalid.
+    /// Applies a sync response, or returns `None` if the response is invalid. The result has three parts: whether the
+    /// response contained new records, the records that the peer requested, and whether the peer has more records to
+    /// send.
     fn apply_sync_reply(
         &mut self,
         now: Duration,

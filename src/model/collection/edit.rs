@@ -181,7 +181,7 @@ mod tests {
         EncodedValue::new(&value.encode().unwrap()).unwrap()
     }
 
-    /// Generates byte strings that are shorter and longer than 128 bytes, the length at which the length prefix needs a
+    /// Generates byte strings with lengths both below and above 128 bytes. From 128 bytes on, the length prefix needs a
     /// second byte.
     fn element() -> impl Strategy<Value = Bytes> {
         prop::collection::vec(any::<u8>(), 0..140).prop_map(Bytes::from)

@@ -1,9 +1,9 @@
 //! The storage encoding of Redis collections: hashes, sets, lists and sorted sets, each stored as a single value.
 //!
 //! A string is stored verbatim, so that every client reads the same bytes. A collection starts with [`MAGIC`], the
-//! format version and its kind, followed by the member count and the length-prefixed members. A string that would be
-//! mistaken for an encoded value is wrapped in the same format. This module knows nothing about keys, expiry or
-//! commands.
+//! format version and its kind, followed by the member count and the length-prefixed members. If a string's own bytes
+//! look like an encoded collection, the string is stored in the collection format too, with the kind `String`. This
+//! module knows nothing about keys, expiry or commands.
 
 mod edit;
 
@@ -217,7 +217,7 @@ impl ValueKind {
 }
 
 /// A zero-copy view of an encoded value. Most commands on a large collection touch only a few members, and skipping the
-/// others is much faster than decoding a whole [`Value`].
+/// remaining members is much faster than decoding a whole [`Value`].
 #[derive(Debug, Clone)]
 pub struct EncodedValue {
     kind: ValueKind,

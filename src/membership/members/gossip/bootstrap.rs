@@ -1,7 +1,7 @@
 //! Bootstraps the cluster description on a node whose configuration has no member list. The description is fetched from
 //! the seeds and cached on disk.
 //!
-//! The description lists the data owners. A node that is not listed takes part in gossip, but owns no data.
+//! The description lists the nodes that own data. A node that is not listed takes part in gossip, but owns no data.
 
 use std::io;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::storage::StateFile;
 use crate::wire::blob;
 use crate::wire::rpc::{ClusterInfo, Reply, Request, Traced};
 
-/// Timeout for connecting to one address, and for the request that follows.
+/// Timeout for connecting to one address. The request that is then sent on the connection has the same timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time to wait for the seeds before falling back to the cached description.
 const CACHE_FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,8 +57,8 @@ impl Bootstrap {
         Self { file, cluster: cluster.clone(), node: node.clone() }
     }
 
-    /// Saves a description. If the same description is already cached, nothing is written, so that a full disk does not
-    /// cause a failure.
+    /// Saves a description. If the same description is already cached, nothing is written. A node can therefore restart
+    /// with an unchanged description even if its disk is full.
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
@@ -75,8 +75,9 @@ impl Bootstrap {
         Ok(info.filter(|info| info.cluster == self.cluster && info.node == self.node))
     }
 
-    /// Fetches the description from the seeds. If no seed responds soon, returns the cached description, or retries
-    /// indefinitely if nothing is cached. Sends the reason for the delay to `reasons` whenever the reason changes.
+    /// Fetches the description from the seeds. If no seed responds within `CACHE_FALLBACK_TIMEOUT`, returns the cached
+    /// description. If nothing is cached, retries indefinitely. While it waits, this method sends the reason for the
+    /// delay to `reasons` whenever the reason changes.
     ///
     /// # Errors
     /// Fails if there are no seeds and no cached description, if a seed belongs to another cluster, or if the cache

@@ -16,13 +16,13 @@ use crate::net::tls::TlsError;
 pub(crate) enum DriverCommand {
     /// Answer a ping that a peer sent over a QUIC stream instead of in a datagram.
     HandlePing(Bytes, oneshot::Sender<Option<Vec<u8>>>),
-    /// Answer a peer's sync request.
+    /// Answer a peer's request to synchronize the membership state (a sync request).
     HandleSync(NodeId, Bytes, oneshot::Sender<Option<Vec<u8>>>),
     /// Deliver the response to a ping that this node sent over a QUIC stream, or `None` if the ping failed.
     Pong(u32, Option<Bytes>),
-    /// Deliver the outcome of a sync request.
+    /// Deliver the response to a sync request that this node sent, or `None` if the request failed.
     Synced(NodeId, Option<Bytes>),
-    /// Report that a gossip port is closed.
+    /// Report that the gossip port at this address is closed, which indicates that the member's process has exited.
     PortClosed(SocketAddr),
     /// Replace the state machine's seed addresses.
     Seeds(Vec<SocketAddr>),
@@ -38,6 +38,7 @@ pub(crate) enum DriverCommand {
     Snapshot(oneshot::Sender<MembershipSnapshot>),
     /// Return the ID of the key in use for encryption.
     ActiveKey(oneshot::Sender<Option<KeyId>>),
-    /// Leave the cluster, and return the time on the state machine's clock until which gossip should keep running.
+    /// Leave the cluster. Gossip should keep running until the announcement has spread, and the reply is that time, on
+    /// the state machine's clock.
     Leave(oneshot::Sender<Duration>),
 }

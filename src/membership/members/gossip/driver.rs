@@ -1,5 +1,5 @@
-//! The event loop around the SWIM state machine. It decrypts and encrypts datagrams, fires timers, executes effects,
-//! and applies membership events to the rest of the node.
+//! The event loop around the SWIM state machine. It decrypts and encrypts datagrams, fires timers, performs the I/O
+//! that the state machine requests (its effects), and applies membership events to the rest of the node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -32,15 +32,16 @@ use crate::wire::blob::Blob;
 use crate::wire::gossip::{GossipReply, GossipRequest};
 use crate::wire::rpc::{Reply, Request};
 
-/// Timeout for a stream ping.
+/// Timeout for a ping that is sent over a QUIC stream instead of in a datagram.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a sync request.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to wait for a port-unreachable error when checking whether a member's gossip port is closed. The check starts
-/// partway through a probe of the member, and this is roughly the time that the probe has left.
+/// while a SWIM probe of the member is already in progress, so this timeout is roughly the remaining time of that
+/// probe.
 const PORT_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Messages that reference an unknown certificate are deferred until a certificate arrives. Deferred messages that are
-/// older than this are discarded instead of being processed again.
+/// Messages that reference an unknown certificate are deferred, and are processed again when a new certificate arrives.
+/// A message that has been deferred for longer than this is discarded instead.
 const DEFERRED_MAX_AGE: Duration = Duration::from_secs(3);
 /// Time to wait at startup for the storage check, which asks peers whether the local store was rolled back. If the
 /// check takes longer, its result is published in a later version of the member record.
@@ -79,8 +80,9 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>, p
 async fn claim_name(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
     let Some(other) = name_conflict::find(local_state, gossip, quic).await else {
         gossip.name_checked.cancel();
-        // If a name conflict is discovered later, the storage health in the member record decides which process exits.
-        // Wait for the storage check, so that the first record has the right health.
+        // If a name conflict is discovered later, the storage health in the two processes' member records decides which
+        // process exits. Wait for the storage check, so that this process's first record already has the correct
+        // health.
         local_state.wait_for_storage_check(Instant::now() + STORAGE_CHECK_TIMEOUT).await;
         return true;
     };
@@ -106,7 +108,8 @@ struct Driver {
     opener: Opener,
     /// Messages deferred because their records reference certificates that have not arrived yet.
     deferred: VecDeque<(Duration, SocketAddr, Vec<u8>)>,
-    /// The keyring digest and the credential generation that were last applied.
+    /// The keyring digest and the generation (change counter) of the certificate cache at the last call of
+    /// `apply_keys_and_credentials`. They are used to detect changes.
     keyring_digest: u64,
     credential_generation: u64,
     file: StateFile,
@@ -174,8 +177,8 @@ impl Driver {
         let mut consecutive_datagrams = 0;
 
         loop {
-            // To save wakeups, housekeeping normally runs when the next probe wakes this loop. `overdue` is the
-            // deadline at which housekeeping runs if nothing has woken the loop earlier.
+            // To save wakeups, housekeeping normally runs when the next probe wakes this loop. If nothing has woken the
+            // loop by the deadline `overdue`, the loop wakes up just for housekeeping.
             let overdue = self.last_housekeeping.map_or_else(Instant::now, |at| at + self.poll_scheduler.interval())
                 + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
@@ -183,8 +186,8 @@ impl Driver {
             self.gossip.pauses.expect_wakeup(Instant::now(), due);
             let socket = self.socket.clone();
 
-            // Datagrams take priority, so that client-driven commands cannot delay failure detection. The limit on
-            // consecutive datagrams keeps them from starving everything else.
+            // Datagrams take priority, so that commands caused by client requests cannot delay failure detection. The
+            // limit on consecutive datagrams keeps a flood of datagrams from starving the commands.
             tokio::select! {
                 biased;
                 () = env.stopped() => break,
@@ -490,7 +493,8 @@ impl Driver {
         }
     }
 
-    /// Drops the connection to a departed member, unless the cluster view still lists it.
+    /// Drops the connection to a member that has left or was evicted from the member table, unless the cluster view
+    /// still lists the member.
     fn forget(&self, node: NodeId) {
         if !self.gossip.views.latest().members().contains_key(&node) {
             self.gossip.peers.forget(node);
@@ -526,7 +530,8 @@ impl Driver {
         }
 
         self.apply_state(node);
-        // Connect even to a member that no longer owns data, because it may still be handing data off.
+        // Connect even to a member that no longer owns data, because it may still be transferring data to the new
+        // owners.
         self.gossip.peers.add_known(node, &record.name, &record.quic);
         if !self.gossip.views.update_address(node, &record.quic) {
             self.gossip.peers.reconcile(&self.gossip.views.latest());

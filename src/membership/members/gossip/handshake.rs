@@ -1,5 +1,5 @@
-//! The gossip handshake (`Hello`). Over a mutually authenticated QUIC connection, two members exchange the keyring that
-//! decrypts datagrams, the certificates that verify records, and their gossip addresses.
+//! The gossip handshake (`Hello`). Two members exchange three things over a mutually authenticated QUIC connection: the
+//! keyring for decrypting datagrams, the certificates for verifying member records, and their gossip addresses.
 //!
 //! 1. The initiator sends its keyring, certificate, process ID, gossip address and wall time, and lists the
 //!    certificates that it is missing.
@@ -7,9 +7,9 @@
 //! 3. The initiator merges the reply, estimates the clock offset, and passes the peer's gossip address to the state
 //!    machine as a seed.
 //!
-//! A node performs a handshake with each newly connected peer, again when the keyring changes or a certificate is
-//! missing, and periodically. Seeds are resolved and contacted indefinitely. A seed address is skipped while the node
-//! is already connected to the member at that address.
+//! A node performs a handshake with each newly connected peer. It repeats the handshake when the keyring changes, when
+//! a certificate is missing, and periodically. Seeds are resolved and contacted for as long as the node runs. A seed
+//! address is skipped while the node is already connected to the member at that address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,21 +32,23 @@ use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
 /// Interval between checks for peers that need a handshake.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of consecutive idle checks before polling slows down. Connections to new members take a moment to come up.
+/// Polling slows down after this many consecutive checks have found no handshake to perform. It does not slow down at
+/// once, because connections to new members take a moment to come up.
 const IDLE_POLLS: u32 = 40;
 /// Timeout for a handshake response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between periodic handshakes, which go to one member at a time. Also the interval between seed visits.
+/// Interval between periodic handshakes, each of which goes to only one member. Also the interval at which a reachable
+/// seed is checked again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// A seed address is skipped for this long if the member that last responded there is still connected, but through a
-/// different address. After this time the seed address is contacted again, because another node may have taken it over.
+/// A node may be connected to the member behind a seed address through a different address. The seed address is then
+/// skipped for this long. After this time it is contacted again, because another node may have taken over the address.
 ///
 /// This is also the retry interval for an unreachable seed while other members are connected.
 const SEED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Initial and maximum backoff for reaching a seed.
 const SEED_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// The first handshakes after startup request all certificates that the peer knows. This is the number of such
-/// handshakes, including those still in flight. Later handshakes request only the missing certificates.
+/// The number of handshakes after startup that request all certificates that the peer knows. Handshakes that are still
+/// in flight count towards this number. Later handshakes request only the missing certificates.
 const FULL_HANDSHAKES: u64 = 3;
 
 impl Gossip {
@@ -72,7 +74,8 @@ impl Gossip {
     }
 
     /// Builds the handshake for one member. Certificates are omitted if nothing has changed since the last handshake on
-    /// this connection: they are most of a handshake's size, and handshakes are most of an idle connection's traffic.
+    /// this connection. This saves traffic, because certificates make up most of a handshake, and handshakes make up
+    /// most of the traffic on an idle connection.
     fn hello_to(&self, node: NodeId, want_all: bool) -> Hello {
         let digest = self.keys.digest();
         let is_up_to_date = {
@@ -105,7 +108,8 @@ impl Gossip {
             |_| ServeError::Invalid("failed to decode the keyring; the peer may be running a newer version".to_owned());
         let ring = EpochKeyring::decode(&hello.keyring.0).map_err(decode_error)?;
         if ring.epoch > self.keys.current().epoch {
-            // The peer knows of a revocation that this node has yet to learn from the catalog.
+            // The peer's keyring has a higher epoch, so the peer knows of a node revocation that is not in the local
+            // catalog yet. Trigger an update of the catalog.
             self.peers.outdated.notify_one();
         }
 
@@ -184,8 +188,9 @@ impl Gossip {
         }
     }
 
-    /// Schedules a handshake to fetch missing certificates from `node`. Call this when `node` has sent records whose
-    /// certificates are unknown here, because the sender of a record has its certificate.
+    /// Schedules a handshake to fetch missing certificates from `node`. Call this when `node` has sent member records
+    /// whose certificates this node does not have. A node that sends a record always has the certificate for that
+    /// record.
     pub(crate) fn request_certificates_from(&self, node: NodeId) {
         if let Some(handshake) = self.handshakes.lock().get_mut(&node) {
             handshake.needs_certificates = true;
@@ -199,7 +204,8 @@ impl Gossip {
         self.handshake_due.notify_one();
     }
 
-    /// Returns the connected members that need a handshake, and the member whose periodic handshake is due, if any.
+    /// Returns two things: the connected members that need a handshake now, and the member whose periodic handshake is
+    /// due, if any.
     fn due_handshakes(&self, connected: &[NodeId]) -> (Vec<NodeId>, Option<NodeId>) {
         let local_digest = self.keys.digest();
         let now = Instant::now();
@@ -271,8 +277,8 @@ pub(crate) async fn run(gossip: Arc<Gossip>) {
             gossip.env.clone().spawn("gossip/hello", async move {
                 let responded = gossip.handshake_with(node, want_all).await;
                 in_flight.lock().remove(&node);
-                // Wake the loop to check for more work, except after a periodic handshake, which does not suggest that
-                // other handshakes are pending.
+                // Wake the loop, because more handshakes may be pending. Skip this after a periodic handshake, which is
+                // no sign of further work.
                 if responded && periodic != Some(node) {
                     gossip.handshake_due.notify_one();
                 }
@@ -319,7 +325,8 @@ pub(crate) async fn contact_seed(gossip: Arc<Gossip>, seed: String) {
                 tracing::warn!(seed, "no cluster member responds at this seed; will keep retrying");
             }
             let delay = backoff.next(&mut rng);
-            // Retry rarely: a restarted seed contacts the members itself, and each failed attempt costs kilobytes.
+            // While other members are connected, retry an unreachable seed only rarely. When the seed restarts, it
+            // contacts the members itself, and each failed attempt costs kilobytes of traffic.
             if warned && gossip.has_connected_peer() { SEED_RECHECK_INTERVAL } else { delay }
         };
         pause(wait).await;

@@ -38,8 +38,9 @@ impl KeyringState {
 }
 
 impl KeyringStore {
-    /// Loads the keyring from `data_dir`. Without a data directory, the keyring is kept in memory only. A file that is
-    /// intact but cannot be decoded is an error, because starting without it would forget which keys were removed.
+    /// Loads the keyring from `data_dir`. Without a data directory, the keyring is kept in memory only. A file that has
+    /// a valid checksum but cannot be decoded is an error. If the node started with an empty keyring instead, it would
+    /// forget which keys were removed.
     pub(crate) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let file = StateFile::secret(data_dir, "gossip.keys", b"DMKEYS01");
         let keys = match file.load()? {
@@ -73,7 +74,8 @@ impl KeyringStore {
         self.lock().keys.clone()
     }
 
-    /// Discards all keys unless they belong to `epoch`, and returns whether the epoch changed.
+    /// Switches the keyring to the key epoch `epoch`, and returns whether the epoch changed. A change of epoch discards
+    /// all keys.
     pub(crate) fn set_epoch(&self, epoch: u64) -> bool {
         let mut state = self.lock();
         let is_new = state.keys.epoch != epoch;

@@ -25,7 +25,7 @@ pub(crate) struct SavedMembers {
     pub(crate) incarnation: u64,
     /// The time of writing, in milliseconds since the Unix epoch.
     pub(crate) saved_ms: u64,
-    /// The peers' signed records, each with whether the peer was alive.
+    /// The peers' signed records. Each record is paired with a flag that is true if the peer was alive.
     pub(crate) members: Vec<(Blob, bool)>,
     /// The encoded credentials that verify the records.
     pub(crate) credentials: Vec<Blob>,

@@ -66,14 +66,15 @@ use crate::storage::StateFile;
 
 /// A wakeup that is this late indicates that the process was paused or severely starved.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
-/// Time allowed after a pause for draining the input that queued up during it.
+/// How long `recently_paused` stays set after a pause. This gives the node time to process the input that queued up
+/// during the pause.
 const PAUSE_DRAIN_TIME: Duration = Duration::from_secs(5);
 
-/// A member's clock may be ahead by up to this much without setting `clock_behind`. Small offsets are ignored because,
-/// while the flag is set, each overwrite needs an extra read.
+/// If a member's clock is ahead of the local clock by at most this much, the flag `Gossip::clock_behind` is not set.
+/// Small offsets are ignored because each overwrite needs an extra read while the flag is set.
 const CLOCK_TOLERANCE_MS: i64 = 100;
-/// How long `clock_behind` stays set after a member with a fast clock was last connected. By then, the writes that
-/// carry the member's timestamps have been replicated.
+/// How long `clock_behind` stays set after this node was last connected to a member whose clock is ahead. After this
+/// time, the writes that carry that member's timestamps have been replicated.
 const CLOCK_SKEW_TTL: Duration = Duration::from_secs(600);
 
 /// The configuration and resources that gossip needs.
@@ -85,7 +86,7 @@ pub struct GossipParts {
     pub seeds: Vec<String>,
     /// The socket for gossip datagrams.
     pub socket: Arc<dyn Datagrams>,
-    /// The advertised address of the data plane.
+    /// The advertised QUIC address, which carries data requests.
     pub quic: String,
     /// The advertised address for gossip datagrams, as `HOST:PORT`.
     pub gossip: String,
@@ -114,12 +115,12 @@ pub enum GossipError {
     Certificate(#[from] TlsError),
 }
 
-/// Local node state that gossip publishes, but cannot observe itself.
+/// Access to the local node state that gossip publishes but has no way to observe on its own.
 pub(crate) trait LocalState: Send + Sync {
-    /// Returns the node's data ownership phase.
+    /// Returns the node's data ownership phase: joining, active, leaving or removed.
     fn ownership_phase(&self) -> ClusterState;
 
-    /// Returns the storage health observed from regular operations.
+    /// Returns the storage health, as inferred from the results of regular reads and writes.
     fn storage(&self) -> StorageHealth;
 
     /// Returns the time since the process started.
@@ -166,9 +167,10 @@ pub(crate) struct Gossip {
     /// Set for a short time after the process resumes from a pause. Requests that queued up during the pause may be
     /// stale, and their senders may already have retried them on another node.
     pub(crate) recently_paused: ExpiringFlag,
-    /// Counts the process pauses that were so long that this node may have missed a change to the catalog.
+    /// Counts the pauses of the process that were long enough for this node to have missed a change to the catalog.
     pub(crate) pauses: Arc<PauseDetector>,
-    /// Set while some member's clock is ahead. Earlier writes may then have later timestamps than new local writes.
+    /// Set while some member's clock is ahead of the local clock. An earlier write that was coordinated by that member
+    /// may then have a later timestamp than a new local write.
     pub(crate) clock_behind: ExpiringFlag,
     /// The scope of the gossip tasks.
     pub(crate) env: Env,
@@ -186,7 +188,8 @@ pub(crate) struct Handshake {
     /// The digest of the local keyring when the handshake was sent.
     pub(crate) sent_digest: u64,
     pub(crate) at: Instant,
-    /// Whether certificates need to be exchanged again, because one is missing or the local one was renewed.
+    /// Whether certificates need to be exchanged again, because this node lacks a certificate or has renewed its own
+    /// certificate.
     pub(crate) needs_certificates: bool,
 }
 
@@ -253,9 +256,9 @@ impl Gossip {
         self.name_checked.is_cancelled() && !self.lost_name_conflict.is_cancelled()
     }
 
-    /// Switches to the key epoch `epoch`, discarding the gossip keys of any other epoch. Revoking a node starts a new
-    /// key epoch. Any connected node can request the keys, so call this only after closing the connections to all nodes
-    /// that were revoked up to that epoch.
+    /// Switches to the key epoch `epoch`, and discards the gossip keys of any other epoch. Revoking a node starts a new
+    /// key epoch. Before calling this, close the connections to all nodes that were revoked up to that epoch, because
+    /// any connected node can request the new keys.
     pub(crate) fn set_key_epoch(&self, epoch: u64) {
         if self.keys.set_epoch(epoch) {
             tracing::info!(epoch, "discarded the gossip keys because a node was revoked; will obtain a new key");

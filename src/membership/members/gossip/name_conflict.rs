@@ -5,7 +5,7 @@
 //! 2. Connect to that address. If the process there has a longer uptime, it is the legitimate member, regardless of
 //!    wall clocks. The local process then exits before announcing itself, so the legitimate member is not disturbed.
 //! 3. If nothing responds, the other process may still be running, but be unreachable from this host. Poll the peers
-//!    until they stop reporting it as alive. If they still report it as alive after a timeout, there is a conflict.
+//!    until they stop reporting that process as alive. If they still do so after a timeout, there is a conflict.
 //!
 //! Two processes that start during a network partition detect the conflict later, from each other's records. See
 //! [`crate::membership::swim`].
@@ -37,8 +37,8 @@ const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) async fn find(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> Option<String> {
     let previous_address = last_address(gossip).await.filter(|previous_address| previous_address != quic)?;
     let reason = match timeout(REQUEST_TIMEOUT, uptime(gossip, &previous_address)).await {
-        // The previous address may be another address of this very process. Report a conflict only if the uptime
-        // measured there is clearly longer than the local uptime.
+        // The previous address may be a second address of this same process. Report a conflict only if the process at
+        // that address reports an uptime that is clearly longer than the local uptime.
         Ok(Ok(uptime)) => return (uptime > local_state.uptime() + REQUEST_TIMEOUT).then_some(previous_address),
         Ok(Err(reason)) => reason,
         Err(_) => "request timed out".to_owned(),

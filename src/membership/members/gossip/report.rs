@@ -53,15 +53,16 @@ fn phase_name(state: ClusterState) -> &'static str {
     }
 }
 
-/// Returns a node's data ownership phase according to the layout. For a node without a role, uses the phase that the
-/// node reported.
+/// Returns a node's data ownership phase (joining, active, leaving or removed) according to the layout. If the layout
+/// does not include the node, the result is based on the phase that the node reported itself.
 pub(crate) fn ownership_phase(layout: &Layout, name: &NodeName, reported: ClusterState) -> ClusterState {
     let next = layout.next.as_ref().map(|next| next.placement.has(name));
     match (layout.current.has(name), next) {
         (true, None | Some(true)) => ClusterState::Active,
         (true, Some(false)) => ClusterState::Leaving,
         (false, Some(true)) => ClusterState::Joining,
-        // The node was removed while it was offline, and does not know yet.
+        // The node still reports itself as active, so it was removed while it was offline and has not learned of that
+        // yet.
         (false, _) if reported == ClusterState::Active => ClusterState::Removed,
         (false, _) => reported,
     }
@@ -101,8 +102,8 @@ impl Gossip {
         })
     }
 
-    /// Builds the full membership report. The ownership phases of peers come from the local layout, even if their own
-    /// records lag behind it.
+    /// Builds the full membership report. The ownership phase of each peer is taken from the local layout, because the
+    /// phase in the peer's own record may be outdated.
     pub(crate) async fn report(&self) -> Result<MembersReport, ServeError> {
         let snapshot = self.snapshot().await?;
         let view = self.views.latest();
@@ -138,7 +139,8 @@ impl Gossip {
             state: state_of(member.liveness),
             since_ms: ago(member.since),
             indirect_acks: member.indirect_acks,
-            // A state change resets the silence, so that a member that just came back is not reported as silent.
+            // Count the silence from the last state change if that is later than the last datagram. A member that has
+            // just come back is then not reported as silent.
             silent_ms: ago(member.last_heard.map_or(member.since, |heard| heard.max(member.since))),
         };
 

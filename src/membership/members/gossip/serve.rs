@@ -46,7 +46,8 @@ pub(crate) async fn keys(gossip: &Gossip, command: KeyOrder) -> Result<KeysRepor
         KeyOrder::Use { id, force } => {
             let id = KeyId(id);
             if gossip.keys.ring().key(id).is_none() {
-                // This call fails with the precise error: the key is either unknown or removed.
+                // The key is not usable. Call `use_key` only to get its error, which says whether the key is unknown or
+                // was removed.
                 gossip.keys.change(|ring| ring.use_key(id)).map_err(invalid)?;
             }
 
@@ -80,8 +81,8 @@ fn undistributed_key_message(missed: &[NodeName]) -> String {
     )
 }
 
-/// Sends the keyring to all reachable members. Returns the members that confirmed having the same keyring, including
-/// the local node, and the members that did not.
+/// Sends the keyring to all reachable members. Returns two lists. The first holds the local node and the members that
+/// confirmed that they have the same keyring. The second holds the remaining reachable members.
 async fn distribute_keyring(gossip: &Gossip) -> (Vec<NodeName>, Vec<NodeName>) {
     let reachable: Vec<NodeId> = gossip.peers.in_contact();
     let digest = gossip.keys.digest();

@@ -1,7 +1,8 @@
 //! Signs the local member's records, and verifies the records of peers against their certificates.
 //!
 //! Certificates are too large for datagrams, so they are exchanged in handshakes over QUIC. A record whose certificate
-//! has not arrived yet is rejected, and the certificate is marked as missing so that a handshake can request it.
+//! has not arrived yet is rejected, and the certificate is marked as missing so that a handshake can request it. A
+//! certificate chain in the form in which it is exchanged is called a credential.
 //! Records are also rejected once their certificate is no longer trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,7 +147,8 @@ impl CertificateSigner {
                 continue;
             };
 
-            // A distrusted credential is verified again, because its CA may have been restored.
+            // Skip credentials that are cached and trusted. A distrusted credential is verified again, because its CA
+            // may have become trusted again.
             let is_trusted =
                 |fingerprint| self.lock().verified.get(&fingerprint).is_some_and(CachedCredential::is_trusted);
             if credential.fingerprint().is_some_and(is_trusted) {
@@ -213,7 +215,8 @@ impl CertificateSigner {
         }
     }
 
-    /// Returns the local credential, followed by the `wanted` ones or, if `all` is set, by every cached credential.
+    /// Returns the local credential, followed by the cached credentials whose fingerprints are in `wanted`. If `all` is
+    /// set, every cached credential follows instead.
     pub(crate) fn credentials(&self, wanted: &[Fingerprint], all: bool) -> Vec<Blob> {
         let mut credentials = vec![self.own_credential()];
         let cache = self.lock();
@@ -233,7 +236,8 @@ impl CertificateSigner {
         self.lock().missing.iter().take(limits::CREDENTIALS_WANTED_MAX).copied().collect()
     }
 
-    /// Returns two counts since startup: records that referenced an unknown certificate, and credentials added.
+    /// Returns two counts since startup: the number of records that referenced an unknown certificate, and the number
+    /// of credentials that were added to the cache.
     pub(crate) fn unknown_and_added_counts(&self) -> (u64, u64) {
         (self.unknown.get(), self.lock().generation)
     }
@@ -348,7 +352,7 @@ mod tests {
         let signer = signer("n1");
         signer.add_credentials(&[Blob::copy(b"junk"), Blob::copy(&[0; 200])]);
         assert_eq!(signer.rejected.get(), 2);
-        assert_eq!(signer.credentials(&[], true).len(), 2, "only the local credential, listed twice");
+        assert_eq!(signer.credentials(&[], true).len(), 2, "expected the local credential and its cached copy");
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Periodic gossip maintenance. It keeps the local record's ownership phase, storage health and clock offset up to
-//! date, saves the keyring, and generates a cluster's first key. Storage health comes from regular operations and from
-//! a periodic check.
+//! Periodic gossip maintenance. It keeps the ownership phase, storage health and clock offset in the local member
+//! record up to date, saves the keyring, and generates a cluster's first key. Storage health is determined from the
+//! results of regular reads and writes, and from a periodic check.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::placement::view::ClusterView;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which an improvement in storage health must last before it is published.
 const RECOVERY_DELAY: Duration = Duration::from_secs(3);
-/// Minimum change in the clock offset that is published.
+/// A new clock offset is published only if it differs from the published offset by at least this much.
 const CLOCK_STEP_MS: i32 = 100;
-/// Time that the first member in the member list waits to receive a gossip key from a peer before it generates a key
-/// itself.
+/// Before a member generates a gossip key, it waits to receive a key from a peer. This is the waiting time of the first
+/// member in the member list.
 const FIRST_KEY_DELAY: Duration = Duration::from_millis(400);
-/// Additional wait for each later position in the member list.
+/// Each further member in the member list waits this much longer than the member before it.
 const KEY_DELAY_PER_RANK: Duration = Duration::from_millis(600);
 /// The maximum rank. A member's rank is its position in the order in which members may generate a key, and its
 /// additional wait is its rank times `KEY_DELAY_PER_RANK`. A node that is not in the member list gets the maximum rank.
@@ -37,7 +37,8 @@ const KEY_RANKS: usize = 30;
 pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
     let mut after_revocation = false;
     loop {
-        // Wait only while the keyring is empty. A revocation during an earlier wait would get the wrong delay.
+        // Start the delay only if the keyring is empty. The delay is chosen when it starts, so a delay that had started
+        // before a revocation would not be the shorter delay that applies after a revocation.
         if gossip.keys.ring().is_empty() {
             if let Some(delay) = key_delay(&gossip, no_seeds, after_revocation) {
                 pause(delay).await;
@@ -55,7 +56,8 @@ pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
     }
 }
 
-/// Returns how long this node waits for a key from a peer, or `None` if the node has no peers.
+/// Returns how long this node waits to receive a key from a peer before it generates a key. Returns `None` if the node
+/// has no peers.
 fn key_delay(gossip: &Gossip, no_seeds: bool, after_revocation: bool) -> Option<Duration> {
     let view = gossip.views.latest();
     let rank = match after_revocation {
@@ -162,7 +164,7 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Ownership {
     state: ClusterState,
-    /// The zone and weight of the node's role, if it has one.
+    /// The node's zone and weight in the cluster view, or `None` if the view does not list the node.
     role: Option<(Zone, u32)>,
     /// The hash of the settings that must match on all nodes. It includes the layout's replication factors.
     config: u64,
@@ -190,7 +192,8 @@ fn clock_offsets(gossip: &Gossip) -> Vec<i64> {
 }
 
 /// Returns how far the local clock is ahead of the median clock, given each peer's offset from the local clock. The
-/// local clock is part of the median, so among three nodes, two that agree outvote the third.
+/// local clock is included when the median is computed. In a three-node cluster, two clocks that agree therefore
+/// determine the median.
 fn offset_from_median(mut ahead: Vec<i64>) -> i32 {
     ahead.push(0);
     ahead.sort_unstable();
@@ -215,10 +218,10 @@ mod tests {
         assert_eq!(
             (offset_from_median(vec![3, HOUR]), offset_from_median(vec![-3, HOUR])),
             (-3, 0),
-            "the nodes with correct clocks"
+            "the nodes with correct clocks must see only a small offset"
         );
-        assert_eq!(offset_from_median(vec![-HOUR, -HOUR + 5]), 3_599_995, "the node whose clock is ahead");
-        assert_eq!(offset_from_median(vec![HOUR]), -1_800_000, "two nodes split the difference");
+        assert_eq!(offset_from_median(vec![-HOUR, -HOUR + 5]), 3_599_995, "the fast node sees the full offset");
+        assert_eq!(offset_from_median(vec![HOUR]), -1_800_000, "each of two nodes sees half of the offset");
         assert_eq!(offset_from_median(vec![i64::MIN, i64::MIN]), i32::MAX);
     }
 

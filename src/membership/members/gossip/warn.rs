@@ -1,5 +1,6 @@
 //! Warnings about peers' records: mismatched settings, clock skew, expiring certificates and different protocol
-//! versions. Each warning is logged once, until its condition changes. This module takes no corrective action.
+//! versions. Each warning is logged once, and is repeated only if the underlying condition changes. This module takes
+//! no corrective action.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -158,7 +159,7 @@ mod tests {
         other.clock_offset_ms = Some(3);
         assert_eq!(check(&other), 0);
         other.clock_offset_ms = Some(-5_000);
-        assert_eq!(check(&other), 1, "the clock was correct in between");
+        assert_eq!(check(&other), 1, "the warning must be repeated, because the clock was correct in the meantime");
     }
 
     #[test]
@@ -180,7 +181,7 @@ mod tests {
         other.config = 9;
         warnings.check_record(Duration::from_secs(31), &own, &other, None);
         own.config = 9;
-        assert_eq!(check_settings(&mut warnings, &own, &other, 60), 0, "the local settings changed too");
+        assert_eq!(check_settings(&mut warnings, &own, &other, 60), 0, "the local settings now match the peer's");
     }
 
     #[test]
