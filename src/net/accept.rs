@@ -35,7 +35,7 @@ pub(crate) struct ConnectionSources {
     pub(crate) authenticator: Authenticator,
 }
 
-/// Accepts and serves connections until the context's scope stops.
+/// Accepts and serves connections until the tasks of `context.env` are told to stop.
 pub(crate) async fn accept(
     ConnectionSources { endpoint, mut outgoing, offers, authenticator }: ConnectionSources,
     handler: impl Handler,

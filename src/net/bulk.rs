@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::common::limits;
 use crate::net::lane::{WriteFailed, write_chunk};
 
-/// Lower than the priority of lanes, which use the default of 0.
+/// The priority of a stream that carries a large frame. Lanes have the default priority of 0, which is higher.
 const PRIORITY: i32 = -1;
 
 /// Reserves part of the connection's send window for a large frame. This keeps large frames from filling the whole
@@ -39,7 +39,7 @@ pub(crate) async fn send(
     Ok(guard)
 }
 
-/// A frame in flight. Dropping this guard resets the stream, which discards unsent data that is no longer needed.
+/// A guard for a frame that is being sent. Dropping the guard resets the stream, which discards any unsent data.
 pub(crate) struct SendGuard(Option<SendStream>);
 
 impl SendGuard {

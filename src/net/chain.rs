@@ -32,7 +32,8 @@ pub(crate) fn read(presented: &[CertificateDer<'_>], roots: &[CertificateDer<'_>
     }
 
     let is_signer = |((subject, _), _): &((String, String), (i64, i64))| Some(subject) == signer.as_ref();
-    // If the CA certificate was reissued, use the one that expires last, since it keeps the chain valid.
+    // If the CA certificate was reissued, several certificates match. Use the certificate that expires last, since the
+    // chain is valid for as long as any of them is.
     let root = roots.iter().filter_map(parse).filter(is_signer).max_by_key(|(_, (_, not_after_s))| *not_after_s);
     chain.extend(root.map(|((subject, _), (not_before_s, not_after_s))| ChainLink {
         subject,

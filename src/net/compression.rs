@@ -17,8 +17,8 @@ const COMPRESS_MIN: usize = 1024;
 /// The body is sent uncompressed unless compression saves at least `1 / MIN_SAVING` of its size.
 const MIN_SAVING: usize = 8;
 
-/// Encodes a body for a bulk stream. Returns the length prefix, which is present only if `is_compressed` is set, and the
-/// payload. Adds the number of bytes saved to `saved`.
+/// Encodes a body for a bulk stream, and returns the length prefix and the payload. If `is_compressed` is false, there
+/// is no prefix and the payload is the unchanged body. Adds the number of bytes that compression saved to `saved`.
 pub(crate) fn compress(body: Bytes, is_compressed: bool, saved: &Counter) -> (Option<u32>, Bytes) {
     if !is_compressed {
         return (None, body);

@@ -5,8 +5,9 @@
 //! packets per round trip.
 //!
 //! A loss is therefore hidden from Cubic if the path is *far* (has high latency), the RTT shows no queueing delay, and
-//! the loss rate is moderate. Persistent congestion and ECN marks are always reported. A far path also keeps at least
-//! the initial window, unless it suffers heavy loss or persistent congestion.
+//! the loss rate is moderate. Persistent congestion and ECN marks are always reported to Cubic. In addition, the
+//! congestion window of a far path never shrinks below the initial window, unless the path suffers heavy loss or
+//! persistent congestion.
 //!
 //! Retransmission is unaffected and remains QUIC's responsibility.
 
@@ -31,14 +32,15 @@ const FAR_RTT: Duration = Duration::from_millis(5);
 /// The length of one RTT measurement period. Paths change, so the minimum RTT is taken over only the current and the
 /// previous period.
 const PERIOD: Duration = Duration::from_secs(10);
-/// Highest loss rate, in bytes per thousand, that is tolerated when there is no sign of queueing.
+/// The highest loss rate, in lost bytes per thousand bytes sent, that is hidden from Cubic when there is no sign of
+/// queueing.
 const LOST_MAX: u64 = 100;
 /// The approximate number of recent bytes over which the loss rate is measured. When the counts of acknowledged and
 /// lost bytes add up to more than this, both are halved.
 const LOSS_WINDOW: u64 = 256 * 1_024;
 
-/// Returns whether a connection's path has high latency. This uses the minimum RTT, because busy processes at either
-/// end inflate the other samples.
+/// Returns whether a connection's path has high latency. This uses the minimum RTT, because most RTT samples are too
+/// high when the process at either end is busy.
 pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     // Check quinn's own RTT estimate first. It can be more recent than the controller's, which is updated only when the
     // next acknowledgement arrives.
@@ -104,7 +106,7 @@ impl PathStats {
     fn on_ack(&mut self, now: Instant, sent: Instant, rtt: Duration, bytes: u64) {
         let age = now.saturating_duration_since(self.period_start);
         if age > PERIOD {
-            // After a long silence, the previous minimum is stale and is discarded.
+            // If no acknowledgement arrived for a whole period, the earlier minimum is stale and is discarded.
             let previous = |periods: [Duration; 2]| if age > 2 * PERIOD { Duration::MAX } else { periods[0] };
             self.min_smoothed = [Duration::MAX, previous(self.min_smoothed)];
             self.min_rtt = [Duration::MAX, previous(self.min_rtt)];
@@ -158,8 +160,8 @@ struct LossTolerant {
 }
 
 impl LossTolerant {
-    /// Returns the upper bound of the congestion window, which is at least two packets. A window smaller than a packet
-    /// would block all sending, and no acknowledgement would ever arrive to raise it.
+    /// Returns the upper bound of the congestion window. The bound is at least two packets: a window smaller than a
+    /// packet would block all sending, and no acknowledgement would ever arrive to enlarge the window.
     fn ceiling(&self) -> u64 {
         self.policer.ceiling().max(2 * u64::from(self.mtu))
     }
@@ -169,8 +171,9 @@ impl Controller for LossTolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.stats.on_ack(now, sent, rtt.get(), bytes);
         self.policer.on_ack(now, rtt.get(), bytes, !app_limited && self.stats.is_far && !self.stats.has_queue);
-        // While the ceiling rather than Cubic limits sending, acknowledgements do not show that the path has spare
-        // capacity. Report them as application-limited, so that Cubic does not grow its window.
+        // When Cubic's window has reached `ceiling`, the sender uses only part of that window, so acknowledgements do
+        // not show that the path has spare capacity. Report them as application-limited, so that Cubic does not grow
+        // its window.
         let is_capped = self.cubic.window() >= self.ceiling();
         self.cubic.on_ack(now, sent, bytes, app_limited || is_capped, rtt);
     }

@@ -37,8 +37,8 @@ const KEEPALIVE_PROBE: &[u8] = &[0];
 
 /// A connection for sending requests to a node. Clones share the connection.
 ///
-/// Dropping the last clone closes the connection. If the node also sends requests on it, those in flight are answered
-/// first.
+/// Dropping the last clone closes the connection. If the remote node also sends requests on this connection, its
+/// requests that are in flight are answered before the connection closes.
 #[derive(Clone)]
 pub struct Connection(Arc<ConnectionHandle>);
 
@@ -55,8 +55,9 @@ struct ConnectionHandle {
     /// Whether to use all lanes only while the path has high latency, and a single lane otherwise.
     auto_lanes: bool,
     is_far: AtomicBool,
-    /// Number of calibration requests that may still be sent (see `Connection::calibrate`). It is set to zero once the
-    /// peer has a baseline for measuring request delays.
+    /// The number of calibration requests that may still be sent. These no-op requests let the peer measure the normal
+    /// transit time of a message (see `Connection::calibrate`). The number is set to zero once the peer has a good
+    /// measurement.
     calibrations: AtomicUsize,
     /// Held during calibration, so that concurrent requests calibrate only once.
     calibrating: tokio::sync::Mutex<()>,
@@ -70,9 +71,9 @@ struct ConnectionHandle {
 const LANES_FAR: usize = 16;
 /// Number of requests between checks of the path's latency.
 const RTT_CHECK_INTERVAL: usize = 64;
-/// Maximum number of calibration requests per connection (see `Connection::calibrate`). If none of them is answered
-/// fast enough to rule out a retransmission, the peer uses the fastest one as its baseline for measuring request
-/// delays.
+/// The maximum number of calibration requests per connection (see `Connection::calibrate`). Calibration stops early
+/// when a reply arrives so quickly that no packet can have been retransmitted. If no reply is that quick, the peer
+/// takes the transit time of the fastest request as the normal transit time.
 const CALIBRATIONS: usize = 5;
 /// After the last lane has ended, the time allowed for reading large replies that have already arrived on their own
 /// streams.
@@ -101,12 +102,12 @@ pub(crate) struct ConnectionShared {
 /// Parameters for creating a connection.
 pub(crate) struct ConnectionParts {
     pub(crate) established: Arc<Established>,
-    /// The scope that serves the peer's requests, if the connection is duplex.
+    /// If the connection is duplex, the task scope in which the peer's requests are served.
     pub(crate) serving: Option<Env>,
     /// Number of lanes, or 0 to choose according to the path's latency.
     pub(crate) lanes: usize,
     pub(crate) counters: Arc<NetCounters>,
-    /// Time allowed for the peer to close the connection after it finishes a lane.
+    /// How long this side waits for the peer to close the connection after the peer has closed a lane.
     pub(crate) write_timeout: Duration,
     /// Wakes the keepalive task that monitors the connection.
     pub(crate) wakeup: Arc<Wakeup>,
@@ -206,12 +207,12 @@ impl Connection {
         }
     }
 
-    /// Ensures that the peer has a baseline: the transit time of an undelayed message, against which it measures how
-    /// long later requests were delayed on the way. See [`transit`].
+    /// Ensures that the peer knows the normal transit time of a message on this connection. The peer compares later
+    /// requests with this baseline to measure how long they were delayed on the way. See [`transit`].
     ///
-    /// A handshake that was fast enough to rule out a retransmission already provides the baseline. After a slower
-    /// handshake, this method repeats the no-op request that `encode` writes until a reply arrives that fast. It sends
-    /// at most `CALIBRATIONS` such requests per connection.
+    /// If the handshake completed so quickly that no packet can have been retransmitted, the handshake already provides
+    /// the baseline. After a slower handshake, this method sends the no-op request that `encode` writes, and repeats
+    /// the request until a reply is equally quick. It sends at most `CALIBRATIONS` such requests per connection.
     pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
         let remaining = &self.0.calibrations;
         if remaining.load(Ordering::Relaxed) == 0 {
@@ -419,8 +420,8 @@ impl Connection {
         self.0.shared.answered.load(Ordering::Relaxed)
     }
 
-    /// Marks the peer as suspect and probes it. The connection is closed if the peer stays silent for the endpoint's
-    /// idle timeout, or immediately if the peer has restarted.
+    /// Marks the peer as suspect and sends it a probe. The connection is closed if the peer stays silent for the
+    /// endpoint's idle timeout. If the peer has restarted, the probe causes the connection to be closed immediately.
     pub fn mark_suspect(&self) {
         self.0.shared.silence.mark_suspect(&*self.0.shared, Instant::now());
         self.0.shared.wakeup.notify();
@@ -511,7 +512,7 @@ impl ConnectionShared {
         connection_lost(self.peer.label(), error)
     }
 
-    /// Returns the error for a request that found its lane closed.
+    /// Returns the error for a request that could not be queued because its lane is closed.
     fn lane_closed_error(&self) -> NetError {
         self.pending.end_error().unwrap_or_else(|| self.unanswered_error("the lane is closed")).before_sending()
     }
@@ -553,8 +554,8 @@ impl ConnectionShared {
         }
     }
 
-    /// Records that the peer has closed a lane. Once all lanes are closed, fails the pending requests, which the peer
-    /// never read. This is not left until the connection closes, because that may happen much later.
+    /// Records that the peer has closed a lane. Once all lanes are closed, any request that is still pending was never
+    /// read by the peer. Such requests fail now, because the connection itself may close much later.
     async fn lane_ended(&self) {
         if self.lanes_open.fetch_sub(1, Ordering::Relaxed) == 1 {
             // Large replies have arrived by now, but other tasks may still be reading them.

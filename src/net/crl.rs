@@ -131,8 +131,8 @@ impl Crl {
 
     /// Checks whether this list revokes the certificate.
     pub(crate) fn revokes(&self, certificate: &X509Certificate<'_>, provider: &CryptoProvider) -> bool {
-        // While a CA is replaced, two CAs may have the same name and use the same serial numbers. Only the signature
-        // tells their certificates apart.
+        // During a CA rotation, the old and the new CA may have the same name and use the same serial numbers. Only the
+        // signature tells their certificates apart.
         certificate.issuer().as_raw() == self.issuer
             && self.serials.contains(&certificate.serial.to_bytes_be())
             && is_signed_by(

@@ -112,8 +112,8 @@ impl Datagrams for Udp {
 /// Returns whether probes of `address` are refused. A connected socket is used because it receives ICMP "port
 /// unreachable" errors.
 ///
-/// The probe repeats until there is a response, because hosts limit these errors to about one per second for each peer,
-/// and other traffic to closed ports can use up that allowance.
+/// The probe is repeated until there is a response. A host sends only about one such error per second to each peer, so
+/// the error for a single probe may be suppressed because of other traffic to closed ports.
 async fn is_refused(address: SocketAddr) -> bool {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

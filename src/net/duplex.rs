@@ -3,12 +3,13 @@
 //! Sharing one connection halves the number of handshakes and keepalives. It also lets a node's requests and replies
 //! share packets, which carry the acknowledgements for the other node's packets.
 //!
-//! 1. A node's link proposes duplex mode in the handshake ([`tls::DUPLEX`]) and serves the peer's requests on the
+//! 1. The initiating node proposes duplex mode in the handshake ([`tls::DUPLEX`]) and serves the peer's requests on the
 //!    resulting connection.
 //! 2. The accepting node registers the connection as an *offer*.
-//! 3. The accepting node's link to the initiator takes the offer instead of opening its own connection, but only if the
-//!    offer comes from the address that the link points to. A certificate alone does not prove that its holder is the
-//!    cluster member, and a misconfigured address must not be masked.
+//! 3. The accepting node has a link to the initiator, which normally opens its own connection. The link takes the offer
+//!    instead, but only if the offer comes from the address that the link would connect to. The address is checked
+//!    for two reasons: a certificate alone does not prove that its holder is the cluster member, and a wrongly
+//!    configured address must not go unnoticed.
 //! 4. If both nodes connect simultaneously, they keep the connection opened by the node whose name sorts first.
 //!
 //! [`tls::DUPLEX`]: crate::net::tls::DUPLEX
@@ -32,8 +33,8 @@ use crate::net::established::Established;
 use crate::net::identity::{Certificate, Identity};
 use crate::net::peer::canonical;
 
-/// Maximum wait for an incoming handshake that may become an offer, measured from its first packet. The wait is bounded
-/// because anyone can start a handshake.
+/// How long a link waits for an incoming handshake that may yield a connection that the link can use. The time is
+/// measured from the handshake's first packet. The wait is limited because anyone can start a handshake.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// A connection on which both sides send requests.
@@ -91,7 +92,8 @@ impl Offers {
         offer
     }
 
-    /// Offers a connection until the returned guard is dropped, replacing any earlier offer from the same node.
+    /// Makes an incoming connection available to this node's link to the peer, until the returned guard is dropped. The
+    /// offer replaces any earlier offer from the same peer.
     pub(super) fn offer_connection(&self, duplex: Duplex) -> Option<OfferGuard> {
         let Identity::Node(node) = duplex.established.peer.identity() else { return None };
         let guard = OfferGuard { offer: self.slot(node), established: duplex.established.clone() };
@@ -147,7 +149,7 @@ impl Offer {
     }
 }
 
-/// Guard that withdraws an offer on drop if it was not taken.
+/// A guard for an offer. Dropping the guard withdraws the offer, unless a link has already taken the connection.
 pub(super) struct OfferGuard {
     offer: Arc<Offer>,
     established: Arc<Established>,

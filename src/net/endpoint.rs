@@ -107,7 +107,7 @@ struct EndpointShared {
     authenticator: Authenticator,
     /// Notified when a peer reports that this endpoint's certificate is revoked.
     revocation_reported: Notify,
-    /// Sources of connections to serve. Taken when `serve` is called.
+    /// The sources of the connections to serve. `serve` takes them out, so this is `None` once the endpoint is serving.
     sources: Mutex<Option<ConnectionSources>>,
     /// Hands outgoing duplex connections to the accept loop, which serves them.
     outgoing: mpsc::Sender<Duplex>,
@@ -263,8 +263,9 @@ impl Endpoint {
         Ok(established)
     }
 
-    /// Creates the requesting side of an established connection. The `serving` scope, if any, is stopped when the last
-    /// clone of the result is dropped.
+    /// Creates the side of an established connection that sends requests. For a duplex connection, `serving` is the
+    /// task scope that serves the peer's requests. That scope is stopped when the last clone of the returned
+    /// `Connection` is dropped.
     pub(super) fn open_requester(
         &self,
         established: Arc<Established>,
@@ -290,7 +291,8 @@ impl Endpoint {
     }
 
     /// Uses the given certificates for new connections, and closes the connections whose peers are no longer trusted.
-    /// If this process's certificate has changed, links move to new connections without interruption.
+    /// If this process's certificate has changed, each `Link` switches to a new connection without interrupting
+    /// requests.
     ///
     /// # Errors
     /// Fails if the certificates cannot be used, in which case the old ones remain in use.
@@ -403,8 +405,8 @@ fn open(socket: Socket, runtime: &dyn Runtime) -> Result<Arc<dyn AsyncUdpSocket>
     runtime.wrap_udp_socket(socket).map_err(|source| BindError::Socket { address, source })
 }
 
-/// Binds a UDP socket with buffers large enough for a burst. The system default of about 200 KiB drops packets whenever
-/// a busy process is descheduled for a millisecond. `[::]` also accepts IPv4.
+/// Binds a UDP socket with buffers large enough for a burst. With the system default of about 200 KiB, packets are
+/// dropped whenever a busy process is descheduled for a millisecond. A socket bound to `[::]` also accepts IPv4.
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::DGRAM, None)?;
     if address.is_ipv6() {

@@ -1,4 +1,5 @@
-//! Network errors, classified by how the caller can react, and the close codes that report them on the wire.
+//! Network errors, classified by how the caller can react. Also defines the close codes that tell a peer why its
+//! connection was closed.
 
 use std::sync::Arc;
 

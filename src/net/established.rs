@@ -12,17 +12,17 @@ use crate::net::tls::KeyUsage;
 use crate::net::transit;
 use crate::net::trust::{Distrust, Monitor, Trust};
 
-/// An authenticated connection, shared by its requesting and serving sides. It is closed when both have dropped it, or
-/// when the peer's certificate is no longer trusted.
+/// An authenticated connection. It is shared by the code that sends requests and the code that serves requests. The
+/// connection is closed when both have dropped it, or when the peer's certificate is no longer trusted.
 pub(crate) struct Established {
     pub(super) quic: quinn::Connection,
     pub(super) peer: Arc<Peer>,
     /// The start of the handshake. This side sent its first packet at or after this time.
     pub(super) started: Instant,
-    /// The latest time at which the peer's first packet can have arrived. For an outgoing connection, this is the end
-    /// of the handshake.
+    /// An upper bound on the time at which the peer's first packet arrived. For an outgoing connection the exact time
+    /// is unknown, so this is the end of the handshake.
     pub(super) first_packet_at: Instant,
-    /// Whether the handshake was fast enough to rule out a retransmission.
+    /// Whether the handshake completed so quickly that no packet can have been retransmitted.
     pub(super) is_prompt: bool,
     _monitor: Monitor,
 }
@@ -95,8 +95,8 @@ impl Authenticator {
 
 impl Drop for Established {
     fn drop(&mut self) {
-        // The actual reason is not known here, so send the peer the reason that is most likely for a server or a
-        // client.
+        // The actual reason for closing is not known here, so send the most likely reason: a server usually closes a
+        // connection because it is shutting down, and a client because it no longer needs the connection.
         let reason: &[u8] = if self.quic.side().is_server() { b"shutting down" } else { b"no longer needed" };
         self.quic.close(CloseCode::Done.code(), reason);
     }

@@ -5,7 +5,7 @@
 //! - Request: ID (u64), milliseconds remaining until the deadline (u32), body.
 //! - Reply: ID (u64), status (u8), body.
 //!
-//! Except in protocol 1, the upper half of an ID is the time at which the request was sent (see `transit`).
+//! From protocol version 2 on, the upper 32 bits of an ID hold the time at which the request was sent (see `transit`).
 //!
 //! The side that opens a stream first writes one byte that identifies the stream's kind: a lane, which carries many
 //! frames, or a bulk stream, which carries a single frame that is typically too large for a lane. The body of a bulk
@@ -30,8 +30,8 @@ const REQUEST_HEAD: usize = size_of::<u64>() + size_of::<u32>();
 const REPLY_HEAD: usize = size_of::<u64>() + size_of::<u8>();
 /// Size of the largest frame header. The frame size limits exclude the header.
 const HEAD_MAX: usize = REQUEST_HEAD;
-/// Buffer space that a reader reserves at a time: enough for several packets of a slow stream, or for one system call's
-/// worth of a fast stream.
+/// The number of bytes that a reader reserves in its buffer at a time. This is enough for several packets if data
+/// arrives slowly, and for the data of one system call if data arrives quickly.
 const READ_AHEAD: usize = 32 * 1024;
 
 /// The outcome of a request, as reported in the reply header.
@@ -73,7 +73,7 @@ pub(crate) enum Placement {
     Lane,
     /// The frame is too large for a lane. It was removed from the buffer and must be sent on a bulk stream.
     Bulk(Bytes),
-    /// The frame, of the given length, exceeds the maximum frame size. It was removed from the buffer.
+    /// The frame exceeds the maximum frame size, and was removed from the buffer. The field is the frame's length.
     TooLarge(usize),
 }
 

@@ -12,8 +12,8 @@ use crate::model::types::{Invalid, Namespace};
 /// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";
 /// Prefix of the URI of an *extended* grant, which is a grant with a permission that is not in [`Permissions::ALL`].
-/// The separate URI scheme keeps certificates with such grants usable with release b06a88b. That release rejects a
-/// certificate with an unknown permission under [`GRANT_URI`], but ignores URIs with another scheme.
+/// The separate URI scheme lets nodes of the older release b06a88b accept a certificate that has such grants. That
+/// release rejects a certificate with an unknown permission under [`GRANT_URI`], but ignores URIs with another scheme.
 pub const EXTENDED_GRANT_URI: &str = "dynamomini-v2://grant/";
 
 /// An operation that a client can be allowed to perform.
@@ -27,7 +27,8 @@ pub enum Permission {
     Delete,
     /// List keys by prefix.
     Scan,
-    /// Run Lua scripts through the Redis listener. A script runs inside a node, so `*` does not include this permission.
+    /// Run Lua scripts through the Redis listener. Because a script executes inside a node's process, this permission
+    /// must be granted explicitly: the wildcard `*` does not include it.
     Script,
 }
 
@@ -204,7 +205,7 @@ impl Grants {
     /// nodes.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// Fails in the same case as [`Self::new`].
     pub fn from_certificate(mut grants: Vec<Grant>) -> Result<Self, Invalid> {
         let fallbacks: Vec<Grant> = grants.iter().filter_map(Grant::fallback).collect();
         grants.retain(|grant| !fallbacks.contains(grant));

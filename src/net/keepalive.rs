@@ -1,10 +1,10 @@
 //! Detects dead connections while requests are waiting on them.
 //!
 //! Idle connections cost almost nothing: they all send a keepalive at the same time, once every
-//! [`limits::IDLE_KEEPALIVE_INTERVAL`]. That is too slow for a connection with pending requests or a suspect peer, so one task
-//! per endpoint monitors such connections:
+//! [`limits::IDLE_KEEPALIVE_INTERVAL`]. That interval is too long to detect a dead peer while requests are pending or
+//! the peer is suspect. One task per endpoint therefore monitors such connections more closely:
 //!
-//! 1. Starting a request or suspecting a peer notifies the [`Wakeup`], which wakes the task.
+//! 1. When a request starts or a peer is marked as suspect, the [`Wakeup`] is notified, which wakes the task.
 //! 2. At each interval, the task sends a probe on every monitored connection. A probe is a datagram that QUIC
 //!    acknowledges and the application never reads.
 //! 3. If no packet at all arrives within the timeout, the task closes the connection.
@@ -27,7 +27,8 @@ use crate::common::limits;
 pub(crate) trait Monitored: Send + Sync {
     /// Returns whether any request is awaiting a reply.
     fn has_pending(&self) -> bool;
-    /// Returns whether this side opened the connection. The opener's keepalives keep it open for both sides.
+    /// Returns whether this side opened the connection. Only that side sends keepalives on an idle connection, and they
+    /// keep the connection open at both ends.
     fn is_initiator(&self) -> bool;
     /// Returns the number of packets received so far.
     fn packets_received(&self) -> u64;
@@ -43,8 +44,8 @@ pub(crate) struct Silence(Mutex<SilenceState>);
 
 #[derive(Debug, Default)]
 struct SilenceState {
-    /// The last observed packet count and the time at which it was first seen. `None` while the connection is not
-    /// monitored.
+    /// The number of packets received so far, and the time at which the count was first seen to have that value. `None`
+    /// while the connection is not monitored.
     since: Option<(u64, Instant)>,
     /// Whether the peer is suspect, which keeps the connection monitored even without pending requests.
     suspect: bool,
@@ -104,8 +105,8 @@ impl Silence {
 /// Wakes the keepalive task. Callers notify it after they start a request or mark a peer as suspect.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeup {
-    /// Set before each scan of the connections. The first call to `notify` clears it, so that further calls can return
-    /// without waking the task again.
+    /// Whether the keepalive task wants to be woken. The task sets this before each scan of the connections. The first
+    /// call to `notify` clears it, so that further calls can return without waking the task again.
     armed: AtomicBool,
     notify: Notify,
 }
@@ -142,7 +143,7 @@ impl<C: Monitored + AsRef<Silence> + 'static> Keepalive<C> {
         self.connections.lock()
     }
 
-    /// Returns the wakeup that monitored connections must notify.
+    /// Returns the `Wakeup` through which connections wake the keepalive task.
     pub(crate) fn wakeup(&self) -> &Arc<Wakeup> {
         &self.wakeup
     }
@@ -169,7 +170,8 @@ impl<C: Monitored + AsRef<Silence> + 'static> Keepalive<C> {
                 keepalive_at = env.next_tick(limits::IDLE_KEEPALIVE_INTERVAL);
             }
 
-            // Arm the wakeup before scanning, so that a request that the scan misses wakes the task.
+            // Arm the wakeup before scanning. If a request starts too late for the scan to see it, the request then
+            // wakes the task.
             wakeup.armed.store(true, Ordering::SeqCst);
             let monitored = strong.check(keepalive_due, idle_timeout);
             drop(strong);

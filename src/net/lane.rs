@@ -49,7 +49,8 @@ impl Lane {
     }
 
     fn lock(&self) -> MutexGuard<'_, Buffer> {
-        // A sender that panicked while encoding left a partial frame. Discard the buffer and close the lane.
+        // The lock is poisoned if a sender panicked while encoding, which leaves a partial frame in the buffer. In that
+        // case, discard the buffer and close the lane.
         self.buffer.lock().unwrap_or_else(|poisoned: PoisonError<_>| {
             let mut buffer = poisoned.into_inner();
             buffer.closed = true;
@@ -116,7 +117,8 @@ impl Lane {
         self.space.notify_waiters();
     }
 
-    /// Removes the buffered frames, which may be none. Returns `None` once the lane is closed and drained.
+    /// Removes and returns the buffered frames. Returns an empty batch if the lane is open but has no frames, and
+    /// `None` if the lane is closed and has no frames left.
     fn take_batch(&self) -> Option<Bytes> {
         let mut buffer = self.lock();
         if buffer.bytes.is_empty() {

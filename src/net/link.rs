@@ -1,8 +1,9 @@
 //! A connection to one peer that is opened on first use and reopened whenever it is lost.
 //!
-//! A link starts `Idle`. The first request moves it to `Connecting`, and the attempt leaves it `Up` or `Down`. When a
-//! working connection is lost, the link returns to `Connecting` immediately. While it is `Down`, it keeps trying with
-//! exponential backoff, and requests fail immediately instead of waiting for their deadlines.
+//! A link starts in the state `Idle`. The first request moves it to `Connecting`. It then becomes `Up` if the
+//! connection attempt succeeds, and `Down` if the attempt fails. When a working connection is lost, the link returns to
+//! `Connecting` immediately. While the link is `Down`, it keeps trying to connect with exponential backoff, and
+//! requests fail immediately instead of waiting for their deadlines.
 //!
 //! A link never retries a request, because only the caller knows whether a retry is safe.
 
@@ -27,8 +28,8 @@ use crate::net::tls::FIRST_PROTOCOL;
 
 /// Factor by which the reconnect backoff is multiplied while the peer is known to be down.
 const DOWN_BACKOFF_FACTOR: u32 = 60;
-/// Time for which the old connection stays open after a certificate renewal has opened a new one. Within this time, the
-/// peer either moves its requests to the new connection or rejects the new certificate.
+/// How long the old connection stays open after the link has opened a new connection with a renewed certificate. Within
+/// this time, the peer either moves its requests to the new connection or rejects the new certificate.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
 
 /// Connection settings of a link.
@@ -61,7 +62,8 @@ impl Default for LinkSettings {
 pub enum LinkState {
     /// The link has not been used yet.
     Idle,
-    /// The first attempt, or the first since the connection was lost, is in progress. Requests wait for its result.
+    /// The link is making its first connection attempt, or its first attempt since the connection was lost. Requests
+    /// wait for the result.
     Connecting,
     /// The link is connected.
     Up,
@@ -105,7 +107,8 @@ impl Drop for LinkHandle {
 struct LinkCore {
     endpoint: Endpoint,
     expect: Expect,
-    /// Slot for a connection opened by the peer. `None` unless this is a duplex link.
+    /// Receives the connections that the peer opens to this node, which this link can use instead of opening its own.
+    /// `None` unless this is a duplex link.
     offer: Option<Arc<Offer>>,
     settings: LinkSettings,
     addresses: Mutex<Vec<String>>,
@@ -133,7 +136,7 @@ impl Link {
     }
 
     /// Creates a link from one node to another. When possible, it shares one connection with the other node's link in
-    /// the opposite direction. `endpoint` must be serving.
+    /// the opposite direction. `Endpoint::serve` must have been called on `endpoint`.
     pub fn duplex(
         endpoint: &Endpoint,
         to: NodeName,
@@ -187,8 +190,8 @@ impl Link {
         self.request_with_protocol(FIRST_PROTOCOL, deadline, encode).await
     }
 
-    /// Like [`Link::request_until`], for a request that needs at least the given protocol version. If the peer is
-    /// older, the request is not sent and fails with `Refused`.
+    /// Like [`Link::request_until`], for a request that needs at least the given protocol version. If the peer supports
+    /// only older versions, the request is not sent and fails with `Refused`.
     ///
     /// # Errors
     /// See [`Link::request`].
@@ -367,7 +370,8 @@ impl Link {
         self.0.core.peer_down.store(peer_down, Ordering::Relaxed);
     }
 
-    /// Skips the current backoff. Call this on learning that the peer is back.
+    /// Ends the current backoff wait, so that the link tries to connect immediately. Call this when the peer is known
+    /// to be reachable again.
     pub fn retry_now(&self) {
         self.0.core.retry.notify_one();
     }
@@ -505,10 +509,11 @@ impl LinkCore {
         }
     }
 
-    /// Keeps the link up until its connection is lost, and returns that connection with the error. Meanwhile, it
-    /// replaces the connection without interrupting requests if the peer's addresses change, the local certificate is
-    /// renewed, or the peer offers a connection. `certificate` is the fingerprint of the local certificate with which
-    /// the connection was opened.
+    /// Keeps the link up until its connection is lost, and returns the lost connection together with the error.
+    ///
+    /// Until then, this method switches to a new connection, without interrupting requests, in three cases: the peer's
+    /// addresses change, the local certificate is renewed, or the peer opens a connection that both sides can share.
+    /// `certificate` is the fingerprint of the local certificate with which `connection` was opened.
     async fn run_connected(
         &self,
         mut connection: Connection,
@@ -559,8 +564,8 @@ impl LinkCore {
                 continue;
             }
 
-            // If the new addresses cannot be reached, keep the old connection. They are tried again when the old
-            // connection ends.
+            // If the new addresses cannot be reached, keep the old connection. The link tries the new addresses again
+            // when the old connection ends.
             match self.try_connect().await {
                 Ok(fresh) => (connection, addresses_in_use) = (fresh, addresses),
                 Err(error) => {
@@ -578,11 +583,12 @@ impl LinkCore {
         }
     }
 
-    /// Starts sending requests on the connection offered by the peer, if there is one from this address.
+    /// Returns a connection that the peer has opened from the address `from`, set up for sending this link's requests.
+    /// Returns `None` if the peer has opened no such connection.
     fn take_offer(&self, from: SocketAddr) -> Option<Connection> {
         let duplex = self.offer.as_ref()?.take(from)?;
         let connection = self.endpoint.open_requester(duplex.established, Some(duplex.serving), self.settings.lanes);
-        // The peer may have exited since it opened the connection.
+        // The peer may have exited since it opened the connection, so probe it.
         connection.mark_suspect();
         Some(connection)
     }
@@ -604,8 +610,8 @@ impl LinkCore {
         };
 
         offered_connection.unwrap_or_else(|| {
-            // The peer may have opened a new connection because it lost the current one, so probe the current one. The
-            // only other explanation is that both sides connected simultaneously.
+            // A peer opens a new connection either because both sides connected simultaneously, or because the peer has
+            // lost the current connection. Probe the current connection to detect the second case.
             current.mark_suspect();
             current
         })
@@ -624,7 +630,8 @@ impl LinkCore {
             if let Some(connection) = self.take_offer(address) {
                 return Ok(connection);
             }
-            // Prefer our own connection: once its handshake is complete, the peer may send requests on it.
+            // If both are ready, prefer the outgoing connection to the offered connection: once the outgoing handshake
+            // is complete, the peer may already be sending requests on that connection.
             tokio::select! {
                 biased;
                 result = &mut outgoing => return result,
@@ -640,7 +647,8 @@ impl LinkCore {
         let addresses = self.addresses();
 
         for (tried, address) in addresses.iter().take(limits::ADDRESSES_MAX).enumerate() {
-            // Divide the remaining time evenly, so that an unresponsive address cannot starve the others.
+            // Divide the remaining time evenly, so that an unresponsive address cannot use up the time of the later
+            // addresses.
             let now = Instant::now();
             let untried = u32::try_from(addresses.len().min(limits::ADDRESSES_MAX) - tried).unwrap_or(u32::MAX);
             let deadline = now + deadline.saturating_duration_since(now) / untried;

@@ -20,7 +20,7 @@ pub(crate) type ReplyOutcome = Result<(Status, Bytes), NetError>;
 pub(crate) struct Pending(Mutex<PendingState>);
 
 struct PendingState {
-    /// Start of the connection's handshake. The timestamps in request IDs are relative to it.
+    /// The time at which the connection's handshake started. The timestamps in request IDs are relative to this time.
     started: Instant,
     sequence: u32,
     replies: BTreeMap<u64, oneshot::Sender<ReplyOutcome>>,

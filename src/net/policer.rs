@@ -5,11 +5,11 @@
 //!
 //! 1. The loss rate is measured in samples that last a few round trips each. Samples are taken only while the
 //!    congestion window limits the sender and the losses cannot be explained by a full queue on the path.
-//! 2. After several lossy samples in a row, the window is capped at the bytes delivered per round trip. This cap is the
-//!    *ceiling*.
+//! 2. After several lossy samples in a row, the congestion window is capped at the number of bytes that were delivered
+//!    per round trip. This cap is the *ceiling*.
 //! 3. If the losses stop, the ceiling stays for a while and rises slowly.
-//! 4. If the losses continue, the ceiling is lowered. If a few such attempts do not help, the send rate is not the
-//!    cause of the losses, and the ceiling is removed.
+//! 4. If the losses continue, the ceiling is lowered. If the losses persist after a few reductions, they are not caused
+//!    by the send rate, and the ceiling is removed.
 
 use std::time::{Duration, Instant};
 
@@ -17,19 +17,20 @@ use std::time::{Duration, Instant};
 const SAMPLE_TRIPS: u32 = 3;
 /// Loss rate, in bytes per thousand, above which a sample counts as lossy.
 const LOSSY_PER_MILLE: u64 = 80;
-/// Number of consecutive lossy samples that are tolerated before a ceiling is set. Every sender exceeds the path's rate
-/// once when it starts, so these first losses are left to the Cubic congestion controller.
+/// The number of consecutive lossy samples that are tolerated before a ceiling is set. Every new connection briefly
+/// sends faster than the path allows while it ramps up, and the Cubic congestion controller handles those first losses.
 const LOSSY_SAMPLES: u32 = 2;
-/// Highest loss rate, in bytes per thousand, at which a ceiling is considered effective.
+/// The highest loss rate, in bytes per thousand, at which a ceiling counts as having stopped the losses.
 const TOLERATED_PER_MILLE: u64 = 20;
 /// Minimum lost bytes for a sample to count as lossy, because a few packets can be lost together by chance.
 const LOST_MIN: u64 = 8 * 1_024;
-/// Number of ceilings that are tried before giving up. The first sample overestimates the rate, because it includes the
-/// burst that a policer allows.
+/// The number of ceilings that are tried before concluding that there is no policer. More than one try is needed
+/// because a policer lets an initial burst through, which makes the first sample overestimate the allowed rate.
 const TRIES: u32 = 3;
 /// The ceiling rises by `1 / RISE` after each sample without significant loss.
 const RISE: u64 = 16;
-/// Lifetime of a ceiling. If ceilings did not stop the losses, this is also the delay before a ceiling is tried again.
+/// The time after which a ceiling is removed. If no ceiling stopped the losses, the detection also pauses for this
+/// long.
 const CEILING_LIFETIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -77,7 +78,8 @@ impl Policer {
 
     /// Records the loss of bytes that were sent at `sent`.
     pub(super) fn on_loss(&mut self, sent: Instant, bytes: u64) {
-        // Packets sent before the current ceiling was set say nothing about its effect.
+        // Ignore the loss of packets that were sent before the current ceiling was set, because it does not show
+        // whether the ceiling works.
         if self.estimate.is_none_or(|estimate| sent + CEILING_LIFETIME >= estimate.expires_at) {
             self.sample.lost += bytes;
         }

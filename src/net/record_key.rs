@@ -1,5 +1,5 @@
-//! Derives the key with which a node signs its membership records from the private key of its certificate. The
-//! derivation is deterministic, so the signing key changes only when the certificate's key does.
+//! The key with which a node signs its membership records. This key is derived from the private key of the node's
+//! certificate. The derivation is deterministic, so the signing key changes only when the certificate's key changes.
 
 use ring::hkdf;
 

@@ -1,5 +1,5 @@
-//! Replies to requests that arrived on a lane. A `Responder` can be stored and used later, so a waiting request does
-//! not need a task.
+//! Sends the replies to requests that arrived on a lane. A handler can store a `Responder` and reply through it later,
+//! so it does not need to spawn a task for each request that has to wait.
 
 use std::future::Future;
 use std::ops::Deref;
@@ -47,7 +47,8 @@ impl Replies {
         }
     }
 
-    /// Writes a large reply and waits for the peer to acknowledge it, which frees its share of the send window.
+    /// Writes a large reply and waits for the peer to acknowledge it. The acknowledgement frees the part of the send
+    /// window that the reply occupied.
     pub(super) async fn write_large(&self, send: SendStream, parts: [Bytes; 2]) {
         self.counters.bulk_streams.increment();
         self.counters.bytes_sent.count(parts.iter().map(Bytes::len).sum());
@@ -62,7 +63,8 @@ impl Replies {
         }
     }
 
-    /// Calls into a handler and catches a panic, so that only one request fails.
+    /// Runs `call`, which invokes a request handler. Returns `None` if the handler panics, so that a panic fails only
+    /// one request.
     pub(super) fn catch_panic<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
         let outcome = catch_unwind(AssertUnwindSafe(call));
         if outcome.is_err() {

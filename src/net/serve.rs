@@ -3,7 +3,7 @@
 //! Each connection has a budget of bytes, and each request uses part of it until the request is answered. When the
 //! budget is exhausted, the server stops reading, which limits both the number and the total size of a peer's requests
 //! in flight. Request bodies are not interpreted here. A panic in the handler fails only the requests that the handler
-//! was holding.
+//! was processing at that moment.
 
 use std::future::Future;
 use std::ops::Deref;
@@ -32,8 +32,9 @@ use crate::net::{bulk, compression, frame};
 
 /// A request handler.
 pub trait Handler: Clone + Send + Sync + 'static {
-    /// Handles one request and returns the reply body. The handler should give up at the request's deadline, when the
-    /// caller stops waiting. The future runs inline until it first yields, before the next request is read.
+    /// Handles one request and returns the reply body. The handler should give up at the request's deadline, because
+    /// the caller stops waiting then. The returned future is first polled by the task that reads the requests, so the
+    /// next request is not read until the future yields.
     fn handle(&self, request: Incoming) -> impl Future<Output = Bytes> + Send;
 
     /// Accepts a request from a lane, to be answered now or later through `responder`. A handler that stores the
@@ -76,8 +77,8 @@ pub(crate) struct Serving<H> {
     bulk_budget: Arc<BulkBudget>,
     limits: ConnectionLimits,
     transit: Transit,
-    /// No more requests are accepted once this scope stops. The tasks themselves run in the endpoint's serving scope,
-    /// which waits for them at shutdown.
+    /// The connection stops accepting requests when this scope is stopped. The tasks that serve the requests do not run
+    /// in this scope, but in the endpoint's serving scope, which waits for them at shutdown.
     scope: Env,
 }
 
@@ -199,7 +200,8 @@ impl<H: Handler> Serving<H> {
         Ok(())
     }
 
-    /// Waits for budget, then dispatches one request from a lane.
+    /// Waits until the connection's byte budget has room for one request from a lane, then passes the request to the
+    /// handler.
     async fn start_request(&self, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
         self.counters.frames_received.increment();
         self.counters.bytes_received.count(frame.len());
@@ -320,8 +322,9 @@ pub(crate) struct ServeContext {
     pub(crate) bulk_budget: Arc<BulkBudget>,
 }
 
-/// Endpoint-wide byte budgets for requests on bulk streams. Nodes and clients have separate budgets. A client request
-/// holds its share while it waits for requests between nodes, so a single shared budget could deadlock.
+/// Endpoint-wide byte budgets for requests on bulk streams. Nodes and clients have separate budgets to avoid a
+/// deadlock. A client request holds its part of the budget while its coordinator waits for other nodes. With a single
+/// budget, client requests could use up the bytes that the requests between nodes need.
 #[derive(Debug)]
 pub(crate) struct BulkBudget {
     nodes: Semaphore,

@@ -34,8 +34,8 @@ pub struct TransportSettings {
     /// Time without incoming packets after which a connection with pending requests is closed. It also limits how long
     /// a peer may leave replies unread. Idle connections time out after [`limits::IDLE_CONNECTION_TIMEOUT`].
     pub idle_timeout: Duration,
-    /// Round-trip time assumed before the first measurement. A lost first packet is retransmitted after three times
-    /// this value.
+    /// The round-trip time that is assumed before the first measurement. If the first packet of a connection is lost,
+    /// it is retransmitted after three times this duration.
     pub initial_rtt: Duration,
     /// Largest UDP payload that path MTU discovery tries, in bytes (1200 to 65,527). Large values greatly reduce CPU
     /// usage on loopback and jumbo-frame networks, but each additional byte of this limit enlarges the receive buffer
@@ -58,7 +58,8 @@ impl Default for TransportSettings {
     }
 }
 
-/// Keys that a node persists, so that after a restart its peers learn immediately that their connections are gone.
+/// The keys with which an endpoint recognizes its own connections. A node persists them across restarts. It can then
+/// reset the connections of its previous run, so that its peers learn immediately that those connections are gone.
 #[derive(Clone)]
 pub struct EndpointKeys {
     /// Key for stateless reset tokens.

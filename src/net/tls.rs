@@ -36,9 +36,10 @@ pub(crate) const DUPLEX: &[&[u8]] = &[b"dynamomini-duplex/3", b"dynamomini-duple
 /// The first protocol version, which every build supports.
 pub const FIRST_PROTOCOL: u8 = 1;
 
-/// The expected node is passed to TLS as `NAME.node`, because a name of only digits is not a valid host name.
+/// The suffix of the TLS server name. To connect to a specific node, a client passes `NAME.node` to TLS as the server
+/// name. The suffix is needed because a node name may consist of digits only, which is not a valid host name.
 const NODE_SUFFIX: &str = ".node";
-/// The TLS server name that accepts any node.
+/// The TLS server name that a client uses when it accepts any node of the cluster.
 const ANY_NODE: &str = "node";
 
 /// The contents of a PEM file, with a name for error messages.
@@ -197,8 +198,8 @@ impl TlsMaterial {
     /// Loads the certificate revocation lists in a PEM or DER file, replacing any that were loaded before.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, or if a list is malformed or is not signed by a trusted CA or by an intermediate
-    /// CA in this process's own chain.
+    /// Fails if the file is unreadable or a list is malformed. Also fails unless every list is signed by a trusted CA
+    /// or by an intermediate CA in this process's own chain.
     #[doc(hidden)]
     pub fn with_crl_file(self, path: &Path) -> Result<Self, TlsError> {
         let authorities: Vec<_> = self.authorities.iter().chain(self.chain().iter().skip(1)).collect();

@@ -4,15 +4,16 @@
 //! stalled. By then the caller may have retried on another node. The two ends share no clock, so the delay is measured
 //! relative to the fastest recent request on the same connection:
 //!
-//! 1. The sender stores the milliseconds since it started the handshake in the request ID.
-//! 2. The receiver subtracts that value from the milliseconds since the handshake's first packet arrived.
+//! 1. The sender stores a timestamp in the request ID: the milliseconds since the sender started the handshake.
+//! 2. The receiver takes its own timestamp when the request arrives: the milliseconds since it received the first
+//!    packet of the handshake. It then computes the difference between its own timestamp and the sender's.
 //! 3. The smallest recent difference is the baseline. A request's delay is its own difference minus the baseline. The
-//!    baseline starts at zero, which is the difference for the first packet of the handshake.
+//!    baseline starts at zero, because both timestamps are zero for the first packet of the handshake.
 //!
 //! If the first packet was itself delayed, the first requests would appear less delayed than they are. Only the sender
-//! can detect this, because only the sender sees how long the whole exchange took. Before a time-sensitive request, the
-//! sender therefore makes sure that one exchange was *prompt*: fast enough to rule out a retransmission (see
-//! `Connection::calibrate`).
+//! can detect this, because only the sender sees how long the whole handshake took. Before a time-sensitive request,
+//! the sender therefore makes sure that the handshake or a later request was *prompt*, which means that it completed so
+//! quickly that no packet can have been retransmitted (see `Connection::calibrate`).
 //!
 //! The estimate can still be too low by the transit time of the fastest request. It can be too high by the amount that
 //! the two clocks drift apart in two minutes.
@@ -31,7 +32,8 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// Clocks are assumed to drift apart by at most one part in `DRIFT`, which is twice NTP's maximum slew rate.
 const DRIFT: u32 = 1000;
 
-/// Processing time allowed for both ends together in a prompt exchange.
+/// The processing time that `is_prompt` allows for the sender and the receiver together, in addition to the network
+/// time.
 const PROCESSING_ALLOWANCE: Duration = Duration::from_millis(2);
 
 /// Bit offset of the send time within a request ID.
@@ -43,12 +45,14 @@ pub(crate) fn request_id(sequence: u32, started: Instant) -> u64 {
     (u64::from(wrapping_ms(started.elapsed()).max(1)) << TIME_BITS) | u64::from(sequence)
 }
 
-/// Returns whether an exchange was fast enough to rule out a retransmission, which would have added a round trip.
+/// Returns whether a request and its response, or a handshake, completed so quickly that no packet can have been
+/// retransmitted. A retransmission would have added at least one round trip to `elapsed`.
 pub(crate) fn is_prompt(elapsed: Duration, round_trip: Duration) -> bool {
     elapsed <= round_trip + round_trip / 2 + PROCESSING_ALLOWANCE
 }
 
-/// Converts to milliseconds that wrap around after 49 days. Only differences are meaningful.
+/// Converts a duration to milliseconds in a `u32`. The result wraps around after 49 days, so only the difference
+/// between two results is meaningful.
 #[expect(clippy::cast_possible_truncation, reason = "the value is meant to wrap around")]
 fn wrapping_ms(span: Duration) -> u32 {
     millis(span) as u32

@@ -2,8 +2,8 @@
 //!
 //! TLS verifies a certificate only during the handshake. Everything that outlives a handshake (a QUIC connection, a
 //! Redis connection, a gossip credential) therefore registers its certificate chain with `Trust::monitor`. The chain
-//! is verified again when the CAs, the CRLs or the revoked keys change, and when one of its certificates expires. If it
-//! fails, the registered callback ends the peer's access.
+//! is verified again when the CAs, the CRLs or the revoked keys change, and when one of its certificates expires. If
+//! the verification fails, `Trust` calls the callback that was registered with the chain, which ends the peer's access.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -111,7 +111,7 @@ struct Policy {
 
 struct Monitored {
     chain: Arc<PeerChain>,
-    /// The time at which the next certificate of the chain expires, in milliseconds since the Unix epoch.
+    /// The earliest time at which one of the chain's certificates expires, in milliseconds since the Unix epoch.
     expires_ms: u64,
     on_distrust: Box<dyn FnOnce(Distrust) + Send>,
 }
@@ -171,8 +171,8 @@ impl Trust {
         self.state.lock().policy.clone()
     }
 
-    /// Verifies a peer's chain, and monitors it until the result is dropped. `on_distrust` is called once if the chain
-    /// stops being trusted. It must not block or update this trust store.
+    /// Verifies a peer's chain, and monitors it until the returned `Monitor` is dropped. `on_distrust` is called once
+    /// if the chain stops being trusted. That callback must not block, and must not update this trust store.
     pub(crate) fn monitor(
         self: &Arc<Self>,
         certificates: &[CertificateDer<'_>],
@@ -184,7 +184,8 @@ impl Trust {
         let chain = Arc::new(PeerChain { certificates, usage, key });
 
         loop {
-            // The handshake has verified the chain too, but possibly under an earlier policy or in an earlier session.
+            // The TLS handshake has already verified the chain, but that is not enough. The policy may have changed
+            // since then, and a resumed TLS session relies on the verification in an earlier handshake.
             let policy = self.policy();
             let now_ms = self.env.wall_ms();
             let expires_ms = policy.verify(&chain, &self.provider, now_ms)?;

@@ -107,8 +107,8 @@ impl Admission {
         })
     }
 
-    /// Admits a request if that is possible without waiting. Returns `None` if it is not. That does not count as a
-    /// rejection, because the caller then falls back to [`Admission::enter`].
+    /// Admits a request if there is free capacity right now, and returns `None` if the request would have to wait.
+    /// `None` is not counted as a rejection, because the caller then calls [`Admission::enter`].
     pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
         let bytes_guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
         let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;
@@ -147,7 +147,8 @@ impl Admission {
         }
     }
 
-    /// Returns the number of requests that may always be queued, whatever their size: 1, or 0 if queueing is disabled.
+    /// Returns how many requests the queue must accept even if they have more keys than the queue's limit: 1, or 0 if
+    /// queueing is disabled.
     fn min_queued_requests(&self) -> usize {
         usize::from(self.limits.waiting > 0)
     }

@@ -170,7 +170,8 @@ impl AuditLog {
         self.record(by, label, action, outcome, error.as_deref());
     }
 
-    /// Records an action. `label` is the caller's identity and address.
+    /// Records an action. `label` describes the caller in the log line, and consists of the caller's identity and
+    /// address.
     pub(crate) fn record(
         &self,
         by: &Identity,
@@ -194,7 +195,8 @@ impl AuditLog {
         }
     }
 
-    /// Returns whether a repeated action is to be logged now, and remembers the time if so.
+    /// Returns whether a repeated action should be logged now, which is the case unless it was logged within the last
+    /// `REPEAT_INTERVAL`. When it returns true, it records the current time for the action.
     fn is_due(&self, action: (String, String, &'static str)) -> bool {
         let mut last_logged = self.last_logged.lock();
         if last_logged.get(&action).is_some_and(|at| at.elapsed() < REPEAT_INTERVAL) {

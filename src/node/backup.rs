@@ -1,7 +1,8 @@
 //! Serves backup and restore requests, which are throttled like other background work.
 //!
-//! The first backup assigns the cluster a lineage ID, which the nodes store. A restore uses this ID to recognize that a
-//! backup came from the same cluster, even if names, nodes and epochs have changed since.
+//! The first backup assigns the cluster a permanent identifier, the *lineage ID*, which the nodes store. A restore uses
+//! this ID to recognize that a backup came from the same cluster, even if names, nodes and epochs have changed since
+//! the backup.
 
 use std::sync::Arc;
 

@@ -3,8 +3,8 @@
 //!
 //! The gate opens once a majority of the voters (the members that vote on layout changes) has reported its layout and
 //! catalog. It also opens after a timeout: a node that is cut off from the majority cannot catch up by waiting longer,
-//! but it can still serve requests that need few replicas. Requests from other nodes are never delayed, because nodes
-//! that start together would then wait for each other.
+//! but it can still serve requests that need few replicas. Requests from other nodes are never delayed. If they were,
+//! nodes that start at the same time would wait for each other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -34,8 +34,9 @@ const ALWAYS_OPEN: u32 = u32::MAX - 1;
 #[derive(Debug)]
 pub(crate) struct ClientGate {
     pauses: Arc<PauseDetector>,
-    /// The number of process pauses that had been detected when the last completed catch-up started. The gate is open
-    /// as long as the current number of pauses equals this value.
+    /// Records for which pause count the node has caught up. Each catch-up reads the number of process pauses detected
+    /// so far, and stores that number here when it completes. The gate is open as long as the current number of pauses
+    /// equals this value, so a new pause closes the gate.
     open_for: AtomicU32,
     /// Notified when a request finds the gate closed.
     found_closed: Notify,

@@ -49,7 +49,7 @@ pub(crate) struct Core {
     pub(crate) slow_log: LogLimiter,
     pub(crate) redis_meters: Arc<RedisMeters>,
     pub(crate) pubsub: Arc<Relay>,
-    /// The `host:port` of the node's Redis listener, once it serves.
+    /// The `host:port` of the node's Redis listener. It is set when that listener starts serving.
     pub(crate) redis_address: OnceLock<String>,
     /// The client activity of the last hour.
     pub(crate) activity: ActivityHistory,

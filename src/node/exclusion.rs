@@ -1,4 +1,5 @@
-//! Stops a node that is no longer part of the cluster from serving clients.
+//! Stops this node from serving clients once it is *excluded*, which means that it was removed from the cluster or that
+//! its certificate was revoked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +34,7 @@ impl Exclusion {
         use RequestKind::{Backup, Get, Log, Put, Scan, View, Watch};
         match self {
             // A removed node still communicates with the members. It rejects data requests, but allows all other
-            // requests so that administrators can monitor its cleanup.
+            // requests so that administrators can monitor how it cleans up after its removal.
             Self::Removed => !matches!(kind, Put | Get | Scan | Watch | Backup),
             // A revoked node's knowledge of the cluster is stale. It still serves its cluster view, from which a new
             // client can learn the addresses of the other nodes.
@@ -42,7 +43,7 @@ impl Exclusion {
     }
 }
 
-/// The node's current exclusion, if any.
+/// Tracks whether this node is currently excluded from the cluster, and why.
 #[derive(Debug, Default)]
 pub(crate) struct ExclusionState {
     /// Whether `current` is set. While the node is not excluded, each request costs only this one atomic load.
@@ -64,7 +65,7 @@ impl ExclusionState {
         }
     }
 
-    /// Waits until the exclusion differs from `known`.
+    /// Waits until `get` returns a value other than `known`.
     pub(crate) async fn changed_from(&self, known: Option<Exclusion>) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -77,13 +78,14 @@ impl ExclusionState {
         }
     }
 
-    /// Determines the exclusion from the layout, the revocations and the links.
+    /// Determines again whether this node is excluded. The inputs are the layout, the revocations, and whether the
+    /// peers accept this node's connections.
     pub(crate) fn refresh(&self, rebalancer: &Rebalancer) {
         let mut current = self.current.lock();
         let peers = &rebalancer.peers;
         // The members disconnect a revoked node before it can receive the revocation. The node therefore learns that it
-        // is revoked only from the reason that peers give when they close its connections. It believes them only if no
-        // peer accepts it, because a single rejecting peer may just have a wrong CRL.
+        // is revoked only from the reason that peers give when they close its connections. The node considers itself
+        // revoked only if no peer accepts its connections, because a single rejecting peer may just have a wrong CRL.
         let is_rejected = peers.any_reports_revocation() && !peers.any_accepts();
         let exclusion = if is_rejected || is_own_certificate_revoked(peers.endpoint().trust()) {
             Some(Exclusion::Revoked)

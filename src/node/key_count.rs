@@ -68,8 +68,8 @@ pub(super) async fn estimate(base: &Base, namespace: &Namespace) -> Result<Optio
     let mut owned = ring.owned(base.id).collect::<Vec<_>>().into_iter();
 
     let mut sample = Sample::default();
-    // In a large namespace, the first few partitions already provide enough records for the sample. Start with one
-    // partition at a time, to avoid reading more than needed.
+    // In a large namespace, the first few partitions already provide enough records for the sample. To avoid reading
+    // more than needed, read a single partition first, and double the number of partitions in each further step.
     let mut batch = 1;
     while sample.records < limits::REDIS_KEYSPACE_SAMPLE && owned.len() > 0 {
         let mut reads = Vec::new();
@@ -89,8 +89,8 @@ async fn read_partition(base: &Base, partition: PartitionId, prefix: &[u8]) -> R
     let mut sample = Sample { partitions: 1, ..Sample::default() };
     let mut after: Option<Bytes> = None;
     loop {
-        // Only headers are needed. The scan returns the values that are live at the given time, and no value is live at
-        // the time `NEVER`, so passing `NEVER` lets the engine skip all values.
+        // Only the record headers are needed. The scan includes a value only if the value is live at the time that is
+        // passed as the last argument. No value is live at the time `NEVER`, so the engine can skip all values.
         let mut page = base.replica.scan_live_values(partition, prefix, after.as_deref(), size, NEVER).await?;
         for lifetime in page.items.iter().filter_map(|(_, header)| record::lifetime(header)) {
             sample.records += 1;

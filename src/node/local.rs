@@ -51,7 +51,7 @@ pub struct Principal {
     pub identity: Identity,
     /// The client's name and address, for the log.
     pub label: String,
-    /// Whether the certificate of the client's connection, if it has one, is still trusted.
+    /// Whether the client's TLS certificate is still trusted. Only relevant if the client presented a certificate.
     pub verdict: Verdict,
 }
 
@@ -158,11 +158,11 @@ impl Local {
         }
     }
 
-    /// Writes keys independently, and returns one outcome per key, in order. `first_sent` is the time of the first
-    /// attempt.
+    /// Writes several keys, each of which succeeds or fails independently. Returns one outcome per key, in order. If
+    /// the request is a retry, `first_sent` is the time at which its first attempt was sent.
     ///
     /// # Errors
-    /// As [`Local::get`].
+    /// Fails in the same cases as [`Local::get`].
     pub async fn put(
         &self,
         principal: &Principal,
@@ -181,7 +181,8 @@ impl Local {
         }
     }
 
-    /// Registers the interpreter of commands. Only the first call has an effect.
+    /// Registers the interpreter that evaluates read-modify-write commands, such as Redis's `INCR`. Only the first call
+    /// has an effect.
     pub fn set_interpreter(&self, interpreter: Arc<dyn Interpreter>) {
         self.core().coordinator.queues.interpreter.get_or_init(|| interpreter);
     }
@@ -201,7 +202,7 @@ impl Local {
     /// Runs a script that does not access any key, and returns its reply. The script runs on this node.
     ///
     /// # Errors
-    /// As [`Local::run_scripts`].
+    /// Fails in the same case as [`Local::run_scripts`].
     pub async fn execute_without_key(&self, command: Bytes, deadline: Instant) -> Result<Bytes, ServeError> {
         let (interpreter, env) = (self.interpreter()?.clone(), &self.core().env);
         let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
@@ -216,8 +217,8 @@ impl Local {
         interpreter.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))
     }
 
-    /// Sends a request to the script cache of every other responsive member. Returns the script source from the first
-    /// response that contains one. Returns `None` if all members have responded without a source or have failed.
+    /// Sends a request to the script cache of every other responsive member. Returns the first script source that a
+    /// member sends back, or `None` if no member sends a source.
     pub async fn send_to_script_caches(&self, request: ScriptRequest) -> Option<Bytes> {
         let (core, view) = (self.core(), self.view());
         let options = CallOptions::internal(limits::SCRIPT_PEER_TIMEOUT);
@@ -261,7 +262,7 @@ impl Local {
     }
 
     /// Runs a command as a read followed by a conditional write. This is the fallback during a rolling upgrade, while
-    /// too many owners run a release without consensus.
+    /// too many of the key's owners run an older release that does not support consensus.
     async fn execute_on_old_owners(
         &self,
         principal: &Principal,
@@ -329,7 +330,7 @@ impl Local {
     /// in advance how many pages a command will read.
     ///
     /// # Errors
-    /// As [`Local::get`].
+    /// Fails in the same cases as [`Local::get`].
     pub async fn scan(
         &self,
         principal: &Principal,
@@ -395,8 +396,8 @@ impl Local {
         self.core().client_gate.pass().await;
     }
 
-    /// Creates a namespace with the settings of `template`, unless it exists. On success, this node's view has the
-    /// namespace. The caller is responsible for authorization.
+    /// Creates a namespace with the settings of `template`, unless the namespace already exists. On success, this
+    /// node's cluster view includes the namespace. The caller is responsible for authorization.
     ///
     /// # Errors
     /// Fails with a retryable error if there is no majority or if a member runs an older release.

@@ -23,7 +23,7 @@ struct PendingMerge {
     is_fallback: bool,
 }
 
-/// Returns the error for a conditional write whose coordinator runs a release without consensus.
+/// Returns the error for a conditional write whose coordinator runs an older release that does not support consensus.
 pub(crate) fn reservations_unsupported() -> ServeError {
     ServeError::Unavailable("this node decides conditional writes by consensus: upgrade the coordinator".to_owned())
 }
@@ -65,7 +65,7 @@ pub(crate) async fn merge(
     prepared.into_iter().map(|prepared| prepared.and_then(&mut finish)).collect()
 }
 
-/// Votes on the proposals of a peer. Returns one vote each, in order.
+/// Votes on the consensus proposals of a peer. Returns one vote per proposal, in order.
 pub(crate) async fn accept(
     base: &Base,
     caller: Caller<'_>,
@@ -74,8 +74,8 @@ pub(crate) async fn accept(
 ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
     let _spans = spans(caller.label, proposals.iter().map(|(trace, _)| *trace));
     // A proposer that skips phase 1 of Paxos builds its proposal on its own copy of the record. Such a proposal
-    // therefore proves that the proposer has stored the earlier proposal whose ballot is `accept.base`. Remember this,
-    // so that a later rollback of the proposer's disk can be detected.
+    // therefore proves that the proposer has stored the earlier proposal whose ballot is `accept.base`. Record that the
+    // proposer has this version. If the proposer later lacks the version, its disk must have been rolled back.
     let last_unprepared =
         proposals.iter().rev().find(|(_, proposal)| proposal.unprepared.is_some() && proposal.base > Ballot::NONE);
     if let (Some((_, accept)), Identity::Node(name)) = (last_unprepared, caller.identity) {
@@ -87,7 +87,8 @@ pub(crate) async fn accept(
     base.replica.accept_all(proposals.into_iter().map(|(_, accept)| accept).collect(), transit, scope.deadline).await
 }
 
-/// Opens spans for each request in a batched message, so that the write appears in each request's trace.
+/// Opens tracing spans for each client request that contributed to a batched write, so that the write appears in the
+/// trace of each of these requests.
 pub(crate) fn spans(from: &str, traces: impl IntoIterator<Item = TraceId>) -> Option<Vec<[Span; 2]>> {
     let spans = |trace: TraceId| {
         let request = tracing::debug_span!(parent: None, "request", request = %trace, verb = "apply", %from);

@@ -118,8 +118,9 @@ pub struct Parts {
     pub bounds: AdmissionLimits,
     /// The rate limits for clients and namespaces.
     pub rate_limits: RateLimits,
-    /// The maximum number of per-key hints that are stored for one other node, at most
-    /// [`limits::HINTS_PER_TARGET_MAX`]. Beyond this limit, a single hint is stored for each affected bucket.
+    /// The maximum number of per-key hints that this node stores for any one other node. It must not exceed
+    /// [`limits::HINTS_PER_TARGET_MAX`]. Once the maximum is reached, the node stores one hint for each bucket that has
+    /// missed writes, instead of one hint for each key.
     pub hints_max: u64,
     /// The maximum amount by which another node's timestamp may be ahead of the local wall clock. A timestamp that is
     /// further ahead does not advance this node's hybrid logical clock.
@@ -155,22 +156,23 @@ pub enum StartError {
     /// The layout cannot be read.
     #[error("failed to read the layout in the data directory: {0}; check that the node's user can read it")]
     Layout(io::Error),
-    /// The saved hash trees cannot be invalidated, so a later start would use them although they are stale.
+    /// The file with the saved hash trees could not be emptied or removed after it was read. The node must not run in
+    /// this state, because a later start would load the same trees, which would be stale by then.
     #[error("failed to truncate or remove the saved hash trees in {path}: {error}; remove the file manually", path = path.display())]
     Trees {
         path: PathBuf,
         /// The operating system's error.
         error: io::Error,
     },
-    /// The new description has a different cluster name, partition count or node name. None of these can change while a
-    /// node runs.
+    /// The description that was passed to `Node::update` has a different cluster name, partition count or node name
+    /// than the running node. None of these can change while a node runs.
     #[error(
         "the description of cluster {0} does not match the running node's cluster name, partition count or node name"
     )]
     Another(ClusterName),
 }
 
-/// An error from reloading a node's certificates. The node keeps using its current ones.
+/// An error from reloading a node's certificates. After such an error, the node keeps using its current certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
     /// The certificate belongs to another identity.
@@ -355,7 +357,8 @@ impl Node {
     /// request is interrupted.
     ///
     /// # Errors
-    /// Returns a [`RenewError`] if the certificate is not this node's or is not trusted. The old one then stays in use.
+    /// Returns a [`RenewError`] if the new certificate is not this node's or is not trusted. The old certificate then
+    /// stays in use.
     pub async fn renew(&self, material: &TlsMaterial) -> Result<(), RenewError> {
         let node = self.core.view().info().node.clone();
         if *material.identity() != Identity::Node(node.clone()) {
@@ -391,14 +394,14 @@ impl Node {
         status::members(&self.core).await
     }
 
-    /// Waits until an older process is found to be running under this node's name, in which case this process should
-    /// exit. Normally never completes.
+    /// Waits until gossip discovers that another process, which started earlier, is running under this node's name.
+    /// This process should then exit. If there is no such conflict, the future never completes.
     pub async fn yielded(&self) {
         self.core.gossip.lost_name_conflict.cancelled().await;
     }
 
-    /// Shuts down gracefully: notifies the other members, stops accepting requests, completes those in flight, finishes
-    /// their replication or stores hints, and closes the store.
+    /// Shuts down gracefully. The node notifies the other members, stops accepting requests, and completes the requests
+    /// in flight. It then finishes replicating their writes, or stores hints for them, and closes the store.
     ///
     /// # Errors
     /// Returns a [`StoreError`] if the store was not closed cleanly. No acknowledged write is lost, but the store gets
@@ -428,7 +431,8 @@ impl Node {
         if let Some(path) = self.trees {
             let hash = *self.core.locator.hash();
             let replica = self.core.replica.clone();
-            // All writes have finished. If saving fails, the next start only has to rebuild the trees.
+            // All writes have finished, so the hash trees can be saved. A failure to save them is harmless: the next
+            // start rebuilds them.
             let saving = self.core.env.blocking(move || trees::file::save(&path, &hash, replica.trees()));
             match tokio::time::timeout(budget.remaining(), saving).await {
                 Ok(Some(Err(error))) => {

@@ -43,7 +43,8 @@ pub struct Share {
     pub node: NodeName,
     /// The number of partitions that the member owns a replica of.
     pub partitions: u32,
-    /// The ratio of that number to the member's fair share. It is 1.0 if both are zero.
+    /// The ratio of `partitions` to the number of partitions that the member should own according to its weight. The
+    /// ratio is 1.0 if both numbers are zero.
     pub ratio: f64,
 }
 

@@ -18,7 +18,8 @@ use crate::replication::stats::RequestOutcome;
 use crate::wire::properties::{AwaitedBy, RequestKind};
 use crate::wire::rpc::{Reply, Traced};
 
-/// A coordinator stops waiting for replicas up to this long before the caller's deadline.
+/// The maximum time that a coordinator reserves for its response to reach the caller. It stops waiting for replicas at
+/// most this long before the caller's deadline.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// The caller of a request, with the request's timing and size.
@@ -32,8 +33,9 @@ pub(crate) struct Caller<'a> {
     /// Whether the caller's certificate is still trusted.
     pub(crate) verdict: &'a Verdict,
     pub(crate) arrived: Instant,
-    /// The time at which the request was sent. `None` for a request that originated on this node, which cannot have
-    /// been retried on another node.
+    /// The estimated time at which the caller sent the request. It is used to detect a request that was delayed for so
+    /// long that the caller may have retried it on another node. `None` for a request that originated on this node,
+    /// because such a request is never retried on another node.
     pub(crate) sent: Option<Instant>,
     pub(crate) deadline: Instant,
     /// The size of the request.
@@ -90,7 +92,7 @@ pub(super) struct RequestTracker {
     arrived: Instant,
     /// Whether the request is a long poll.
     is_long_poll: bool,
-    /// Makes an ownership change wait for this request.
+    /// While this guard exists, an ownership change waits for this request to finish.
     _layout_guard: Option<WorkGuard>,
 }
 
@@ -133,8 +135,9 @@ impl RequestTracker {
             arrived: caller.arrived,
             sent: caller.sent,
             deadline: caller.respond_by(),
-            // Read the layout version only after registering the request above. An ownership change that waits for all
-            // requests with an earlier layout to finish then cannot miss this request.
+            // Read the layout version only after registering the request above. An ownership change waits for all
+            // registered requests that use an earlier layout. In the opposite order, this request could read the old
+            // layout without the change waiting for it.
             layout: core.view().version(),
             stages: StageTimings::default(),
             work,

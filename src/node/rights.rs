@@ -18,11 +18,11 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
     }
 
     let (name, grants) = match from {
-        // A node that gossips or requests the cluster view may not be a known member yet. The handler checks its
-        // cluster.
+        // A node that gossips or requests the cluster view is not necessarily a known member yet, so membership is not
+        // required here. The request handler checks that the node belongs to this cluster.
         Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View) => return Ok(()),
         // A joining node needs the catalog before it is a member. Any node may therefore fetch the layout and the
-        // catalog, but only a member may send its own.
+        // catalog, but only a member may send a layout or catalog to this node.
         Identity::Node(_)
             if matches!(request, Request::Layout(LayoutRequest::Sync(Update { layout: None, catalog: None, .. }))) =>
         {
@@ -67,8 +67,8 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
 }
 
 /// Rejects a command if the Redis client that sent it may not read the key. Any further permissions depend on what the
-/// command does, and the Redis interpreter checks them. QUIC clients would bypass that check, so they may not submit
-/// commands.
+/// command does, and the Redis interpreter checks them. QUIC clients may not submit commands at all, because they could
+/// bypass the interpreter's check.
 pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<(), ServeError> {
     match from {
         Identity::Client { name, grants }

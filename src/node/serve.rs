@@ -129,7 +129,8 @@ impl Serve {
     pub(crate) async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
         let (decoded, is_explained) = examine::unwrap_explain(caller.identity, decoded);
-        // Catch up before tracking starts, so that the request is tracked under the layout that it will actually use.
+        // If this node's layout or catalog may be outdated, update them before the request is registered as in flight.
+        // The request is then registered with the layout version that it will actually use.
         let caught_up = match &decoded {
             Ok(traced) if self.may_be_outdated(&caller, traced) => {
                 Box::pin(self.catch_up(&caller, traced.layout)).await
@@ -169,7 +170,7 @@ impl Serve {
         let core = &self.0;
         match caller.identity {
             // A forwarded request refers to a namespace by name. If the sender's layout is newer, the namespace may
-            // have been created or recreated without this node knowing yet.
+            // have been created, or dropped and created again, in a change that this node has not seen yet.
             Identity::Node(_) => {
                 traced.request.namespace().is_some() && traced.layout.is_some_and(|sent| sent > core.view().version())
             }
@@ -186,8 +187,8 @@ impl Serve {
     fn check_sender_layout(&self, traced: &Traced) -> Result<(), ServeError> {
         self.0.rebalancer.ownership.check(traced.layout)?;
         let (Some(sent), Some(namespace)) = (traced.layout, traced.request.namespace()) else { return Ok(()) };
-        // If the sender's layout is older than the namespace, the request refers to an earlier namespace of the same
-        // name, which has since been dropped.
+        // If the namespace was created in a later layout version than the sender's, the request refers to an earlier
+        // namespace of the same name, which has since been dropped.
         match self.0.view().keyspace(namespace).map(Keyspace::generation) {
             Some(generation) if generation > sent => Err(ServeError::OldLayout(generation)),
             _ => Ok(()),
@@ -264,7 +265,8 @@ impl Serve {
         namespace.map(|namespace| limiter.admit(caller.identity, &[(namespace, usage)])).transpose()
     }
 
-    /// Dispatches a request. Rare branches are boxed, because a future is as large as its largest branch.
+    /// Passes a request to its handler. The futures of rare requests are boxed, because this function's future would
+    /// otherwise be as large as the largest of them.
     async fn reply(&self, caller: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
         let from = caller.identity;

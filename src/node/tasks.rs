@@ -17,7 +17,7 @@ use crate::replication::transfer::tasks;
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::tasks::{Task, TaskOrder, TasksReport, TasksRequest};
 
-/// The timeout for one other member.
+/// How long to wait for the response of each other member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves a task request. The caller must already have authorized it.

@@ -12,11 +12,11 @@ use crate::common::limits;
 pub struct Timeouts {
     /// The timeout for one replica's response.
     pub replica: Duration,
-    /// The longest wait before a read is hedged to another replica. The actual delay adapts to recent latencies, and is
-    /// at least a fifth of this value.
+    /// The longest time that a read waits for a slow replica before it also queries another replica (hedging). The
+    /// actual delay adapts to recent latencies, and is at least a fifth of this value.
     pub hedge: Duration,
-    /// The age at which deleted and expired records become eligible for garbage collection, at least
-    /// [`limits::REAP_AFTER_MIN`]. `None` keeps them forever.
+    /// The age at which deleted and expired records become eligible for garbage collection. It must be at least
+    /// [`limits::REAP_AFTER_MIN`]. `None` keeps such records forever.
     pub reap_after: Option<Duration>,
     /// The target for the 99th percentile latency of puts and gets. Background work is throttled to meet it.
     pub background: Duration,

@@ -11,7 +11,8 @@ use crate::net::{ConnectionNumber, Peer};
 use crate::replication::base::Base;
 use crate::wire::rpc::{Reply, ServeError};
 
-/// The waiting long polls. Each connection has at most one, so that no client can take up all slots.
+/// The long polls that are currently waiting. Their total number is limited, and each waiting poll occupies one *slot*.
+/// A connection can occupy only one slot, so that a single client cannot take all of them.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers(Mutex<Slots>);
 
@@ -60,7 +61,8 @@ impl Watchers {
         self.0.lock()
     }
 
-    /// Takes this connection's slot, and cancels the request that held it. Returns `None` if all slots are taken.
+    /// Occupies a slot for a new poll on `connection`. If an earlier poll on that connection is still waiting, it is
+    /// cancelled and its slot is reused. Returns `None` if all slots are taken by other connections.
     fn enter(&self, connection: ConnectionNumber) -> Option<SlotGuard<'_>> {
         let mut slots = self.lock();
         if slots.taken.len() >= limits::WATCHERS_MAX && !slots.taken.contains_key(&connection) {

@@ -39,8 +39,9 @@ impl ClusterInfo {
         self
     }
 
-    /// Returns a copy of this description with another layout, and with the members of that layout. A member that is
-    /// already in this description keeps its address from here instead of the address in the layout.
+    /// Returns a copy of this description with another layout, and with the members of that layout. If a member is
+    /// already listed in `self.members`, it keeps the address listed there. Only new members get their address from the
+    /// layout.
     #[must_use]
     pub fn with_layout(&self, layout: Layout) -> Self {
         let known: BTreeMap<&NodeName, &str> =

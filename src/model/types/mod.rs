@@ -180,7 +180,8 @@ impl Namespace {
     #[cfg(feature = "cli")]
     pub(crate) const REDIS_DATABASE_PREFIX: &'static str = "redis-db";
 
-    /// Returns the namespace of a Redis database that `redis.databases` does not list.
+    /// Returns the namespace for the Redis database `number`. It is used when the `redis.databases` setting does not
+    /// map that number to a namespace.
     #[cfg(feature = "cli")]
     pub(crate) fn of_redis_database(number: u64) -> Self {
         Self(Arc::from(format!("{}{number}", Self::REDIS_DATABASE_PREFIX)))
@@ -245,7 +246,8 @@ impl fmt::Display for TraceId {
     }
 }
 
-/// Uses the same hexadecimal form as the logs, because a `main` that returns an error prints it with `Debug`.
+/// Prints the ID in hexadecimal, as the logs do. Users see this format too: when `main` returns an error, Rust prints
+/// the error with `Debug`.
 impl fmt::Debug for TraceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "TraceId({self})")
@@ -360,8 +362,9 @@ impl fmt::Display for ConflictPolicy {
     }
 }
 
-/// The replication factor of a namespace in the current and the next placement. The two differ only while the factor is
-/// being changed. Namespaces with equal `Copies` have the same owners in both placements.
+/// The replication factor of a namespace before and after an ownership change. The two numbers differ only while the
+/// factor is being changed. If two namespaces have equal `Copies`, each partition has the same owners in both
+/// namespaces, before and after the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Copies {
     /// The replication factor in the current placement.
@@ -404,7 +407,7 @@ pub struct NamespacePolicy {
     pub conflict: ConflictPolicy,
     /// The TTL of writes that do not set their own.
     pub ttl: Option<Duration>,
-    /// Whether a healthy node outside the preference list may act as a fallback for an unresponsive owner.
+    /// Whether a healthy node that is not an owner of the key may act as a fallback node for an unresponsive owner.
     pub sloppy: bool,
 }
 

@@ -17,7 +17,7 @@ use crate::model::types::Invalid;
 pub struct PartitionId(pub u32);
 
 impl PartitionId {
-    /// A placeholder that covers no position, for entries that are not user keys.
+    /// A placeholder for stored entries that are not user keys. It covers no part of the hash space.
     pub const NONE: Self = Self(0);
 
     /// Returns the base-2 logarithm of the partition count.
@@ -41,7 +41,7 @@ impl PartitionId {
         self.bits() > limits::PARTITIONS_MAX.trailing_zeros()
     }
 
-    /// Returns the partition of which this partition is one half.
+    /// Returns the partition that is twice as large and contains this partition, as it was before the last split.
     pub fn parent(self) -> Self {
         Self(self.0 >> 1)
     }
@@ -54,7 +54,7 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// A range of the hash space by which a store groups its records. The number of buckets is the cluster's initial
+/// A range of the hash space. A store groups its records by bucket. The number of buckets is the cluster's initial
 /// partition count, and does not change when partitions are split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -103,7 +103,7 @@ impl Partitions {
     /// balanced and a join or leave moves little more data than necessary (see [`crate::placement::ring`] for measurements).
     /// Larger clusters work, but move more data.
     pub fn suits_nodes(self) -> usize {
-        // Q >= 4 n^1.5, squared to stay in integer arithmetic.
+        // Checks that partitions >= 4 * nodes^1.5. Both sides are squared, which avoids floating-point arithmetic.
         let enough = |nodes: &usize| 16 * (*nodes as u64).pow(3) <= u64::from(self.0).pow(2);
         (1..).take_while(enough).count()
     }
@@ -120,7 +120,7 @@ impl Partitions {
         self.nth(self.leading_bits(position))
     }
 
-    /// Returns the bucket that contains a position, in a store with this number of buckets.
+    /// Returns the bucket that contains a position of the hash space. Here, `self` is the store's number of buckets.
     pub fn bucket_of(self, position: u64) -> Bucket {
         Bucket(self.leading_bits(position))
     }
@@ -139,7 +139,7 @@ impl Partitions {
         (0..self.0).map(move |number| self.nth(number))
     }
 
-    /// Iterates over all buckets of a store with this number of buckets, in order.
+    /// Iterates over all buckets of a store, in order. Here, `self` is the store's number of buckets.
     pub fn buckets(self) -> impl Iterator<Item = Bucket> {
         (0..self.0).map(Bucket)
     }

@@ -8,9 +8,9 @@ use crate::model::version::dot::{Actor, Dot};
 /// The causal order of two contexts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Causality {
-    /// The right context includes the left one, and more.
+    /// The right context covers every write that the left context covers, and at least one more.
     Before,
-    /// The left context includes the right one, and more.
+    /// The left context covers every write that the right context covers, and at least one more.
     After,
     /// The contexts are equal.
     Equal,

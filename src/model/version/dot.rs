@@ -54,7 +54,8 @@ pub struct RequestId {
 }
 
 impl RequestId {
-    /// The bit of `sequence` that marks a retried request. Clients count from 0 and never reach it.
+    /// The bit of `sequence` that marks a retried request. Clients count their requests from 0, so a real sequence
+    /// number never becomes large enough to set this bit.
     const RETRY_FLAG: u64 = 1 << 63;
 
     /// Returns this ID with the retry flag set. [`crate::model::version::request_ids`] explains the flag.

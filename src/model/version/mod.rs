@@ -1,8 +1,9 @@
 //! Versions of a key: dots, causal contexts, and sets of siblings under one context.
 //!
 //! This is the dotted version vector set of Almeida, Baquero, Gonçalves, Preguiça and Fonte ("Scalable and Accurate
-//! Causality Tracking for Eventually Consistent Stores", DAIS 2014), kept as a causal context plus the surviving
-//! (dot, version) pairs. A plain vector clock would multiply siblings when clients interleave; this does not.
+//! Causality Tracking for Eventually Consistent Stores", DAIS 2014). It is stored as a causal context plus the (dot,
+//! version) pairs that have not been superseded. With a plain vector clock, the number of siblings would keep growing
+//! when several clients take turns writing a key. Dotted version vectors avoid that.
 //!
 //! This module reads no clock: timestamps, actors and the current time are arguments.
 

@@ -9,8 +9,8 @@
 //! - `supersedes` lists request IDs, oldest first. It starts with recent requests that were applied before the
 //!   proposal, and ends with the proposal's *own* requests, which are the requests that the proposal applies.
 //! - `request` is not a real request ID: it holds the number of own requests and the ballot. It is therefore unique
-//!   to the proposal. If the same value is proposed again under a higher ballot, a release without consensus does not
-//!   mistake the new proposal for a delayed duplicate of the earlier one.
+//!   to the proposal. This matters when the same value is proposed again under a higher ballot: a node that runs an
+//!   older release without consensus support must not mistake the new proposal for a duplicate of the earlier one.
 
 use std::fmt;
 
@@ -69,8 +69,8 @@ pub struct NewValue {
     /// The IDs of the requests that the proposal applies, at most [`limits::PROPOSAL_REQUESTS_MAX`]. The last ID is
     /// treated as the request that wrote the value.
     pub requests: Vec<RequestId>,
-    /// A context that covers the versions that the clients of these requests have read. The proposal replaces these
-    /// versions, and also all versions of the record that the proposal is based on.
+    /// A causal context that covers the versions that the clients read before they sent `requests`. The proposal
+    /// replaces those versions, and also all versions of the record that the proposal is based on.
     pub seen: Context,
 }
 
@@ -86,8 +86,8 @@ impl Siblings {
         self.versions().first().filter(|version| version.is_proposal())
     }
 
-    /// Checks whether `request` will have been applied if consensus chooses this record. That is the case if it was
-    /// applied earlier, or if the record's proposal applies it.
+    /// Checks whether `request` counts as applied, assuming that consensus chooses this record. That is the case if the
+    /// request was applied earlier, or if the record's proposal applies it.
     pub fn applies(&self, request: RequestId) -> bool {
         self.has_applied(request) || self.proposal().is_some_and(|proposal| proposal.own_requests().contains(&request))
     }
@@ -131,8 +131,8 @@ impl Siblings {
     }
 
     /// Returns the IDs of recently applied requests that did not fit into the next proposal. These IDs are listed in
-    /// this record's proposal, but not in the proposal of `successor`, whose list has a limited size. The result is
-    /// empty unless both proposals apply several requests.
+    /// this record's proposal, but not in the proposal of `successor`, whose list has a limited size. This can only
+    /// happen when each of the two proposals applies a batch of several requests.
     pub fn displaced_by(&self, successor: &Self) -> Vec<RequestId> {
         let Some((proposal, next)) = self.proposal().zip(successor.proposal()) else { return Vec::new() };
         let recent = proposal.own_requests().len() + limits::PROPOSAL_REQUESTS_MAX;

@@ -1,9 +1,9 @@
 //! The bounded lists of superseded request IDs that versions and contexts carry.
 //!
-//! A request that is retried because its reply was late can be coordinated twice. It then becomes two *duplicate*
-//! versions with one [`RequestId`] and two dots. A writer that has read one duplicate supersedes only that dot. The
-//! other duplicate can arrive at any time, from a paused or partitioned node, and a version vector cannot tell that it
-//! is obsolete too.
+//! If a client retries a request because the reply is late, two coordinators may both execute the request. The result
+//! is two *duplicate* versions, which have the same [`RequestId`] but different dots. A writer that has read only one
+//! of the duplicates supersedes only that duplicate. The other duplicate can arrive at any time, from a paused or
+//! partitioned node, and a version vector cannot tell that it is obsolete too.
 //!
 //! Each version therefore lists the IDs of the requests that it superseded, including the IDs that the superseded
 //! versions listed. The list has a limited size, and a hot key fills it within milliseconds. But only a retried request
@@ -11,10 +11,10 @@
 //! A flagged ID survives any number of ordinary writes. If newer flagged IDs evict it from the list, the replica stores
 //! the ID outside the record, as a *retry marker*.
 //!
-//! The flag is set in two places. A coordinator that receives a retry sets it in the version that it creates. The
-//! client that retried sets it in the context that it sends with its next write. As long as a record lists the ID, a
-//! read of that record hides the duplicate immediately. If no record lists the ID any more, the replicas detect the
-//! duplicate from the request IDs that they remember outside the records.
+//! The flag is set in two places. A coordinator that receives a retry sets the flag in the version that it creates. The
+//! client that retried sets the flag in the context that it sends with its next write. As long as a record lists the
+//! ID, a read of that record hides the duplicate immediately. Once the record no longer lists the ID, the replicas
+//! detect the duplicate from the request IDs that they remember outside the records.
 
 use crate::common::limits;
 use crate::model::version::dot::RequestId;

@@ -78,7 +78,7 @@ impl Version {
     }
 }
 
-/// A write before it has a dot.
+/// A write that has not been assigned a dot yet.
 #[derive(Debug, Clone)]
 pub struct NewVersion {
     /// The client's request ID, with the retry flag if this is a retry.
@@ -177,8 +177,8 @@ impl Siblings {
         latest.filter(|version| version.is_live(wall_ms))
     }
 
-    /// Returns the versions whose requests are not superseded. Among duplicates it picks the one that expires first, so
-    /// that a delayed duplicate does not extend the TTL.
+    /// Returns the versions whose requests are not superseded. If a retried request produced several versions, only the
+    /// version that expires first is returned, so that a delayed duplicate does not extend the TTL.
     fn current(&self) -> impl Iterator<Item = &Version> {
         let rank = |version: &Version| (version.expires_at.unwrap_or(u64::MAX), version.dot);
         let is_first = move |version: &Version| {
@@ -190,7 +190,7 @@ impl Siblings {
         self.versions.iter().filter(move |version| !self.is_replaced(version) && is_first(version))
     }
 
-    /// Checks whether another version lists this version's request as replaced.
+    /// Checks whether another version lists the request that wrote `version` as superseded.
     fn is_replaced(&self, version: &Version) -> bool {
         self.versions.iter().any(|other| other.dot != version.dot && other.supersedes_request(version.origin()))
     }
@@ -242,7 +242,7 @@ impl Siblings {
         self.versions.iter().max_by_key(|version| version.time_order())
     }
 
-    /// Returns the dots and timestamps of the versions that are no later than `latest`.
+    /// Returns the dot and timestamp of each version whose timestamp is at most `latest`.
     pub fn until(&self, latest: Stamp) -> Vec<(Dot, Stamp)> {
         let versions = self.versions.iter().map(|version| (version.dot, version.stamp));
         versions.filter(|(_, stamp)| *stamp <= latest).collect()
@@ -253,8 +253,8 @@ impl Siblings {
         self.versions.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum()
     }
 
-    /// Returns the number and total size of the distinct writes. Duplicates count once, so that a slow node does not
-    /// make a writer hit the sibling limits.
+    /// Returns the number of distinct writes and the total size of their values. All versions of one retried request
+    /// count as a single write, so that retries caused by a slow node do not make a writer hit the sibling limits.
     pub fn writes(&self) -> (usize, usize) {
         let is_first = |(index, version): &(usize, &Version)| {
             self.versions[..*index].iter().all(|duplicate| duplicate.request != version.request)
@@ -265,8 +265,8 @@ impl Siblings {
     }
 
     /// Adds a write. The write supersedes exactly the versions that the writer's context `seen` covers, and becomes a
-    /// sibling of all other versions. `floor` is the highest counter that the actor may have used in a record that has
-    /// since been dropped. The new dot gets a higher counter, so that no dot is issued twice.
+    /// sibling of all other versions. `floor` is the highest counter that `actor` may have used in any record that has
+    /// since been removed from storage. The new dot gets a counter above `floor`, so that no dot is issued twice.
     pub fn put(&mut self, seen: &Context, new: NewVersion, actor: Actor, floor: u64) -> PutOutcome {
         let NewVersion { request: id, expires_at, value, .. } = new;
         let request = id.plain();
@@ -290,9 +290,10 @@ impl Siblings {
         PutOutcome::Added(dot)
     }
 
-    /// Removes the versions that `seen` covers or whose requests are listed in `after`. Also removes their duplicates,
-    /// and any version whose request a removed version lists as superseded. Returns the IDs of all superseded requests,
-    /// oldest first.
+    /// Removes the versions that a new write supersedes. These are the versions that `seen` covers and the versions
+    /// whose requests are listed in `after`. When a version is removed, all other versions of the same request are
+    /// removed too, and so are the versions of the requests that it lists as superseded. Returns the IDs of all
+    /// superseded requests, oldest first.
     fn supersede(&mut self, seen: &Context, after: Vec<RequestId>) -> Vec<RequestId> {
         let mut requests = after;
         loop {
@@ -328,10 +329,11 @@ impl Siblings {
     }
 
     /// Merges the state of another replica. The operation is commutative, associative and idempotent. A version
-    /// survives if both sides have it, or if the side that lacks it has not seen it.
+    /// survives if both sides have it. A version that only one side has survives unless the other side's context covers
+    /// it, which means that the other side has superseded it.
     ///
-    /// There is one exception. If one side holds a consensus proposal with a lower ballot than the other side's, it
-    /// removes none of the other side's versions, because consensus may never have chosen that proposal.
+    /// There is one exception. A side that holds a consensus proposal with a lower ballot than the other side's ballot
+    /// cannot supersede any versions, because consensus may never have chosen that proposal.
     pub fn merge(&mut self, other: &Self) {
         let (mine, theirs) = (&self.versions, &other.versions);
         let has = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
@@ -348,10 +350,10 @@ impl Siblings {
         self.context.merge(&other.context);
     }
 
-    /// Finds the versions that an overwrite should have replaced but did not see. `write` is the state that the
-    /// overwrite produced. The returned context covers the versions in `self` that are older than the overwrite and
-    /// absent from `write`. Returns `None` if there are no such versions, or if the overwrite has itself been
-    /// superseded.
+    /// Finds the versions that an overwrite missed. An overwrite is a write that is meant to replace all earlier
+    /// versions of the key. `write` is the state that the overwrite produced. The returned context covers the versions
+    /// in `self` that are older than the overwrite and absent from `write`. Returns `None` if there are no such
+    /// versions, or if the overwrite has itself been superseded.
     ///
     /// When two overwrites are concurrent, only the later overwrite replaces the earlier one. If each replaced the
     /// other, no value would remain. If a retry produced duplicates of the overwrite, the time of the earliest
@@ -376,7 +378,7 @@ impl Siblings {
         self.versions.iter().filter(|version| version.request == request).map(Version::time_order).min()
     }
 
-    /// Returns a context that covers only versions for which `select` holds.
+    /// Returns a context that covers only versions for which `select` returns true.
     pub fn context_of(&self, select: impl Fn(&Version) -> bool) -> Context {
         cover(self.versions.iter(), select)
     }
@@ -389,8 +391,8 @@ impl Siblings {
         self
     }
 
-    /// Removes the versions that precede a write, as if the write had superseded them. Returns whether any were
-    /// removed.
+    /// Removes the versions that are older than the earliest version of `request`, as if that request had superseded
+    /// them. Returns whether any version was removed.
     pub fn forget_before(&mut self, request: RequestId) -> bool {
         let Some(written) = self.first_applied(request.plain()) else { return false };
         let before = self.versions.len();
@@ -405,15 +407,16 @@ impl Siblings {
         self.versions.len() < before
     }
 
-    /// Returns the IDs of the requests that are known to have been superseded since the earlier state `before`.
+    /// Returns the IDs of the requests whose versions are known to have been superseded between the earlier state
+    /// `before` and this state.
     pub fn replaced_since(&self, before: Option<&Self>) -> Vec<RequestId> {
         let old = before.map_or(&[][..], |before| &before.versions);
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
         // The request of a removed version has not been superseded if this state still holds another version of the
         // same request. That happens when a retried overwrite replaces the version from its own earlier attempt.
         let removed = old.iter().filter(|version| !is_in(&self.versions, version.dot) && !self.holds(version.request));
-        // A consensus proposal that is gone may have lost to a competing proposal instead of being superseded. Its
-        // requests count as applied only when a later proposal lists them.
+        // If a consensus proposal has disappeared, it was not necessarily applied and then superseded: it may have lost
+        // to a competing proposal. Its requests count as applied only when a later proposal lists them.
         let removed = removed.filter(|version| !version.is_proposal());
         let mut replaced: Vec<RequestId> = removed.map(|version| version.request).collect();
         // If an ordinary `put` has replaced the proposal, no later proposal will list the proposal's requests, so add

@@ -71,7 +71,7 @@ fn later_of_two_concurrent_overwrites_wins() {
         };
         let (a, b) = (replace(&a), replace(&b));
         assert_eq!(values(&merged(&a, &b)), [winner]);
-        assert_eq!(merged(&a, &b).unseen_by(&a), None, "the write either survives or was replaced");
+        assert_eq!(merged(&a, &b).unseen_by(&a), None, "no older version may remain after the merge");
     }
 }
 
@@ -132,7 +132,7 @@ fn superseding_one_duplicate_hides_the_other() {
     assert_eq!(values(&b), ["new"]);
     a.put(&seen, write(2, "new"), actor(1), 0);
     a.merge(&late);
-    assert_eq!(values(&a), ["new"], "the duplicate arrived after its successor");
+    assert_eq!(values(&a), ["new"], "a duplicate that arrives after the superseding write must stay hidden");
     assert_eq!(a.latest(0).and_then(|version| version.value.clone()), Some(Bytes::from_static(b"new")));
     let before = a.clone();
     assert!(
@@ -214,7 +214,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Runs a history; every state and context in it could occur in a real cluster.
+/// Applies the steps to three empty replicas and returns the replicas. Every state and context that results could also
+/// occur in a real cluster.
 fn run(steps: &[Step]) -> [Siblings; 3] {
     let mut replicas: [Siblings; 3] = Default::default();
     let mut contexts: [Context; 2] = Default::default();
@@ -268,7 +269,8 @@ proptest! {
             let again = Siblings::from_parts(state.context().clone(), state.versions().to_vec());
             prop_assert_eq!(again.as_ref(), Some(state));
         }
-        // A version disappears only if some replica superseded it, that is, covers its dot without holding it.
+        // A version may disappear only if some replica has superseded it. Such a replica's context covers the version's
+        // dot, but the replica does not hold the version.
         for state in [&a, &b, &c] {
             for version in state.versions() {
                 let kept = all.versions().contains(version);
@@ -304,7 +306,7 @@ fn seeing_one_duplicate_covers_both() {
     let read = a.context().clone();
     b.put(&Context::new(), write(1, "x"), actor(2), 0);
     a.merge(&b);
-    assert_eq!(a.unseen(&read, &[]).count(), 0, "the duplicate is the same write");
+    assert_eq!(a.unseen(&read, &[]).count(), 0, "seeing one duplicate must count as seeing both");
     // The delete reaches a replica that holds only one of the two duplicates. The second duplicate arrives after the
     // delete, and must stay hidden.
     let mut deleted = Siblings::new();

@@ -1,5 +1,5 @@
-//! The certificate authority (CA). It issues and renews certificates. It also signs certificate signing requests, for
-//! which it never sees the private key.
+//! The certificate authority (CA). It issues and renews certificates. It also signs certificate signing requests, in
+//! which case the requester keeps the private key and the CA never sees it.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ use crate::net::identity::Identity;
 
 /// The file name of the CA certificate, which every node and client needs.
 pub const CA_CERT: &str = "ca.crt";
-/// The file name of the CA's private key, which never leaves its directory.
+/// The file name of the CA's private key, which stays in the CA's directory and is not distributed.
 pub const CA_KEY: &str = "ca.key";
 /// The amount by which certificates are backdated, to tolerate hosts whose clocks are behind.
 const CLOCK_SLACK: Duration = Duration::hours(1);
@@ -312,7 +312,8 @@ fn set_validity_and_serial(
 
     let mut serial = [0u8; 16];
     env.rng("certificate serial").fill_bytes(&mut serial);
-    // X.509 requires a positive serial number. Setting the second bit also keeps it at full length.
+    // X.509 requires a positive serial number, so clear the highest bit. Set the second-highest bit so that the number
+    // has no leading zero byte and is always 16 bytes long.
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     Ok(())

@@ -72,7 +72,7 @@ pub struct Names {
     pub grants: Vec<String>,
     /// DNS names and IP addresses.
     pub hosts: Vec<String>,
-    /// The reason why the names do not form a valid identity, if they do not.
+    /// The reason why the names do not form a valid identity, or `None` if the identity is valid.
     pub fault: Option<String>,
 }
 

@@ -39,7 +39,7 @@ pub fn read_private(path: &Path) -> Result<String, FileError> {
 ///
 /// - The system provides the secret. Kubernetes secrets and systemd credentials are owned by root and readable by the
 ///   service's group, and the service cannot change their owner or mode.
-/// - Root has shared the key with a service's group. This is accepted even if root itself runs the check.
+/// - Root has shared the key with a service's group. Such a file is accepted even if this process runs as root.
 fn is_exposed(mode: u32, owner: u32, group: u32, is_owner: bool) -> bool {
     let is_system_secret = owner == 0 && (!is_owner || group != 0 || mode & 0o200 == 0);
     mode & if is_system_secret { 0o037 } else { 0o077 } != 0

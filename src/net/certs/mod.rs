@@ -1,8 +1,9 @@
 //! Certificate tooling: a small built-in CA, signing requests for an external CA, and inspection of PEM files.
 //!
-//! An identity is a role encoded in a URI name (see [`crate::net::identity`]). Keys are Ed25519 by default, are created
-//! with owner-only permissions, and are only overwritten on request. This module issues and describes certificates;
-//! [`crate::net::tls`] authenticates peers at run time.
+//! A certificate's identity is a role and a name, encoded as a URI in the subject alternative names (see
+//! [`crate::net::identity`]). Keys are Ed25519 by default, are created with owner-only permissions, and are only
+//! overwritten on request. This module issues and describes certificates; [`crate::net::tls`] authenticates peers at
+//! run time.
 
 pub mod authority;
 

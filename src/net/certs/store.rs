@@ -27,7 +27,8 @@ pub fn read_private(path: &Path) -> Result<String, CertsError> {
     files::read_private(path).map_err(|error| CertsError::rejected(error.message, error.fix))
 }
 
-/// Writes a certificate (or request) and its key. Unless `force` is set, neither is written if either exists.
+/// Writes a certificate (or a signing request) and its key. If one of the two files already exists and `force` is not
+/// set, nothing is written.
 ///
 /// # Errors
 /// [`CertsError::Exists`], or [`CertsError::File`] if the directory is not writable.

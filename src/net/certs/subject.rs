@@ -145,8 +145,9 @@ impl Subject {
     }
 }
 
-/// Parses a grant written as `NAMESPACE:PERMISSIONS[:PREFIX]`. Permissions are joined by `+`, and `*` matches every
-/// namespace, or every permission except `script`. The prefix is taken literally, including any colons.
+/// Parses a grant written as `NAMESPACE:PERMISSIONS[:PREFIX]`. Permissions are joined by `+`. As the namespace, `*`
+/// means every namespace. As the permissions, `*` means every permission except `script`. The prefix is taken
+/// literally, including any colons.
 ///
 /// # Errors
 /// Fails if the text does not have that format.

@@ -110,7 +110,7 @@ fn keys_are_private_and_not_overwritten() {
     assert!(matches!(store::write_private(&key, "x", false), Err(CertsError::Exists(_))));
     assert_eq!(std::fs::read(&key).unwrap(), before, "the key was overwritten");
     authority().save(dir.path(), true).unwrap();
-    assert_ne!(std::fs::read(&key).unwrap(), before, "--force did not replace it");
+    assert_ne!(std::fs::read(&key).unwrap(), before, "--force did not replace the key");
     assert_eq!(mode(&key), 0o600);
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left.len(), 2, "temporary files were left behind: {left:?}");
@@ -281,11 +281,11 @@ fn keys_use_pkcs8_v1() {
         panic!("no request")
     };
     assert_eq!(public_key, Some(of_request));
-    assert_eq!(names.hosts, ["db1.example.org", "10.0.0.5", "2001:db8::5"], "some CAs reject a bare name");
+    assert_eq!(names.hosts, ["db1.example.org", "10.0.0.5", "2001:db8::5"], "the bare node name must be omitted");
 }
 
-/// Returns a root certificate, a chain that consists of a leaf and an intermediate certificate, and the leaf's key. The
-/// arguments are the numbers of days until the intermediate and the leaf expire.
+/// Returns three PEM texts: a root certificate, a chain of a leaf and an intermediate certificate, and the leaf's key.
+/// `intermediate` and `leaf` are the numbers of days until the respective certificates expire.
 fn chain(intermediate: i64, leaf: i64) -> (String, String, String) {
     let now = time::OffsetDateTime::now_utc();
     let valid = |mut params: rcgen::CertificateParams, days: i64| {

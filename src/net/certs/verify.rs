@@ -1,6 +1,7 @@
 //! Verifies the TLS files of a configuration before startup and reports all problems together.
 //!
-//! The rules are those that [`crate::net::tls`] enforces at run time. Here, each violation has its own message.
+//! The rules are the same that [`crate::net::tls`] enforces at run time, but this module gives a specific error message
+//! for each violation.
 
 use std::path::Path;
 use std::sync::Arc;

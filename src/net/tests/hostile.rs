@@ -150,7 +150,7 @@ async fn no_common_protocol_is_rejected() {
     let error = crate::net::error::connection_lost("node", &error);
     assert!(matches!(error, NetError::Refused { .. }), "{error:?}");
     assert!(error.to_string().contains("no common protocol version"), "{error}");
-    until("it was counted", || server.counters().handshakes_failed(HandshakeFailure::Protocol) == 1).await;
+    until("the failure is counted", || server.counters().handshakes_failed(HandshakeFailure::Protocol) == 1).await;
 
     let newer = bind(&newer, true);
     let client = super::endpoint(material(CLIENT));

@@ -26,7 +26,7 @@ async fn until_answered(link: &Link) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, answered).await.expect("the link did not come back");
+    tokio::time::timeout(TIMEOUT, answered).await.expect("the link did not reconnect");
 }
 
 /// Returns the address of a closed port.
@@ -113,7 +113,7 @@ async fn stateless_reset_reveals_restart() {
     assert_eq!(client.counters().reconnects.get(), 1);
 }
 
-/// The real world, except that all tasks can be aborted at once.
+/// A `World` that spawns real tokio tasks and can abort all of them at once, to simulate a crash.
 #[derive(Default)]
 struct KillableWorld(Mutex<Vec<AbortHandle>>);
 
@@ -170,7 +170,7 @@ async fn close_drains_in_flight_requests() {
         async move { round_trip(&connection, b"slow").await }
     });
     until("the node has the slow request", || server.counters().frames_received.get() == 2).await;
-    assert_eq!(server.close(TIMEOUT).await, 0, "tasks had to be dropped");
+    assert_eq!(server.close(TIMEOUT).await, 0, "shutdown had to abort tasks");
     assert_eq!(slow.await.unwrap().unwrap(), "slow");
     let late = round_trip(&connection, b"late").await.unwrap_err();
     assert!(matches!(late, NetError::NotSent { .. }), "{late:?}");

@@ -164,7 +164,7 @@ async fn a_small_request_does_not_wait_for_a_large_one() {
     });
     until("the large request is on its way", || connection.peer().stats().udp_tx.bytes > 100_000).await;
     assert_eq!(round_trip(&connection, b"small").await.unwrap(), "small");
-    assert!(!in_bulk.is_finished(), "the large request was over before the small one could overtake it");
+    assert!(!in_bulk.is_finished(), "the large request finished before the small request");
     assert!(in_bulk.await.unwrap().unwrap() == large);
 }
 

@@ -114,7 +114,8 @@ fn corrupt_crl_never_revokes_other_certificates() {
         for mask in [0x01, 0x80, 0xff] {
             let mut corrupt = list.der().to_vec();
             corrupt[index] ^= mask;
-            // Some bytes of the envelope are not signed, so a few corrupt lists are still accepted.
+            // The signature does not cover some bytes of the outer DER structure, so a few corrupt lists are still
+            // accepted.
             let parsed = crl::parse(&corrupt, &[&root], &provider).unwrap_or_default();
             assert!(parsed.iter().all(|list| list.entries() == 2), "byte {index}");
         }

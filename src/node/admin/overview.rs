@@ -101,8 +101,8 @@ fn tasks(reports: &[QueryResult]) -> Vec<Value> {
     let mut merged: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
     let all_tasks =
         reports.iter().filter_map(|node_report| node_report.report.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
-    // Copy tasks are skipped, because the task of the ownership change that they belong to already shows their
-    // progress.
+    // Skip the tasks that copy data. Each of them is part of an ownership change, and the entry for the ownership
+    // change already shows their progress.
     for task in all_tasks.filter(|task| task.kind != TaskKind::Copy) {
         match merged.get_mut(task.id.as_str()) {
             Some((total, nodes)) => {

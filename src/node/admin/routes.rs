@@ -90,7 +90,7 @@ fn page(content_type: HeaderValue, text: &str) -> Response<String> {
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
         (header::REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
-        // The files change when the program is upgraded.
+        // Make the browser revalidate its cached copy, because the files change when the program is upgraded.
         (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),
     ] {
         response.headers_mut().insert(name, value);

@@ -1,4 +1,5 @@
-//! The state shared by the admin handlers: startup progress at first, then the running node.
+//! The state shared by the admin handlers. It holds the startup progress while the node is starting, and a handle to
+//! the node once the node is running.
 
 use std::sync::{Arc, OnceLock};
 

@@ -21,8 +21,8 @@ use crate::wire::examine::{
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
-/// A member is reported as having a problem once this many consecutive gossip probes have reached it only through other
-/// members.
+/// The number of consecutive indirect gossip probes at which a member is reported as having a problem. A probe is
+/// indirect if the member did not respond with a direct datagram, but only through another member or a QUIC stream.
 const INDIRECT_PROBES_MIN: u32 = 3;
 
 /// Builds this node's health report.
@@ -61,7 +61,8 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
 
 /// Returns this node's memory use and recent client traffic.
 pub(super) fn load(core: &Core) -> NodeLoad {
-    // Prefer the anonymous memory to the resident size, because the memory limit applies to the anonymous memory.
+    // Report the anonymous (not file-backed) memory if it is known, because the memory limit applies to that memory. If
+    // it is unknown, report the resident size.
     let usage = core.replica.memory_report().and_then(|report| report.usage);
     NodeLoad {
         memory: usage.map(|usage| usage.used).or_else(|| Some(core.process.host.usage()?.resident)),

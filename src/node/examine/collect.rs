@@ -21,8 +21,8 @@ use crate::wire::rpc::{Reply, Request};
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
 /// How long activity reports are cached. They change only every 30 seconds.
 const ACTIVITY_MAX_AGE: Duration = Duration::from_secs(15);
-/// The age of the cached findings at which a metrics scrape triggers a refresh. This age is high because every node is
-/// scraped, and each refresh queries all other nodes.
+/// The age at which the cached health findings are refreshed when Prometheus scrapes the metrics. Refreshes must be
+/// rare, because every node is scraped and each refresh queries all other nodes.
 const SCRAPE_MAX_AGE: Duration = Duration::from_secs(30);
 /// The timeout for one member's report. It is longer than the member's own timeout for querying its store, so a member
 /// with a stalled store can still respond.
@@ -135,8 +135,8 @@ async fn collect_activity(core: &Core) -> Activity {
     Activity { intervals: sum_intervals(histories) }
 }
 
-/// Sums the intervals that cover about the same time. The nodes' intervals have the same length but different start
-/// times.
+/// Adds up the activity histories of several nodes. All nodes use the same interval length, but their intervals start
+/// at different times, so intervals are added together if they cover approximately the same time.
 fn sum_intervals(histories: Vec<Vec<TrafficInterval>>) -> Vec<TrafficInterval> {
     let mut sums: BTreeMap<u64, TrafficInterval> = BTreeMap::new();
     for history in histories {

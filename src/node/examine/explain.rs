@@ -12,15 +12,16 @@ use crate::replication::coordinate::scope::StageTimings;
 use crate::wire::examine::{ExamineReply, ExamineRequest, Explained, PeerCall};
 use crate::wire::rpc::{Reply, Request, Traced};
 
-/// Records the peer calls of one request until it is dropped.
+/// A guard that records the calls that one request makes to peers. Recording stops when the guard is dropped.
 pub(crate) struct ExplainGuard<'a> {
     core: &'a Core,
     trace: TraceId,
     arrived: Instant,
 }
 
-/// If the request is an `Explain` from an administrator, replaces it with the request that it wraps. The returned flag
-/// says whether this happened. An `Explain` from anyone else is left wrapped, and is rejected by the permission check.
+/// If the request is an `Explain` from an administrator, returns the inner request that is to be explained, together
+/// with `true`. Any other request is returned unchanged, together with `false`. An `Explain` from a caller who is not
+/// an administrator therefore stays wrapped, and the permission check rejects it later.
 pub(crate) fn unwrap_explain<E>(from: &Identity, decoded: Result<Traced, E>) -> (Result<Traced, E>, bool) {
     match decoded {
         Ok(Traced { request: Request::Examine(ExamineRequest::Explain(inner)), trace, layout })

@@ -18,7 +18,8 @@ pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Res
     let KeyLocation { position, storage_key } = base.locator.locate(coordinate::keyspace(&view, namespace)?, key);
     let owners = Owners::at(&view, namespace, position).all();
 
-    // For each owner, look up both the hint for this key and the bucket hint, which stands for all keys of the bucket.
+    // For each owner, look up two hints: the hint for this key, and the bucket hint. A bucket hint means that the owner
+    // may have missed writes to any key of the bucket.
     let mut storage_keys = vec![storage_key.clone()];
     for owner in &owners {
         storage_keys.extend(hint_record::hint_and_bucket_hint_keys(*owner, &storage_key));

@@ -48,10 +48,10 @@ pub trait Subscribers: Send + Sync {
     fn subscriber_count(&self) -> usize;
 }
 
-/// The extent to which a node receives the messages of the other nodes.
+/// Whether this node is reading the pub/sub logs of enough other nodes to accept subscriptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coverage {
-    /// The first poll of some node is still in progress.
+    /// The first poll of at least one node is still in progress.
     Pending,
     /// Enough nodes are being followed that new subscriptions can be confirmed to clients.
     Sufficient,
@@ -66,7 +66,7 @@ enum SourceState {
     Attaching,
     /// The subscribers have received all messages up to the cursor, and the peer has responded recently enough.
     Current,
-    /// The peer runs a release without pub/sub.
+    /// The peer runs an older release that does not support pub/sub.
     Unsupported,
     /// The peer is unreachable. Any subscribers that existed when it became unreachable were disconnected.
     Lost,
@@ -93,7 +93,8 @@ pub(super) struct Following {
     changed: Notify,
 }
 
-/// A guard that keeps a node following the other nodes.
+/// A guard that represents a subscriber. While any such guard exists, this node keeps reading the logs of the other
+/// nodes.
 pub struct Interest(Arc<Following>);
 
 impl std::fmt::Debug for Interest {
@@ -103,7 +104,7 @@ impl std::fmt::Debug for Interest {
 }
 
 impl Interest {
-    /// Returns the extent to which the node currently receives messages.
+    /// Returns whether this node is currently reading the logs of enough other nodes.
     pub fn coverage(&self) -> Coverage {
         let state = self.0.state.lock();
         let Some(sources) = &state.sources else { return Coverage::Pending };
@@ -117,7 +118,7 @@ impl Interest {
         }
     }
 
-    /// Waits until the coverage is sufficient.
+    /// Waits until this node is reading the logs of enough other nodes, which is `Coverage::Sufficient`.
     pub async fn covered(&self) {
         loop {
             let changed = self.0.changed.notified();
@@ -152,7 +153,7 @@ impl Following {
         *self.subscribers.write() = Some(subscribers);
     }
 
-    /// Returns the subscribers, or `None` if the node has no listener.
+    /// Returns the subscribers, or `None` if the node has no Redis listener.
     pub(super) fn subscribers(&self) -> Option<Arc<dyn Subscribers>> {
         self.subscribers.read().clone()
     }
@@ -179,7 +180,8 @@ impl Following {
         while !self.env.is_stopping() {
             self.env.until_stopped(self.follow_all()).await;
             self.state.lock().sources = None;
-            // Subscribers remain only if the node is shutting down.
+            // Normally no subscribers are left at this point. The exception is a shutdown, so disconnect any that
+            // remain.
             if let Some(subscribers) = self.subscribers() {
                 subscribers.disconnect_all();
             }
@@ -198,17 +200,18 @@ impl Following {
     /// Follows every peer until the node has had no subscribers for a while.
     async fn follow_all(&self) {
         let mut followed = FuturesUnordered::new();
-        // The peers that are known at the beginning are followed from the current end of their logs. A member that
-        // appears later is assumed to have started for the first time, so it is followed from the beginning of the log
-        // of its first process (`Cursor::Start(1)`). If that assumption is wrong, the member reports a gap.
+        // For the peers that are known at the beginning, read only the messages that are published from now on. A
+        // member that appears later is assumed to be running for the first time, so read its log from the beginning
+        // (`Cursor::Start(1)`, where 1 is the number of times that the member has started). If the member has in fact
+        // run before, it reports that messages may have been missed.
         let mut initial = (SourceState::Attaching, Cursor::Unknown);
         loop {
             let peers = self.base.peers.nodes();
             {
                 let mut state = self.state.lock();
                 if state.idle_since.is_some_and(|since| since.elapsed() >= LINGER) {
-                    // Clear the sources while the lock is still held, so that a new `Interest` cannot conclude from
-                    // them that the peers are still being followed.
+                    // Clear `sources` while the lock is still held. If it were cleared later, a new subscriber could
+                    // see the old entries and wrongly conclude that the peers' logs are still being read.
                     state.sources = None;
                     return;
                 }
@@ -231,7 +234,8 @@ impl Following {
         }
     }
 
-    /// Delivers the messages of one peer for as long as it is a member, and then returns its ID.
+    /// Reads the log of the peer `node` and delivers its messages to the local subscribers. Returns `node` once that
+    /// peer is no longer a member.
     async fn follow(&self, node: NodeId, mut state: SourceState, mut cursor: Cursor) -> NodeId {
         let mut receivers = Vec::new();
         let is_attaching = state == SourceState::Attaching;
@@ -310,7 +314,8 @@ impl Following {
         }
     }
 
-    /// Tells the peers that this node no longer reads their logs, so that their publishers stop waiting for it.
+    /// Tells the peers that this node no longer reads their logs, so that their publishers stop waiting for this node's
+    /// acknowledgements.
     async fn unfollow_all(&self) {
         let peers = &self.base.peers;
         let options = CallOptions::internal(limits::PUBSUB_ACK_TIMEOUT);

@@ -3,7 +3,8 @@
 //!
 //! The log performs no I/O, and takes the time as an argument. Whether a follower has missed a message is determined
 //! only from the cursor that the follower sends. The table of followers only determines how long a publisher waits. A
-//! delayed or repeated request can therefore make a receiver count inexact, but cannot hide a gap.
+//! delayed or repeated poll can therefore make the number of receivers that is reported to a publisher inexact. It can
+//! never cause a missed message to go undetected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,7 +23,7 @@ const ENTRY_OVERHEAD: usize = 256;
 struct Entry {
     message: Message,
     published_at: Instant,
-    /// The number of receivers that followers have reported.
+    /// The number of subscribers on other nodes that have received the message, as reported by the followers so far.
     receivers: u64,
     /// The channel on which the final value of `receivers` is sent to the waiting publisher.
     publisher: Option<oneshot::Sender<u64>>,
@@ -53,7 +54,8 @@ pub(super) struct MessageLog {
     /// The sequence number of the first message whose publisher is still waiting.
     unanswered: u64,
     followers: BTreeMap<NodeId, Follower>,
-    /// Set when the log is closed: the cursor that points to the beginning of the log of this node's next process.
+    /// The cursor at which followers continue after this node restarts: the beginning of the log of the node's next
+    /// run. `None` until this log is closed.
     successor: Option<Cursor>,
 }
 
@@ -99,7 +101,8 @@ impl MessageLog {
         let (publisher, receivers) = oneshot::channel();
         let entry = Entry { message, published_at: now, receivers: 0, publisher: Some(publisher) };
         while self.bytes + entry.size() > limits::PUBSUB_LOG_BYTES {
-            // Evicting a message that a healthy follower is about to read would disconnect the follower's subscribers.
+            // Reject the new message if the oldest message is still unacknowledged. If that message were evicted, a
+            // healthy follower would miss it and would have to disconnect its subscribers.
             if !self.evict_first() {
                 let limit = limits::PUBSUB_LOG_BYTES;
                 return Err(ServeError::Overloaded(format!("{limit} bytes of messages are waiting for other nodes")));
@@ -148,7 +151,7 @@ impl MessageLog {
         self.answer_publishers();
     }
 
-    /// Answers the publishers of the messages that all followers have acknowledged.
+    /// Sends the number of receivers to each waiting publisher whose message all followers have acknowledged.
     fn answer_publishers(&mut self) {
         let acknowledged = self.followers.values().map(|follower| follower.next).min().unwrap_or(self.end());
         for sequence in self.unanswered..acknowledged {
@@ -179,9 +182,9 @@ impl MessageLog {
         (self.first..=self.end()).contains(&sequence).then_some(sequence)
     }
 
-    /// Records a poll, which confirms that `node` has delivered all messages before `cursor`. `receivers` refers to the
-    /// messages just before `cursor`, in order, and gives the number of subscribers on `node` that received each
-    /// message.
+    /// Records a poll from `node`. A poll confirms that `node` has delivered all messages before `cursor`. `receivers`
+    /// has one element for each of the last messages before `cursor`, oldest first. Each element is the number of
+    /// subscribers on `node` that received that message.
     pub(super) fn acknowledge(&mut self, node: NodeId, cursor: Cursor, receivers: &[u64], start: u64, now: Instant) {
         if self.successor == Some(cursor) {
             return self.unfollow(node);
@@ -203,8 +206,8 @@ impl MessageLog {
         };
 
         if resolved.is_some() {
-            // The messages before `counted` have already been counted. A repeated poll covers no later messages, so
-            // no receiver is counted twice.
+            // The receivers of the messages before `counted` were added by an earlier poll, so skip these messages. For
+            // a repeated poll the range is empty, and no receiver is counted twice.
             for (sequence, count) in (counted..next).rev().zip(receivers.iter().rev()) {
                 if let Some(entry) = self.entry_mut(sequence) {
                     entry.receivers = entry.receivers.saturating_add(*count);
@@ -215,7 +218,8 @@ impl MessageLog {
         self.answer_publishers();
     }
 
-    /// Returns the batch that follows `cursor`. If there is nothing new, the batch has the same cursor.
+    /// Returns the next messages, starting at `cursor`. If there is nothing new, the returned batch is empty and its
+    /// cursor equals `cursor`.
     pub(super) fn read(&self, cursor: Cursor, start: u64) -> Batch {
         if self.successor == Some(cursor) {
             return Batch { follows_gap: false, messages: Vec::new(), cursor };

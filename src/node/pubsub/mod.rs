@@ -1,7 +1,8 @@
 //! Carries pub/sub messages between nodes. `docs/design/pubsub.md` explains the protocol.
 //!
-//! A node appends the messages of its publishers to an in-memory `log`. A node that has subscribers reads the logs of
-//! all other nodes (`follow`). The subscribers themselves belong to the listener, which implements [`Subscribers`].
+//! When a client publishes a message, its node appends the message to an in-memory log (module `log`). A node that has
+//! subscribers reads the logs of all other nodes (module `follow`), and is called a *follower* of those nodes. The
+//! subscribers themselves are managed by the Redis listener, which implements [`Subscribers`].
 
 mod follow;
 mod log;
@@ -98,7 +99,8 @@ impl Relay {
             let remote = match timeout_at(now + limits::PUBSUB_ACK_TIMEOUT, &mut remote).await {
                 Ok(receivers) => receivers,
                 Err(_) => {
-                    // Giving up on the slow followers completes `remote` with the number of receivers reported so far.
+                    // Stop waiting for the slow followers. This makes `remote` yield the number of receivers reported
+                    // so far.
                     relay.log.lock().give_up_on(sequence);
                     remote.await
                 }
@@ -203,8 +205,8 @@ impl Relay {
         self.log.lock().acknowledge(node, cursor, receivers, start, now);
         self.polled.notify_waiters();
 
-        // Hold the poll for at most half of the time until its deadline. The other half is left for the reply to reach
-        // the follower.
+        // If there are no new messages, wait for at most half of the time until the poll's deadline. The other half is
+        // left for the reply to reach the follower.
         let heartbeat = now + limits::PUBSUB_HEARTBEAT.min(deadline.saturating_duration_since(now) / 2);
         loop {
             let changed = self.log_changed.notified();
@@ -244,8 +246,9 @@ impl Relay {
         ]
     }
 
-    /// Stops publishing and following. Waits up to `grace` for the followers to read the end of the log. A follower
-    /// that has read to the end has missed nothing, so it does not have to disconnect its subscribers.
+    /// Stops accepting published messages, and stops reading the other nodes' logs. Waits up to `grace` for the
+    /// followers to read this node's log to its end. A follower that has read to the end has missed nothing, so it does
+    /// not have to disconnect its subscribers.
     pub(super) async fn close(&self, grace: Duration) {
         self.log.lock().close(self.start_number());
         self.log_changed.notify_waiters();

@@ -1,8 +1,9 @@
 //! Token buckets, in the form of the generic cell rate algorithm (GCRA). Time is an argument, and nothing performs I/O.
 //!
-//! A full bucket holds as many tokens as its rate allows in one second. A request is admitted if at least one token is
-//! left. It is then charged in full, which may leave the bucket in debt, with a negative balance. A batch that is
-//! larger than the bucket can therefore run, and a response can be charged after it has been produced.
+//! A full bucket holds the tokens for one second at the configured rate. A request is admitted if at least one token is
+//! left. The request's whole cost is then subtracted, which may leave the bucket in debt, with a negative balance.
+//! Allowing debt has two benefits: a batch can run even if it costs more than a full bucket holds, and the size of a
+//! response can be charged after the response has been produced.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +37,8 @@ pub(super) struct Exhausted {
     pub(super) wait: Duration,
 }
 
-/// One bucket, represented by the time at which it is full again: the theoretical arrival time of GCRA.
+/// One token bucket. Instead of a token count, it stores the time at which it will be full again, which GCRA calls the
+/// theoretical arrival time.
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket {
     full_at: Duration,
@@ -79,8 +81,8 @@ pub(super) struct Buckets {
 }
 
 impl Buckets {
-    /// Checks the request bucket and the byte bucket of `name`. Returns `None` if both have tokens, or else the
-    /// exhausted bucket with the longer wait.
+    /// Checks the request bucket and the byte bucket of `name`. Returns `None` if both have tokens, and otherwise
+    /// describes the empty bucket. If both are empty, it describes the bucket that takes longer to get a token.
     pub(super) fn check(&mut self, name: &str, limit: RateLimit, now: Duration) -> Option<Exhausted> {
         if limit.is_unlimited() {
             return None;

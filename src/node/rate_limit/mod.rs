@@ -27,7 +27,7 @@ use crate::wire::rpc::{KeyRead, Reply, ServeError};
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 labels! {
-    /// The kind of name that a limit applies to.
+    /// Whether a limit applies to a client or to a namespace.
     pub(crate) Scope {
         Client => "client",
         Namespace => "namespace",
@@ -138,7 +138,8 @@ impl RateLimiter {
         self.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// Admits a client's request and charges its usage in each namespace. The receipt is for the first namespace.
+    /// Admits a client's request and charges its usage in each namespace of `demands`. The returned receipt charges the
+    /// response to the client and to the first of these namespaces.
     ///
     /// # Errors
     /// Fails without charging anything if the client or one of the namespaces has no tokens left.

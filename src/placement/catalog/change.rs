@@ -40,7 +40,8 @@ pub enum CatalogChange {
     DropNamespace {
         /// The namespace.
         namespace: Namespace,
-        /// The incarnation to drop, or `None` for the current one.
+        /// The keyspace that the namespace is expected to have. If the namespace has meanwhile been dropped and created
+        /// again, its keyspace differs and the change is rejected. `None` skips this check.
         keyspace: Option<Keyspace>,
     },
     /// Changes the revoked certificates.
@@ -48,10 +49,10 @@ pub enum CatalogChange {
 }
 
 impl CatalogChange {
-    /// Returns the proposal for the next layout version, with this change applied to `catalog`. The namespaces in
-    /// `cluster` must be those that [`Catalog::resolve`] returns.
+    /// Returns the proposal for the next layout version, with this change applied to `catalog`. `cluster.namespaces`
+    /// must already reflect `catalog`, which means that it must be the result of [`Catalog::resolve`].
     ///
-    /// An ownership change in progress stays in its stage.
+    /// If an ownership change is in progress, the proposal leaves its stage unchanged.
     ///
     /// # Errors
     /// Returns a [`CatalogError`] if the change is not possible.
@@ -201,9 +202,9 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Removes the oldest entry from the list of dropped keyspaces, considering only keyspaces that were created at run
-    /// time. A keyspace from a configuration file must stay listed as dropped, because the namespace would reappear if
-    /// a file still defines it.
+    /// Removes the oldest entry from the list of dropped keyspaces. Only keyspaces that were created at run time can be
+    /// removed from the list. A keyspace from a configuration file must stay listed: without its entry, the dropped
+    /// namespace would reappear on any node whose file still defines it.
     fn forget_oldest_drop(&mut self) -> Result<(), CatalogError> {
         let oldest = self.catalog.dropped_after(0).into_iter().find(|(_, keyspace)| !keyspace.is_configured());
         let oldest = oldest.map(|(_, keyspace)| keyspace.clone()).ok_or_else(|| {

@@ -1,8 +1,8 @@
 //! The cluster catalog: the cluster-wide state that administrators change at run time, apart from data ownership.
 //!
-//! The catalog has no agreement protocol of its own. A [`CatalogChange`] yields a [`Proposal`] for the next layout
-//! version that also carries a new catalog, and the voters decide it like any other layout. `docs/design/catalog.md`
-//! describes the design.
+//! The catalog has no agreement protocol of its own, and reuses the protocol of the layout. A [`CatalogChange`] yields
+//! a [`Proposal`], which consists of the next layout version and the new catalog. The members vote on this proposal as
+//! they do on any other layout change. `docs/design/catalog.md` describes the design.
 
 mod change;
 mod error;
@@ -48,7 +48,7 @@ pub struct NamespaceEntry {
     pub rate_limit: RateLimit,
 }
 
-/// The value that the voters decide for one layout version.
+/// A proposed layout version, optionally with a new catalog. The members vote on both together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
     /// The next layout.
@@ -94,7 +94,7 @@ impl Catalog {
         self.namespaces.contains_key(namespace) || self.has_dropped(namespace.as_str())
     }
 
-    /// Returns whether any incarnation of a namespace was dropped.
+    /// Returns whether a namespace with this name was ever dropped, even if it has since been created again.
     pub fn has_dropped(&self, name: &str) -> bool {
         use std::ops::Bound::{Included, Unbounded};
         let from_name = self.dropped.range::<str, _>((Included(name), Unbounded)).map(|(keyspace, _)| keyspace);
@@ -133,9 +133,10 @@ impl Catalog {
     }
 
     /// Returns a copy of this catalog to which the unexpired revocations of `previous` have been added. Returns `None`
-    /// if nothing needs to be added, because this catalog already has all those revocations with the same or a later
-    /// expiry. If the result would be too large, the revocations of `previous` are kept and some of this catalog's are
-    /// dropped.
+    /// if this catalog already has all those revocations, with the same or a later expiry.
+    ///
+    /// If the combined catalog would exceed the size limit, the revocations of `previous` take priority, and some of
+    /// this catalog's own revocations are left out.
     pub fn with_revocations_of(&self, previous: &Self, now_ms: u64) -> Option<Self> {
         let unexpired = || previous.revocations.keys.iter().filter(move |(_, known)| !known.has_expired(now_ms));
         let mut missing = unexpired()

@@ -16,7 +16,7 @@ const NODE_ROLE: &str = "node";
 /// The revoked keys of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocations {
-    /// The revocations by the SHA-256 of the public key.
+    /// The revocations, indexed by the SHA-256 hash of the revoked public key.
     pub keys: BTreeMap<[u8; 32], Revocation>,
     /// Increases whenever a node's key is revoked. Members replace all gossip keys when it changes.
     pub gossip_epoch: u64,
@@ -40,7 +40,8 @@ pub struct Revocation {
 /// A change to the revoked keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RevocationChange {
-    /// Revokes a key. If the key is already revoked, a later expiry replaces the recorded one.
+    /// Revokes a key. If the key is already revoked and the new certificate expires later, only the recorded expiry is
+    /// extended.
     Revoke {
         /// The SHA-256 of the public key.
         key: [u8; 32],
@@ -119,7 +120,8 @@ impl RevocationChange {
     /// Applies the change.
     ///
     /// # Errors
-    /// Fails without a change if the change has no effect, is malformed, or exceeds [`limits::REVOCATIONS_MAX`].
+    /// Fails if the change has no effect, is malformed, or would exceed [`limits::REVOCATIONS_MAX`]. `revocations` is
+    /// then left unmodified.
     pub fn apply(&self, revocations: &mut Revocations) -> Result<(), CatalogError> {
         match self {
             Self::Revoke { key, revocation } => revocations.revoke(*key, revocation),

@@ -15,8 +15,8 @@ pub struct Report {
     /// The version that the member has confirmed. To confirm a version, the member finishes all operations that it
     /// started under earlier versions, and from then on rejects requests from coordinators that use an earlier version.
     pub confirmed: u64,
-    /// The version for which the member has finished copying. The member then holds all data that it will own, as
-    /// verified by comparing hash trees with the previous owners.
+    /// The layout version for which the member has finished copying data. The member then holds all data that it will
+    /// own after the change. It has verified this by comparing hash trees with the previous owners.
     pub copied: u64,
 }
 
@@ -28,7 +28,8 @@ pub struct LeaderView {
     /// The members that the failure detector considers down. A member that does not respond but is not in this list
     /// blocks the change.
     pub failed: Vec<NodeName>,
-    /// The members that are down and have data to fetch in this change before they can serve reads.
+    /// The members that are down and that gain partitions in this change. They must fetch the data of those partitions
+    /// before they can serve reads.
     pub gaining: BTreeSet<NodeName>,
 }
 
@@ -38,8 +39,8 @@ pub enum Obstacle {
     /// A member has not adopted the layout, or has not finished operations started under an earlier layout.
     #[error("{0} has not adopted the layout yet; if this persists, check `dynamomini members`")]
     Behind(NodeName),
-    /// The owners of a partition that appear to be down are enough to form a quorum under the old layout. They may
-    /// therefore hold data that no other owner has.
+    /// This member is down, and so many owners of one partition appear to be down that they form a quorum under the old
+    /// layout. If they are only cut off by a network partition, they may have accepted writes that no other owner has.
     #[error(
         "{0} is down, and too many owners of a partition are down with it: they may still use the old layout and \
          hold data that no other node has. Restart it, or run `dynamomini cluster remove {0}` if it is permanently \
@@ -66,7 +67,8 @@ pub enum Obstacle {
 pub enum Progress {
     /// No change is in progress, and all live members use this layout.
     Settled,
-    /// All live members have adopted the layout. Ask these members to confirm it.
+    /// All live members have adopted the layout, but the listed members have not confirmed it yet (see
+    /// `Report::confirmed`). Ask them to confirm it.
     Confirm(Vec<NodeName>),
     /// Wait until these obstacles clear.
     Wait(Vec<Obstacle>),

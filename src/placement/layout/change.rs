@@ -32,7 +32,8 @@ pub enum Change {
         /// The lost member.
         name: NodeName,
     },
-    /// Replaces a permanently lost member. The new node gets exactly its partitions, and no other data moves.
+    /// Replaces a permanently lost member. The new node gets exactly the partitions of the lost member, and no other
+    /// data moves.
     Replace {
         /// The lost member.
         old: NodeName,
@@ -95,7 +96,8 @@ pub enum ChangeError {
          is waiting for)"
     )]
     Busy,
-    /// The change cannot be imposed without a majority. The string gives the reason.
+    /// The change was requested with `--without-majority`, which skips the vote, but that is not allowed in this case.
+    /// The string gives the reason.
     #[error("--without-majority is not possible: {0}")]
     NotWithoutMajority(String),
     /// The change would endanger data or might never complete. The strings give the reasons.
@@ -133,8 +135,8 @@ impl ChangeError {
     }
 }
 
-/// Rejects a node name that another member uses as its seat. A replacement node is placed in the ring under the name of
-/// the node that it replaced, and that name is its *seat*.
+/// Rejects `name` if another member uses it as its *seat*. The seat is the name from which a member's partitions are
+/// computed. It is normally the member's own name, but a replacement node keeps the seat of the node that it replaced.
 fn check_seat(roles: &BTreeMap<NodeName, Role>, name: &NodeName) -> Result<(), ChangeError> {
     let holder = roles.iter().find(|(member, role)| role.seat == *name && *member != name);
     let taken = |(holder, _)| {
@@ -241,13 +243,14 @@ impl Change {
     }
 
     /// Returns the next layout version, in which the member that this change removes or replaces is marked as dead.
-    /// Nothing else changes. This method is needed while an earlier ownership change is in its final stage, where
-    /// `apply` rejects every change. If the lost member could not be marked as dead then, the earlier change could wait
-    /// for it forever.
+    /// Nothing else changes.
+    ///
+    /// While an earlier ownership change is in its final stage, `apply` rejects every new change. This method is then
+    /// the only way to declare a member dead. Without it, the earlier change could wait for the lost member forever.
     ///
     /// # Errors
-    /// Returns [`ChangeError::Nothing`] if the layout does not wait for the member, or is not in the `Reading` stage.
-    /// Also fails if no voter would remain.
+    /// Returns [`ChangeError::Nothing`] if the layout is not in the `Reading` stage, or if the node is not a member or
+    /// is already marked as dead. Also fails if no voting member would remain.
     pub fn give_up(&self, layout: &Layout) -> Result<Layout, ChangeError> {
         let (Some(name), Some(next)) = (self.gives_up(), &layout.next) else {
             return Err(ChangeError::Nothing("this change does not remove or replace a member".to_owned()));

@@ -7,8 +7,9 @@ use crate::model::types::{Namespace, NodeName};
 use crate::placement::layout::{Change, Layout, Placement, Roles};
 
 impl Layout {
-    /// Returns the parts of the change in progress: a split, then member changes, then replica counts. The list is
-    /// empty if no change is in progress.
+    /// Returns the individual changes that make up the ownership change in progress. They are listed in this order: any
+    /// partition split, changes of members, and changes of replica counts. The list is empty if no change is in
+    /// progress.
     pub fn differences(&self) -> Vec<Change> {
         self.next.as_ref().map_or_else(Vec::new, |next| differences(&self.current, &next.placement, &next.dead))
     }

@@ -1,8 +1,9 @@
 //! The cluster layout: the current placement of data and the ownership change in progress.
 //!
 //! A [`Layout`] is a versioned value. Version n+1 is derived from version n either by a requested [`Change`], or by
-//! `advance` once the current stage is complete. A majority of the voters of version n must agree on it ([`Vote`]), so
-//! layouts form a single sequence even if changes are requested concurrently.
+//! `advance` once the current stage is complete. The *voters* of version n are its current members, except for those
+//! that were declared dead. A majority of them must agree on version n+1 ([`Vote`]), so layouts form a single sequence
+//! even if changes are requested concurrently.
 //!
 //! A change passes through three stages, each with its own version ([`Stage`]). Coordinators that use adjacent versions
 //! are always compatible with each other.
@@ -43,12 +44,13 @@ pub use vote::{Ballot, Prepared, Vote, VoteRejection};
 use crate::common::limits;
 use crate::model::types::{Copies, Namespace, NodeId, NodeName, Partitions};
 
-/// The number of versions in an *era*. When a node imposes a layout without a majority, the version jumps to the next
-/// era ([`Layout::imposed_by`]). An era has far more versions than a cluster ever uses up by normal agreement.
+/// The number of versions in an *era*, which is a block of consecutive layout versions. When a node forces a layout
+/// without the agreement of a majority, the version jumps into the next era ([`Layout::imposed_by`]). An era is so
+/// large that normal changes, which increase the version by one, never reach the next era.
 const ERA_VERSIONS: u64 = 1_000_000;
 /// The number of versions that are reserved for each node within an era. If two nodes on different sides of a network
-/// partition both impose a layout, they therefore produce different versions, and all nodes eventually adopt the higher
-/// version.
+/// partition both force a layout, each takes a version from its own range. The two versions therefore differ, and all
+/// nodes eventually adopt the higher version.
 const VERSIONS_PER_NODE: u64 = 1_000;
 
 /// The stage of an ownership change.
@@ -116,7 +118,8 @@ impl Layout {
         if self.reads_next() { self.last_placement() } else { &self.current }
     }
 
-    /// Returns the additional placement that writes must reach during a change.
+    /// During an ownership change, returns the placement that reads do not use. Writes must reach this placement as
+    /// well as the read placement. Returns `None` if no change is in progress.
     pub fn other_placement(&self) -> Option<&Placement> {
         self.next.as_ref().map(|next| if self.reads_next() { &self.current } else { &next.placement })
     }
@@ -184,9 +187,10 @@ impl Layout {
     /// Gives this layout a new version so that `node` can impose it without a vote. This is for use after a majority of
     /// the voters is permanently lost.
     ///
-    /// The new version is in the next era. If the lost voters are in fact only cut off by a network partition, any
-    /// version that they agree on is therefore lower, and they adopt this layout when they reconnect. The offset within
-    /// the era is derived from the node ID, on the assumption that different nodes get different offsets.
+    /// The new version is in the next era (see `ERA_VERSIONS`), far above the current version. This matters if the lost
+    /// voters are in fact only cut off by a network partition. Any version that they agree on among themselves is
+    /// lower, so they adopt this layout when they reconnect. The offset within the era is derived from the node ID, on
+    /// the assumption that different nodes get different offsets.
     #[must_use]
     pub fn imposed_by(mut self, node: NodeId) -> Self {
         let version = (self.version / ERA_VERSIONS + 1) * ERA_VERSIONS

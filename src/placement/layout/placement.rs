@@ -17,7 +17,8 @@ pub struct Role {
     pub zone: Zone,
     /// The member's relative weight. A member of weight 0 owns nothing.
     pub weight: u32,
-    /// The name used for placement: the member's own name, or that of the member it replaced.
+    /// The name from which the member's partitions are computed. This is normally the member's own name. A replacement
+    /// node uses the seat of the member that it replaced, and so gets the same partitions.
     pub seat: NodeName,
 }
 
@@ -32,7 +33,7 @@ pub struct Placement {
     /// The replica count of each namespace. A namespace that was added to the configuration files after the cluster was
     /// created may be absent, and then uses the count from those files.
     pub copies: BTreeMap<Namespace, u8>,
-    /// The number of partitions that are assigned owners independently.
+    /// The number of partitions. Each partition has its own list of owners.
     pub partitions: Partitions,
 }
 

@@ -35,15 +35,16 @@ impl Ballot {
 /// A voter's promise in response to a prepare request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The proposal that the voter last accepted. If any voters report such a proposal, the proposer must propose the
-    /// layout with the highest ballot among them instead of its own.
+    /// The proposal that the voter last accepted, if any. A proposer that receives such proposals from the voters must
+    /// abandon its own layout, and propose the reported layout that has the highest ballot.
     pub accepted: Option<(Ballot, Layout)>,
 }
 
 /// The reason why a voter rejects a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VoteRejection {
-    /// The voter has already promised this ballot.
+    /// The voter has already promised a ballot that is at least as high as the requested ballot. Contains the promised
+    /// ballot.
     Promised(Ballot),
     /// The version is already decided. Contains the latest layout that the voter knows.
     Decided(Box<Layout>),
@@ -52,7 +53,8 @@ pub enum VoteRejection {
     Behind(u64),
 }
 
-/// One member's acceptor state for the version after its latest known layout.
+/// One member's Paxos acceptor state. It applies to the vote on the next layout version, the version after the latest
+/// layout that the member knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The version being voted on.
@@ -73,8 +75,8 @@ impl Vote {
         if version <= known.version {
             return Err(VoteRejection::Decided(Box::new(known.clone())));
         }
-        // The second condition covers a layout file that was lost or rolled back: the stored vote may then be for a
-        // later version than the one that follows `known`.
+        // `version < self.version` can happen if the layout file was lost or rolled back while the stored vote
+        // survived. The stored vote is then for a later version than the one that follows `known`.
         if version > known.version + 1 || version < self.version {
             return Err(VoteRejection::Behind(known.version));
         }

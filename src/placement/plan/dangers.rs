@@ -8,8 +8,8 @@ use crate::placement::view::ClusterView;
 /// The ratio of actual to ideal load above which a plan gets a note about imbalance.
 const IMBALANCE_THRESHOLD: f64 = 1.05;
 
-/// Fills in the plan's dangers and notes. `view` is the planned view, and `current` is the layout whose voters decide
-/// on the change.
+/// Fills in the plan's dangers and notes. `view` is the cluster view with the change applied. `current` is the layout
+/// before the change, whose members vote on the change.
 pub(super) fn assess(
     plan: &mut Plan,
     view: &ClusterView,

@@ -31,9 +31,9 @@ pub struct Observations {
 /// The predicted effects of a change.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The first layout of the change.
+    /// The layout version with which the change would begin.
     pub next: Layout,
-    /// All changes that would be in progress, including any that already are.
+    /// The planned change, together with any changes that are already in progress and would be merged with it.
     pub changes: Vec<Change>,
     /// One entry for each replica count in use.
     pub rings: Vec<RingPlan>,
@@ -41,10 +41,10 @@ pub struct Plan {
     pub nodes: Vec<NodePlan>,
     /// The zones, ordered by name.
     pub zones: Vec<ZonePlan>,
-    /// The number of partition replicas to copy.
+    /// The number of partition replicas that must be transferred to a new owner.
     pub copies: u64,
-    /// A lower bound on `copies`: any placement that gives each node the same number of partitions as this plan needs
-    /// at least this many copies.
+    /// The theoretical minimum for `copies`. No placement that gives each node as many partitions as this plan does
+    /// could transfer fewer replicas.
     pub min_copies: u64,
     /// The estimated bytes to move, assuming equally large partitions. `None` if no node reported its storage size.
     pub bytes: Option<u64>,
@@ -61,7 +61,7 @@ pub struct Plan {
 pub struct RingPlan {
     /// The replica count before and after the change.
     pub copies: Copies,
-    /// The current minimum number of live owners of any partition.
+    /// The number of live owners of the partition that has the fewest live owners, before the change begins.
     pub live_now: usize,
     /// The minimum number of live owners of any partition during the change. The first value counts the current owners,
     /// and the second counts the next owners.
@@ -78,7 +78,7 @@ pub struct NodePlan {
     pub zone: Zone,
     /// Whether the node is alive.
     pub alive: bool,
-    /// The node's weight before and after the change, or `None` where it has no role.
+    /// The node's weight before and after the change. An element is `None` if the node is not a member at that time.
     pub weight: (Option<u32>, Option<u32>),
     /// The number of partitions that the node owns before and after the change, summed over all rings.
     pub owned: (u32, u32),
@@ -126,7 +126,8 @@ impl Plan {
             return Self::from_layout(view, change.apply(layout)?, change, observations);
         };
         match (change.apply(&completed), change.give_up(layout)) {
-            // The member is already leaving, so it only needs to be marked dead.
+            // The change in progress already removes the member from the layout, so the member only needs to be marked
+            // as dead.
             (Err(ChangeError::NotAMember(_)), Ok(with_dead_member)) => {
                 Self::from_layout(view, with_dead_member, change, observations)
             }

@@ -46,7 +46,7 @@ fn join_moves_its_share_without_losing_replicas() {
     assert_eq!((plan.rings[0].live_now, plan.rings[0].min_live), (3, (3, 3)));
     let new = plan.nodes.iter().find(|node| node.name == name("n4")).unwrap();
     assert_eq!((new.owned.0, new.owned.1, new.weight), (0, new.gains, (None, Some(100))));
-    assert!((45..=51).contains(&new.gains), "a quarter of 192 copies: {}", new.gains);
+    assert!((45..=51).contains(&new.gains), "n4 must gain about a quarter of the 192 replicas: {}", new.gains);
     assert!(plan.copies >= plan.min_copies && plan.copies >= u64::from(new.gains));
     // Each node holds 64 MiB in 64 partitions, so a partition is 1 MiB and takes one second to copy. The new node's
     // storage is ignored because it owns nothing yet.
@@ -126,7 +126,7 @@ fn split_moves_part_of_the_data() {
     assert!(plan.dangers.is_empty() && plan.notes.len() == 1, "{:?} {:?}", plan.dangers, plan.notes);
     assert_eq!((&plan.changes, plan.rings[0].min_live), (&vec![split], (3, 3)));
     let owned: u32 = plan.nodes.iter().map(|node| node.owned.0).sum();
-    assert_eq!(owned, 3 * 128, "current ownership is counted in split partitions");
+    assert_eq!(owned, 3 * 128, "ownership before the change must be counted with the new partition count");
     // The split assigns new owners to half of the partitions. With three owners among six nodes, about half of the
     // replicas of those partitions end up on a different node.
     assert!((64..=140).contains(&plan.copies), "{} copies", plan.copies);

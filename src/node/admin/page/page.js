@@ -27,7 +27,7 @@ function draw(tag, attributes, ...children) {
   return element;
 }
 
-// Formats a duration. Seconds after the first minute are shown only if `exact` is set.
+// Formats a duration. A duration of a minute or more is shown without seconds unless `exact` is set.
 function duration(ms, exact = false) {
   if (isMissing(ms)) return "–";
   const seconds = Math.floor(ms / 1000);
@@ -211,7 +211,8 @@ function clockOffset({ state, clock_offset_ms: offset }) {
   return state !== "alive" || isMissing(offset) ? "–" : `${offset > 0 ? "+" : ""}${number.format(offset)} ms`;
 }
 
-// A cell takes the colour of the member's finding of the kind `finding`, so the page has no thresholds of its own.
+// If a column has a `finding`, its cell is coloured by the severity of the member's health finding of that kind.
+// The page therefore needs no thresholds of its own.
 const MEMBER_COLUMNS = [
   { label: "Member", show: (member) => member.id },
   { label: "State", show: (member) => make("span", conditionSeverity(member), condition(member)) },
@@ -275,7 +276,7 @@ function members() {
 }
 
 function totals({ members: all, availability: entries }) {
-  // A member that has left and owns nothing is not missed.
+  // Do not count a member as expected if it has left the cluster and owns no partitions.
   const expected = all.filter((member) => member.state !== "left" || member.share !== null);
   const alive = expected.filter((member) => member.state === "alive").length;
   const reporting = all.filter((member) => !isMissing(member.keys));
