@@ -64,7 +64,8 @@ pub struct ClusterView {
     all_copies: BTreeSet<Copies>,
     /// The rings that serve reads, by replication factor.
     rings: BTreeMap<u8, Ring>,
-    /// During an ownership change, the rings of the *other* placement, which receives writes but serves no reads.
+    /// The rings of the *other* placement. During an ownership change, both the old and the new placement receive
+    /// writes, but only one serves reads. The other placement is the one that does not serve reads.
     other: BTreeMap<u8, Ring>,
     digest: u64,
 }
@@ -230,8 +231,8 @@ impl ClusterView {
         self.namespaces.get(namespace)
     }
 
-    /// Returns a namespace's policy with the replication factor of the placement that does not serve reads. That
-    /// placement also receives writes while the factor is being changed.
+    /// Returns a namespace's policy for the placement that receives writes but serves no reads during an ownership
+    /// change. The result differs from the usual policy only while the replication factor is being changed.
     pub fn other_policy(&self, namespace: &Namespace) -> Option<NamespacePolicy> {
         Some(self.policy(namespace)?.with_copies(other_factor(self.layout(), self.copies(namespace)?)))
     }
@@ -304,8 +305,8 @@ impl ClusterView {
         if self.all_copies.contains(&copies) { rings.get(&factor_of(self.layout(), copies)) } else { None }
     }
 
-    /// Returns the ring of the current placement. It differs from [`ClusterView::ring`] once an ownership change has
-    /// switched reads to the new owners.
+    /// Returns the ring of the current placement, which has the old owners during an ownership change. It differs from
+    /// [`ClusterView::ring`] once the change has switched reads to the new owners.
     pub fn ring_before(&self, copies: Copies) -> Option<&Ring> {
         if self.layout().reads_next() { self.other_ring(copies) } else { self.ring(copies) }
     }
@@ -316,8 +317,8 @@ impl ClusterView {
     }
 
     /// During an ownership change, returns a partition's owners in the placement that does not serve reads. A write
-    /// needs a quorum of these nodes as well as of the owners in [`ClusterView::ring`]. The slice is empty if the
-    /// partition's owners are not changing.
+    /// needs two quorums: one among these nodes, and one among the owners in [`ClusterView::ring`]. The slice is empty
+    /// if the partition's owners are not changing.
     pub fn other_owners(&self, copies: Copies, partition: PartitionId) -> &[NodeId] {
         let Some(other) = self.other_ring(copies).map(|ring| ring.preference_list(partition)) else { return &[] };
         let same = self.ring(copies).is_some_and(|ring| same_set(ring.preference_list(partition), other));
@@ -334,7 +335,7 @@ impl ClusterView {
         &self.info.layout
     }
 
-    /// Returns the partition count, which is the same for both rings.
+    /// Returns the partition count. During an ownership change, the old and the new ring have the same count.
     pub fn partitions(&self) -> Partitions {
         self.info.layout.partitions()
     }
@@ -351,7 +352,7 @@ fn read_factor(layout: &Layout, copies: Copies) -> u8 {
     if layout.reads_next() { copies.next } else { copies.now }
 }
 
-/// Returns the replication factor of the other placement, which also receives writes.
+/// Returns the replication factor of the placement that receives writes but serves no reads during an ownership change.
 fn other_factor(layout: &Layout, copies: Copies) -> u8 {
     if layout.reads_next() { copies.now } else { copies.next }
 }
@@ -566,7 +567,8 @@ mod tests {
         (of(policy.r, policy.n, owners), [of(policy.w, policy.n, owners)].into_iter().chain(others).collect())
     }
 
-    /// Coordinators are at most one stage apart, so the write and read quorums of adjacent stages must overlap.
+    /// During an ownership change, any two coordinators are at most one stage apart. The write quorums of each stage
+    /// must therefore overlap the read quorums of the adjacent stages.
     #[test]
     fn quorums_of_adjacent_stages_overlap() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {

@@ -1,5 +1,5 @@
-//! The handles shared by everything on a node that works with records: the local replica, the peers and the cluster
-//! view.
+//! The handles to the local replica, the peers and the cluster view. All components of a node that work with records
+//! share these handles.
 
 use std::sync::Arc;
 use std::time::Duration;

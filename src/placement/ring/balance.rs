@@ -15,8 +15,8 @@ pub struct NodeLoad {
     pub owned: u32,
     /// The number of partitions for which the node is the first owner.
     pub first: u32,
-    /// The node's ideal number of partitions. It is proportional to the node's weight, as far as the zone constraints
-    /// allow and given that a node holds at most one replica of each partition.
+    /// The node's ideal number of partitions. It is proportional to the node's weight, within two limits: the zone
+    /// constraints must hold, and a node stores at most one replica of each partition.
     pub ideal: f64,
     /// `owned` divided by `ideal`, or 1.0 if `ideal` is zero.
     pub ratio: f64,
@@ -25,7 +25,7 @@ pub struct NodeLoad {
 /// The distribution of partitions over the members.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Balance {
-    /// Every member, ordered by seat.
+    /// Every member, ordered by placement identity (`RingMember::seat`).
     pub nodes: Vec<NodeLoad>,
     /// The largest ratio of a node's load to its ideal load, or 1.0 for an empty ring.
     pub max_over_mean: f64,
@@ -79,8 +79,8 @@ pub struct Moves {
     pub gained: BTreeMap<NodeId, u32>,
     /// The total number of partition replicas to copy.
     pub total: u64,
-    /// A lower bound on `total`, computed as the sum of the increases in each node's partition count. No ring that
-    /// gives the nodes the same partition counts as the next ring can be reached with fewer copies.
+    /// A lower bound on `total`, computed as the sum of the increases in each node's partition count. Any ring with the
+    /// same per-node partition counts as the next ring would need at least this many copies.
     pub least: u64,
 }
 

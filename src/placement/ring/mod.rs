@@ -13,21 +13,22 @@
 //! 3. `place` matches partitions to nodes by deferred acceptance (the Gale-Shapley algorithm): partitions propose to
 //!    nodes in score order, and a full node keeps its best-scoring partitions. The result is independent of the order
 //!    of proposals, and a join or leave moves little more data than necessary.
-//! 4. `order` sorts each list so that the first position is spread over the nodes as evenly as the replicas are.
+//! 4. `order` sorts each list so that every node is the first owner of its fair share of the partitions.
 //!
 //! # Guarantees
 //!
 //! - Each list has `min(replicas, members with nonzero weight)` entries. Replicas are distributed over zones as evenly
 //!   as the zone sizes allow, so they are in distinct zones whenever there are enough zones.
 //! - No node exceeds its ideal load by more than 5% or one partition, whichever is more.
-//! - On average, a join or leave moves at most 1.3 times the minimum, provided that Q is at least `4 * nodes^1.5`
-//!   ([`Partitions::suits_nodes`]). With three replicas, 1024 partitions suffice for 40 nodes, 2048 for 64, 4096 for
-//!   101, 8192 for 161 and 16384 for 256. The factor rises to 1.4 if there are slightly more zones than replicas.
+//! - On average, a join or leave moves at most 1.3 times the minimum amount of data, provided that Q is at least
+//!   `4 * nodes^1.5` ([`Partitions::suits_nodes`]). With three replicas, 1024 partitions suffice for 40 nodes, 2048 for
+//!   64 nodes, 4096 for 101 nodes, 8192 for 161 nodes and 16384 for 256 nodes. The factor rises from 1.3 to 1.4 if
+//!   there are slightly more zones than replicas.
 //! - With fewer partitions, the nodes have less spare capacity, and more data moves. At Q = 1024, the movement is about
-//!   2 times the minimum for 100 nodes and 1.5 to 5 times for 200 nodes. It is highest when the ideal load crosses an
-//!   integer. The ring depends only on the current members, so it cannot remember which nodes were above their ideal
-//!   load before. It therefore keeps the load balanced at the cost of extra movement. With more partitions, the load is
-//!   balanced and little data moves.
+//!   2 times the minimum for 100 nodes and 1.5 to 5 times for 200 nodes. It is highest when the change takes a node's
+//!   ideal number of partitions past a whole number. The ring depends only on the current members, so it cannot
+//!   remember which nodes were above their ideal load before. It therefore keeps the load balanced at the cost of extra
+//!   movement. With more partitions, the load is balanced and little data moves.
 //! - Each replica count has an independent ring. The list for three replicas need not be a prefix of the list for five.
 //!   Guaranteeing that would require a separate capacity for each list position, which would leave the nodes less spare
 //!   capacity.
@@ -36,9 +37,10 @@
 //!
 //! # Splitting partitions
 //!
-//! Q can be doubled ([`PartitionCounts`]). The ring for 2Q gives the same guarantees as a ring that started with 2Q. It
-//! leaves only half of the data in place, because leaving all data in place would also preserve the old imbalance.
-//! Until placement uses the new count, both halves of a partition keep the owners of their parent ([`Ring::cut_into`]).
+//! Q can be doubled ([`PartitionCounts`]), which splits every partition in two. The resulting ring gives the same
+//! guarantees as the ring of a cluster that was created with 2Q partitions. About half of the data moves to new owners,
+//! because leaving all data in place would preserve the old imbalance. Until the owners are recomputed for the new
+//! count, both halves of a partition keep the owners of the original partition ([`Ring::cut_into`]).
 //!
 //! This module is deliberately independent of liveness, data transfer and member discovery.
 
@@ -63,8 +65,9 @@ use crate::model::types::{Namespace, NodeId, PartitionId, Partitions, Zone};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingMember {
     pub id: NodeId,
-    /// The identity used for placement: the member's own ID, or that of the node it replaced. A node that takes over a
-    /// seat gets exactly the partitions of the previous holder, and the rest of the ring is unchanged.
+    /// The member's *seat*, which is the identity that placement uses: the member's own ID, or the ID of the node that
+    /// it replaced. A node that takes over a seat gets exactly the partitions of the previous holder, and the rest of
+    /// the ring is unchanged.
     pub seat: NodeId,
     /// The member's failure zone.
     pub zone: Zone,
@@ -232,9 +235,9 @@ impl Ring {
 
     /// Returns the distinct owners of a partition, starting with the preferred coordinator.
     ///
-    /// `partition` may come from a different partition count. If it is part of one of this ring's partitions, it has
-    /// the owners of that partition. If it spans several of this ring's partitions, the list is empty. The list is also
-    /// empty if no member has a nonzero weight.
+    /// `partition` may be the ID of a partition from before or after a split. If its range lies within one of this
+    /// ring's partitions, the owners of that partition are returned. If its range spans several of this ring's
+    /// partitions, the list is empty. The list is also empty if no member has a nonzero weight.
     pub fn preference_list(&self, partition: PartitionId) -> &[NodeId] {
         let containing = self.partitions.containing(partition);
         let Some(index) = containing.and_then(|partition| self.partitions.index_of(partition)) else { return &[] };
@@ -245,8 +248,9 @@ impl Ring {
     /// Returns the fallback nodes for a partition in order of preference: all members with a nonzero weight that do not
     /// own it.
     ///
-    /// Members in zones that have no owner of the partition come first. Within each of the two groups, the order is
-    /// pseudorandom per partition and respects weights, so that all members share the load of a node that is down.
+    /// Members in zones that have no owner of the partition come first, followed by the remaining members. Within each
+    /// group, the order is pseudorandom per partition and respects weights, so that all members share the load of a
+    /// node that is down.
     pub fn fallback_nodes(&self, partition: PartitionId) -> Vec<NodeId> {
         let owners = self.preference_list(partition);
         let Some(placed) = self.counts.placed.containing(partition) else { return Vec::new() };

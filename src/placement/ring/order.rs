@@ -22,7 +22,8 @@ pub(super) fn order(
         return sets;
     }
 
-    // Weights already determined how many partitions each node owns, so all owners of a partition rank equally here.
+    // Every owner is scored with weight 1, because the real weights already determined how many partitions each node
+    // owns.
     let scores: Vec<Scores> =
         members.iter().map(|member| Scores::new(hash, counts, member.seat, 1, ScorePurpose::Order)).collect();
     for (partition, owners) in (0..).zip(&mut sets) {
@@ -75,7 +76,8 @@ impl FirstOwners {
         }
     }
 
-    /// Assigns a first owner to a partition, and to any partition that it displaces, by deferred acceptance.
+    /// Assigns a first owner to a partition by deferred acceptance. If this displaces another partition from a full
+    /// node, the displaced partition is reassigned in the same way.
     fn assign(&mut self, partition: u32, sets: &[Vec<usize>], scores: &[Scores]) {
         let mut waiting = Some(partition);
         while let Some(partition) = waiting.take() {

@@ -1,9 +1,10 @@
 //! Assigns owners to partitions by deferred acceptance (stable matching with node capacities).
 //!
 //! Each partition proposes to nodes in score order. A full node rejects its worst-scoring partition, which then
-//! proposes to the next node. Both sides rank by the same score, so the stable matching is unique and independent of
-//! the order of proposals. The zone constraints hold at every step: the permitted owner sets form a matroid, so a
-//! rejected partition replaces only the owner that it lost.
+//! proposes to the next node. Partitions and nodes rank each other by the same score, so the stable matching is unique
+//! and independent of the order of proposals. The zone constraints hold at every step. A rejected partition only has to
+//! replace the owner that it lost and can keep its other owners, because the owner sets that satisfy the zone
+//! constraints form a matroid.
 //!
 //! The `order` module sorts the owners afterwards.
 
@@ -67,8 +68,8 @@ impl<'a> Matching<'a> {
         }
     }
 
-    /// Assigns owners to a partition and to any partitions that it displaces. Partitions that every eligible node
-    /// rejects are appended to `unplaced`.
+    /// Assigns owners to a partition, and reassigns any partitions that are displaced from full nodes as a result. A
+    /// partition is appended to `unplaced` if every eligible node rejects it.
     fn assign(&mut self, partition: u32, unplaced: &mut Vec<u32>) {
         let mut waiting = vec![partition];
         while let Some(partition) = waiting.pop() {
@@ -158,8 +159,8 @@ impl<'a> Matching<'a> {
     }
 
     /// Moves partitions away from nodes that `force` pushed above their limits. If no node with spare capacity can take
-    /// a partition directly, a chain of handovers is used: a full node takes the partition and passes one of its own
-    /// on.
+    /// a partition directly, a chain of handovers is used: a full node takes the partition and hands one of its own
+    /// partitions to another node.
     fn shed_excess(&mut self) {
         let overfull: Vec<usize> =
             (0..self.accepted.len()).filter(|&node| self.accepted[node].len() > self.shares.limit[node]).collect();

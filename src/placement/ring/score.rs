@@ -6,9 +6,9 @@
 //! number is drawn from within that stratum. Every node thus has the same number of good scores. This removes about two
 //! thirds of the variance in load, so the node capacities have less imbalance to correct.
 //!
-//! When partitions are split, one half of each keeps its parent's scores, and the other halves get scores from a new
-//! permutation ([`PartitionCounts`]). Half of the data therefore stays in place, and the load varies no more than in a cluster
-//! that started with the larger partition count.
+//! When a partition is split, its even-numbered half keeps the scores of the original partition, and its odd-numbered
+//! half gets scores from a new permutation ([`PartitionCounts`]). Half of the data therefore stays in place, and the
+//! load varies no more than in a cluster that started with the larger partition count.
 //!
 //! All machines must compute identical scores, so this module uses only basic floating-point arithmetic, which IEEE 754
 //! specifies exactly. It implements `ln` itself, because library versions differ between platforms.
@@ -35,17 +35,19 @@ pub(super) enum ScorePurpose {
 const ROUNDS: u32 = 4;
 /// The number of random values per permutation: two for each round, and one for the offset within a stratum.
 const DRAWS: u32 = 2 * ROUNDS + 1;
-/// The width of a uniform random number. With the low bit that `unit` appends, it fills the mantissa of an `f64`.
+/// The number of bits in a uniform random number. Together with the low bit that `unit` appends, these bits fill the
+/// mantissa of an `f64`.
 const UNIFORM_BITS: u32 = 52;
 
 /// The scores of one node for all partitions.
 pub(super) struct Scores {
-    /// One permutation for the initial partitions, followed by one for the partitions that each split added.
+    /// One permutation for the initial partitions, followed by one permutation per split for the partitions that the
+    /// split added.
     generations: Vec<Permutation>,
     weight: f64,
 }
 
-/// The scores for one generation of partitions.
+/// The scores for one generation of partitions: either the initial partitions, or those that one split added.
 struct Permutation {
     rounds: [(u64, u64); ROUNDS as usize],
     offset_seed: u64,
@@ -122,8 +124,8 @@ fn unit(uniform: u64) -> f64 {
     (uniform * 2 + 1) as f64 / PARTS
 }
 
-/// Maps a uniform number to an exponential distribution with rate `weight`. Among several such values, each is the
-/// minimum with a probability proportional to its weight.
+/// Maps a uniform number to an exponential distribution with rate `weight`. If several nodes each draw such a value, a
+/// node's chance of drawing the smallest is proportional to its weight.
 fn exponential(uniform: u64, weight: f64) -> f64 {
     -ln(unit(uniform)) / weight
 }

@@ -1,5 +1,5 @@
-//! Computes each node's ideal load and capacity from the weights, the zone constraints and the rule of one replica per
-//! node.
+//! Computes each node's ideal load and capacity from the weights, the zone constraints and the rule that a node holds
+//! at most one replica of a partition.
 //!
 //! This module only decides how many partitions a node gets. The `place` module selects the partitions.
 
@@ -34,7 +34,7 @@ pub(super) struct Shares {
     pub(super) zone_of: Vec<usize>,
     /// Bounds of each zone.
     pub(super) zones: Vec<ZoneBounds>,
-    /// The number of a partition's owners that remain after every zone has received its minimum.
+    /// The number of owners that each partition still needs after every zone has supplied its minimum.
     pub(super) extras: usize,
     /// The ideal number of partitions for each node.
     pub(super) ideal: Vec<f64>,
@@ -74,8 +74,8 @@ pub(super) fn max_load(ideal: f64) -> f64 {
 }
 
 /// Returns a pseudorandom amount, fixed for each node, to subtract from the node's capacity before rounding down.
-/// Without it, all nodes of equal weight would lose one partition of capacity at the same join, and every full node
-/// would have to hand over a partition at the same time.
+/// Capacities shrink as nodes join. Without this amount, a single join would lower the rounded capacity of all nodes of
+/// equal weight, and every full node would have to hand over a partition at the same time.
 fn dither(hash: &ClusterHash, member: &RingMember, ideal: f64) -> f64 {
     score::rounding(hash, member.seat) * (max_load(ideal) - ideal - SLACK_KEPT).clamp(0.0, 1.0)
 }
@@ -89,8 +89,9 @@ pub(super) fn floor(x: f64) -> usize {
     whole
 }
 
-/// Returns each node's capacity, which is normally its dithered capacity. If the dithered capacities in a zone add up
-/// to less than the zone's ideal load, the nodes of that zone get their full `limit` instead.
+/// Returns each node's capacity. Normally this is the node's entry in `dithered`, which `dither` has lowered slightly.
+/// If these entries add up to less than the ideal load of a zone, the nodes of that zone get their full `limit`
+/// instead.
 fn adjust_capacities(
     zone_of: &[usize],
     zones: usize,

@@ -65,7 +65,7 @@ fn check_lists(ring: &Ring) {
         assert_eq!(
             list.iter().collect::<BTreeSet<_>>().len(),
             list.len(),
-            "a node is twice in the list of {partition}"
+            "a node appears twice in the list of {partition}"
         );
         let mut used: BTreeMap<&Zone, usize> = sizes.keys().map(|zone| (*zone, 0)).collect();
         list.iter().for_each(|node| *used.get_mut(zone_of[node]).unwrap() += 1);
@@ -82,11 +82,12 @@ fn check_balance(ring: &Ring, what: &str) {
     let width = ring.preference_list(ring.partitions().nth(0)).len().max(1);
     for load in ring.balance().nodes {
         let owned = f64::from(load.owned);
-        assert!(owned <= (load.ideal * 1.05).max(load.ideal + 1.0) + 1e-6, "{what}: {load:?} owns too much");
-        // The first-owner count depends on the actual load, which may itself be 5% above the ideal.
+        assert!(owned <= (load.ideal * 1.05).max(load.ideal + 1.0) + 1e-6, "{what}: {load:?} owns too many partitions");
+        // A node's fair share of first-owner positions depends on its actual load, which may itself be 5% above the
+        // ideal.
         let first = f64::from(load.first);
         let ideal = load.ideal.max(owned) / width as f64;
-        assert!(first <= (ideal * 1.05).max(ideal + 1.0) + 1e-6, "{what}: {load:?} is first too often");
+        assert!(first <= (ideal * 1.05).max(ideal + 1.0) + 1e-6, "{what}: {load:?} is the first owner of too many partitions");
     }
 }
 
@@ -271,7 +272,7 @@ fn fallback_nodes_prefer_unused_zones() {
         assert_eq!((all.len(), others.len()), (12, 9));
         let zone = |node: &NodeId| &members.iter().find(|m| m.id == *node).unwrap().zone;
         let used: Vec<bool> = others.iter().map(|node| owners.iter().any(|owner| zone(owner) == zone(node))).collect();
-        assert!(used.is_sorted() && !used[0], "a zone without owner comes first: {used:?}");
+        assert!(used.is_sorted() && !used[0], "nodes in zones without an owner must come first: {used:?}");
         *first.entry(others[0]).or_default() += 1;
     }
     assert!(

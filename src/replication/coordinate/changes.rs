@@ -14,9 +14,11 @@
 //!
 //! A node that was down may report an old value after another node has already reported the newer value. To correct
 //! this, a node reports every write that replaces one of its records, even if the client has already seen that write.
-//! The last report of a key is therefore the state to which the owners converge. A scan cannot tell whether a record
-//! replaced an older one. It therefore reads each changed key from a majority of the owners, and reports again the
-//! changes from the minute before the client's watermark.
+//! The last report of a key is therefore the state to which the owners converge.
+//!
+//! Unlike the journal, a scan cannot tell whether a record replaced an older record. A scan therefore reads each
+//! changed key from a majority of the owners. It also repeats the changes that were made in the minute before the
+//! client's watermark.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -226,7 +228,7 @@ impl WatchPoll<'_> {
     }
 
     /// Checks whether the client has already seen this state. A state with siblings never counts as seen, because the
-    /// client may have seen each sibling only on its own.
+    /// client may have seen the siblings one at a time without learning that they coexist.
     fn is_known(&self, state: &Siblings) -> bool {
         match state.versions() {
             // A record whose versions were all removed has no stamp to compare.
@@ -248,8 +250,9 @@ impl WatchPoll<'_> {
         }
     }
 
-    /// Checks whether a scan may skip this record. A version that was written shortly before the client's watermark for
-    /// this node is never skipped, because it may have replaced an older value that this node reported at that time.
+    /// Checks whether a scan may skip this record. A version is never skipped if it was written shortly before the
+    /// client's watermark for this node. Around that time, this node may have reported an older value of the key, and
+    /// the scan must correct that report.
     fn can_skip_in_scan(&self, state: &Siblings) -> bool {
         let watermark_ms = self
             .known

@@ -23,7 +23,7 @@ use crate::wire::command::Interpreter;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::ServeError;
 
-/// The time after a conflict on a key during which the key's operations are forwarded to its preferred owner.
+/// After a conflict on a key, the key's operations are forwarded to its preferred owner for this long.
 const CONTENDED_FOR: Duration = Duration::from_secs(2);
 /// The number of flags that mark keys as contended. Keys are hashed to flags, so several keys share one flag. A
 /// collision only causes an operation to be forwarded unnecessarily.
@@ -43,7 +43,7 @@ pub(crate) struct Key {
 /// An operation that has no result yet.
 pub(crate) struct Pending {
     pub(super) submission: Submission,
-    /// The time at which the request was sent to this node. `submission.age_ms` is its age at that time.
+    /// The time at which the request was sent to this node. `submission.age_ms` is the age that the request had then.
     pub(super) sent: Instant,
     pub(super) deadline: Instant,
     pub(super) trace: TraceId,
@@ -72,7 +72,7 @@ impl Pending {
 
 /// The per-key operation queues of one node.
 pub(crate) struct Queues {
-    /// A key has an entry exactly while its proposer runs.
+    /// The queued operations of each key. A key has an entry if and only if a proposer task is running for the key.
     waiting: Mutex<BTreeMap<StorageKey, VecDeque<Pending>>>,
     contended: Vec<ExpiringFlag>,
     /// Runs commands. The Redis listener provides it.

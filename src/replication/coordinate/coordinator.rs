@@ -41,7 +41,7 @@ pub(crate) struct Coordinator {
     pub(super) replicator: Arc<Replicator>,
     /// Outgoing digest requests.
     digest_requests: Arc<Outbox<DigestRequest>>,
-    /// Outgoing digest requests for reads that need confirmed records.
+    /// Outgoing digest requests that also ask the peer to confirm that it knows of no newer consensus proposal.
     confirmations: Arc<Outbox<DigestRequest>>,
     /// Outgoing proposals.
     pub(super) accepts: Arc<Outbox<OutgoingAccept>>,
@@ -81,7 +81,8 @@ impl Coordinator {
         if confirmed { &self.confirmations } else { &self.digest_requests }
     }
 
-    /// Spawns work in the background. Returns the work instead if the limit on background work is reached.
+    /// Spawns `work` in the background and returns `None`. If the limit on background work is reached, returns `work`
+    /// to the caller without running it.
     pub(super) fn spawn_background<T: Future<Output = ()> + Send + 'static>(
         &self,
         name: &'static str,

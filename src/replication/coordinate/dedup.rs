@@ -11,7 +11,7 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::ReplicaWrite;
 
 /// Sends the local record of a key to its other owners in the background. If the limit on background work is reached,
-/// this is left to anti-entropy.
+/// nothing is sent, and anti-entropy repairs the owners later.
 pub(crate) fn propagate(coordinator: &Arc<Coordinator>, storage_key: StorageKey) {
     let task = send_to_owners(coordinator.clone(), storage_key);
     if coordinator.spawn_background("propagate-dedup", &coordinator.in_flight.begin(), task).is_none() {

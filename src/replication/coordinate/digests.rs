@@ -29,13 +29,14 @@ impl DigestResponse {
     }
 }
 
-/// Handles the response for a read that has no task of its own.
+/// A callback that handles the digest response for a fast-path read, which does not run in a task of its own.
 pub(super) type DigestCallback = Box<dyn FnOnce(DigestResponse) + Send + Sync>;
 
 /// The receiver of a digest response.
 enum Waiter {
     Task(oneshot::Sender<DigestResult>),
-    /// A callback, which is called no later than the given time.
+    /// A callback and its deadline. If the response has not arrived by then, the callback is called with
+    /// `DigestResponse::Pending`.
     Callback(Instant, DigestCallback),
 }
 
@@ -71,7 +72,7 @@ pub(crate) struct DigestRequest {
     options: CallOptions,
     /// The span of the read.
     span: Span,
-    /// Taken when the request is sent.
+    /// The receiver of the response. It is moved out of this field when the request is sent.
     waiter: Option<Waiter>,
 }
 
@@ -92,8 +93,9 @@ impl Outbox<DigestRequest> {
         DigestResponse::Pending(receiver).wait().await
     }
 
-    /// Like [`Self::digest`], for a read without a task. All requests in a message share one timer, which fires at the
-    /// earliest `slow_at`.
+    /// Like [`Self::digest`], but passes the response to a callback, so that the read needs no task. If there is no
+    /// response by `slow_at`, the callback receives `DigestResponse::Pending`. All requests in a message share one
+    /// timer, which fires at the earliest `slow_at`.
     pub(super) fn digest_with_callback(
         self: &Arc<Self>,
         node: NodeId,

@@ -29,8 +29,8 @@ use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
-/// A peer's response to a replicated record. The context is present if the peer holds earlier versions that the record
-/// does not supersede, and it identifies those versions.
+/// A peer's response to a replicated record. If the peer holds earlier versions that the record does not supersede, the
+/// response contains a context that identifies those versions.
 type ReplicaResult = Result<Option<Context>, PeerError>;
 
 /// The state shared by all replications that this node coordinates.
@@ -78,7 +78,8 @@ impl Fallbacks {
 pub(super) struct ReplicationOptions {
     /// The other owners that have stored the record already.
     pub(super) holders: Vec<NodeId>,
-    /// Whether the replicas must report the versions that the record does not cover.
+    /// Whether the write is an overwrite. If so, each replica must report any versions that it holds and that the
+    /// record does not supersede.
     pub(super) replaces: bool,
 }
 
@@ -103,7 +104,7 @@ pub(super) struct ReplicationState {
     pub(super) step: PutStep,
     /// The number of outstanding responses.
     outstanding: usize,
-    /// The versions that the replicas hold and the record does not cover.
+    /// The versions that the replicas reported because the replicated record does not supersede them.
     missed: Context,
     /// The waker of the request, while it waits.
     waker: Option<Waker>,
@@ -183,7 +184,7 @@ impl Replication {
         Poll::Pending
     }
 
-    /// Waits for the decision or the deadline.
+    /// Waits until the quorum is met, the quorum can no longer be met, or the deadline passes.
     pub(super) async fn decide(&self, deadline: Instant) {
         // A timeout needs no handling here, because the callers check the state afterwards.
         drop(timeout_at(deadline, poll_fn(|context| self.poll_decision(context))).await);
@@ -230,7 +231,8 @@ impl Replication {
         true
     }
 
-    /// Like [`Self::try_detach`], but waits for the slow replicas if the limit is reached, which applies backpressure.
+    /// Like [`Self::try_detach`], but if the limit on background work is reached, waits for the slow replicas before
+    /// returning. This applies backpressure.
     pub(super) async fn detach(self: &Arc<Self>) {
         if !self.try_detach() {
             self.wait_for_all().await;
@@ -315,7 +317,7 @@ impl Replication {
 /// A version that is queued for one peer.
 struct OutgoingWrite {
     replication: Arc<Replication>,
-    /// The owner that the peer is a fallback for.
+    /// If the peer is a fallback node, the owner for which it stores the write.
     hint: Option<NodeId>,
     deadline: Instant,
 }

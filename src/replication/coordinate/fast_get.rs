@@ -25,7 +25,8 @@ use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
 use crate::wire::rpc::{self, Fetched, GetRequest, Verb};
 
-/// Receives a request's outcomes and stage timings. It is dropped without a call if the node shuts down first.
+/// A callback that receives a request's outcomes and stage timings. If the node shuts down first, the callback is
+/// dropped without being called.
 pub(crate) trait GetResponder: FnOnce(GetOutcomes, &StageTimings) + Send + Sync + 'static {}
 
 impl<A: FnOnce(GetOutcomes, &StageTimings) + Send + Sync + 'static> GetResponder for A {}
@@ -52,7 +53,7 @@ pub(crate) fn begin_get(
         .request_digest();
 }
 
-/// The local half of a fast get.
+/// The part of a fast-path get that is read from the local replica.
 struct LocalRead {
     view: Arc<ClusterView>,
     conflict: ConflictPolicy,

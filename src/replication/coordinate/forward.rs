@@ -12,8 +12,8 @@ use crate::storage::Health;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, Reply, ServeError, Verb, WriteMode};
 
 impl PutContext {
-    /// Checks whether another node should coordinate the write. Before it returns `false`, it waits for the startup
-    /// check of the local store, so the caller can then coordinate the write.
+    /// Checks whether another node should coordinate the write. A result of `false` is returned only after the startup
+    /// check of the local store has finished, so the caller can then coordinate the write immediately.
     pub(super) async fn should_forward(&self, owners: &[NodeId]) -> Result<bool, ServeError> {
         let coordinator = &self.coordinator;
         if owners.contains(&coordinator.id) {
@@ -58,9 +58,9 @@ impl PutContext {
                 .any(|owner| *owner != self.coordinator.id && self.coordinator.peer(*owner).accepts_writes())
     }
 
-    /// Forwards the write to another owner. After a failure, it tries the next owner only if the write was certainly
+    /// Forwards the write to another owner. After a failure, the next owner is tried only if the write was certainly
     /// not applied. If the write may have been applied, only the client may retry it, because this node cannot know
-    /// whether the client has since replaced the write.
+    /// whether the client has written a newer value in the meantime.
     pub(super) async fn forward(&self, item: PutItem, replaces: bool, owners: &[NodeId]) -> Result<PutAck, ServeError> {
         let coordinator = &self.coordinator;
         let scope = self.scope();

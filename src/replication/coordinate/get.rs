@@ -1,5 +1,6 @@
-//! Coordinates a get. It requests the record from the nearest replica and digests from R − 1 others. If they differ, it
-//! fetches and merges their records, and writes the result back to the stale replicas (read repair).
+//! Coordinates a get. The coordinator requests the record from the nearest replica and digests from R − 1 other
+//! replicas. If the responses differ, it fetches and merges the full records, and writes the result back to the stale
+//! replicas (read repair).
 //!
 //! A linearizable read also needs each replica to confirm its record, that is, to report that it has not promised a
 //! consensus ballot higher than the record's. If the replicas differ or do not confirm, the read is submitted to
@@ -84,8 +85,9 @@ pub(crate) async fn get(
         let ring = ring(&view, &request.namespace)?;
         let mut result = read(coordinator, ring, policy, &location.storage_key, level, scope).await;
         if level.is_confirmed() && matches!(result, Err(ServeError::Quorum(_))) {
-            // During a rolling upgrade, the upgraded owners can lose their majority before gossip reports that. The read
-            // is then repeated without confirmation, so that the owners that run the older release count as well.
+            // During a rolling upgrade, the upgraded owners can lose their majority before this node learns of it
+            // through gossip. The read is then repeated without asking the replicas to confirm their records, so that
+            // the owners that run the older release also count towards the quorum.
             let owners = Owners::at(&view, &request.namespace, location.position);
             if owners.read.iter().any(|node| coordinator.peer(*node).predates_consensus()) {
                 let level = ReadLevel::unconfirmed(&request, needed);
@@ -175,12 +177,14 @@ pub(super) struct ReadLevel {
 pub(super) enum ReadMode {
     /// Returns the merged state of the replicas, and repairs them in the background.
     Plain,
-    /// Repairs the replicas before it returns. Strict reads use this if consensus does not apply.
+    /// Repairs the stale replicas before returning the merged state. Strict reads use this mode if they cannot use
+    /// consensus.
     Repairing,
-    /// Returns the record if the replicas confirm it. If they do not, reads through the key's proposer, which is the
-    /// owner that runs consensus for the key.
+    /// Returns the record if the replicas confirm it. If they do not, the read is submitted to the key's proposer,
+    /// which is the owner that runs consensus for the key.
     Linearizable,
-    /// Always reads through the proposer. During an ownership change, both sets of owners must confirm a record.
+    /// Always submits the read to the proposer. This mode is used during an ownership change, when both the old and the
+    /// new owners must confirm a record.
     Joint,
 }
 
@@ -254,14 +258,15 @@ pub(super) async fn read(
 
     let (mut candidates, rtt) = candidates(coordinator, ring, policy, storage_key, level);
     if level.mode == ReadMode::Repairing && level.needed == policy.n {
-        // Client sessions rely on this read to prove that no owner has a version, so fallback nodes must not count.
+        // Client sessions use a strict read of all N replicas to prove that none of the owners holds a particular
+        // version. Fallback nodes must therefore not count towards the quorum.
         candidates.retain(|(_, role)| *role != Role::Fallback);
     }
     coordinator.read_hedge.on_read();
     let mut quorum_read = QuorumRead::start(coordinator, storage_key, scope, level, rtt, &candidates, false);
     if coordinator.read_hedge.is_far(rtt) {
-        // If this node supplies the record, the record cannot be lost in transit, so the extra replica only needs to
-        // send a digest.
+        // The replicas are so far away that the read would be hedged anyway, so hedge immediately. If this node
+        // supplies the record, the record cannot be lost in transit, and the extra replica only needs to send a digest.
         let is_local = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
         quorum_read.hedge(is_local, quorum_read.started);
     }
@@ -370,8 +375,8 @@ async fn read_by_consensus(
     }
 }
 
-/// Returns the nodes to query, best first: this node, nearby owners, recently unresponsive owners, fallback nodes, and
-/// owners that are down. Also returns the longest round-trip time among the nodes that are queried first.
+/// Returns the nodes to query in order of preference: this node, nearby owners, recently unresponsive owners, fallback
+/// nodes, and owners that are down. Also returns the longest round-trip time among the first `level.needed` owners.
 pub(super) fn candidates(
     coordinator: &Coordinator,
     ring: &Ring,
@@ -564,8 +569,8 @@ impl<'a> QuorumRead<'a> {
                     if timer.deadline() >= deadline {
                         return GetStep::Wait;
                     }
-                    // If a majority has responded without confirming, the proposer can complete the read, so stop
-                    // waiting for slow replicas.
+                    // A replica has declined to confirm its record, and the maximum hedge delay has passed. Stop
+                    // waiting for slow replicas, because the proposer can complete the read instead.
                     if self.is_unconfirmed && delay >= hedge.max_delay(self.rtt) {
                         return GetStep::GiveUp;
                     }

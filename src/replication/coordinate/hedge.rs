@@ -11,9 +11,9 @@ use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 /// the budget allows 10% of reads to be hedged. With a higher percentile, a few slow responses would raise the
 /// threshold until nothing is hedged.
 const PERCENTILE: f64 = 0.90;
-/// The minimum delay is the configured maximum divided by this.
+/// The minimum hedge delay is the configured maximum delay divided by this number.
 const MIN_DELAY_DIVISOR: u32 = 5;
-/// The round-trip time is divided by this number to get the extra time that a response may take beyond one round trip.
+/// The maximum delay allows for one round trip plus a margin. The margin is the round-trip time divided by this number.
 const RTT_MARGIN_DIVISOR: u32 = 4;
 /// One hedge per ten reads, with a burst of 50.
 const HEDGE_BUDGET: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };

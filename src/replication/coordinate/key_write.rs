@@ -1,8 +1,9 @@
 //! The write of one key: assign a dot and store the version locally, replicate it, and acknowledge at W.
 //!
-//! [`KeyWrite::run_from`] shows the whole flow. Most writes need no preparation, and `put_batcher` takes those through
-//! the same steps in batches: [`KeyWrite::build_mint`], [`KeyWrite::on_stored`] and [`KeyWrite::on_decided`]. A write
-//! that must read from its peers first, or be written a second time, continues in a task of its own.
+//! [`KeyWrite::run_from`] shows the whole flow. Most writes need no preparation, so `put_batcher` runs them in batches,
+//! using the same steps: [`KeyWrite::build_mint`], [`KeyWrite::on_stored`] and [`KeyWrite::on_decided`]. A write
+//! continues in a task of its own if the coordinator must first read from the other owners, or must store the version a
+//! second time.
 
 use std::sync::Arc;
 
@@ -82,7 +83,7 @@ impl KeyWrite {
         Owners::of(&self.request.settings.view, self.tree)
     }
 
-    /// Checks whether the write is ordered by consensus. Otherwise it is replicated like a `put`.
+    /// Checks whether the write must be ordered by consensus. If not, the write is replicated like an ordinary `put`.
     pub(super) fn needs_consensus(&self, item: &PutItem) -> bool {
         let is_conditional = item.condition.is_some();
         if !self.replaces && !is_conditional {
@@ -141,8 +142,9 @@ impl KeyWrite {
                 Ok(Applied::Written { ballot, is_current, acks }) => {
                     context.position = self.location.position;
                     context.record_write(id);
-                    // Return the ballot only if this write is still current. With the ballot of a later write, the
-                    // client could replace a value that it has not seen.
+                    // Add the ballot to the returned context only if this write's value is the chosen value. If a later
+                    // write has replaced the value, the ballot would let the client overwrite a value that it has not
+                    // seen.
                     if is_current {
                         context.context.add(ballot.dot());
                     }
@@ -170,9 +172,9 @@ impl KeyWrite {
         replaces_all(self.request.mode, item) && overwrite::has_old_owner(&self.request.coordinator, self.owners().read)
     }
 
-    /// Checks whether this node must read from its peers before writing. For a retry, the peers may hold an earlier
-    /// attempt of the write. For an overwrite while the local clock is behind, they may hold a version that has a later
-    /// stamp and must still be replaced.
+    /// Checks whether this node must read from the other owners before writing. There are two cases. If the request is
+    /// a retry, an owner may hold an earlier attempt of the write. If the request is an overwrite and the local clock
+    /// is behind, an owner may hold a version with a later timestamp, which the overwrite must still replace.
     fn must_read_peers(&self) -> bool {
         self.request.header.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
     }
@@ -187,7 +189,8 @@ impl KeyWrite {
         self.client_context.record_write(request_id);
 
         let owners = self.owners();
-        // During an ownership change, a fallback node may itself be an owner in the other layout.
+        // During an ownership change, this node may be both a fallback node and one of the owners that do not serve
+        // reads. It needs no hint for itself.
         let mut fallback_for = if owners.read.contains(&coordinator.id) { Vec::new() } else { owners.all() };
         fallback_for.retain(|node| *node != coordinator.id);
 
@@ -249,7 +252,8 @@ impl KeyWrite {
         }
     }
 
-    /// Returns the write quorum among the current owners and among the owners in the other layout.
+    /// Returns two write quorums: one for the owners that serve reads, and one for the other set of owners during an
+    /// ownership change.
     fn needed(&self) -> [u8; 2] {
         joint_quorums(self.request.settings.needed, self.owners())
     }
@@ -315,8 +319,8 @@ impl KeyWrite {
         self.finish(replication).await
     }
 
-    /// Hands a conditional write to the owners that run an older release. They can still decide it among themselves
-    /// while they are a majority.
+    /// Forwards a conditional write to the owners that run a release without consensus. As long as those owners are a
+    /// majority, they can decide the write among themselves.
     async fn forward_to_old_owner(&self, item: PutItem) -> Result<PutAck, ServeError> {
         let mut owners = self.owners().read.to_vec();
         owners.retain(|owner| self.request.coordinator.peer(*owner).predates_consensus());
@@ -349,15 +353,16 @@ impl KeyWrite {
         Ok(Mint { was_replaced, has_read_peers: true, ..mint })
     }
 
-    /// Merges the other owners' records of the key. Returns whether any owner reports this write as already replaced.
+    /// Merges the other owners' records of the key into the local replica. Returns whether any owner reports that an
+    /// earlier attempt of this write was stored and has since been overwritten.
     async fn read_peers(&self, request_id: RequestId) -> Result<bool, ServeError> {
         let request = &*self.request;
         let storage_key = &self.location.storage_key;
         let _permit = request.peer_read_permits.acquire().await;
 
         let request_id = if request.is_retry { request_id.sent_twice() } else { request_id.plain() };
-        // Make this replica also record that the request was retried (a retry marker). The result is not needed,
-        // because minting checks the local deduplication table again.
+        // This call is made for its side effect: the local replica stores a retry marker, which records that the
+        // request was retried. The result is not needed, because minting checks the local deduplication table again.
         request.coordinator.replica.was_replaced(storage_key, request_id)?;
         Ok(peer_read::read_peers(
             &request.coordinator,
@@ -406,7 +411,8 @@ impl KeyWrite {
         let coordinator = &self.request.coordinator;
         let scope = self.scope();
         coordinator.meters.replaced_again.increment();
-        // Merge the missed records to learn their request IDs, so that their duplicates are recognized here.
+        // Read the missed versions from the other owners. This node thereby learns their request IDs, and can recognize
+        // delayed duplicates of those writes.
         peer_read::read_peers(
             coordinator,
             &self.location.storage_key,

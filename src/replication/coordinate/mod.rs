@@ -1,4 +1,5 @@
-//! Coordinates client requests: sends the replica requests that [`crate::replication::quorum`] decides on.
+//! Coordinates client requests. This module sends the requests to the replicas, and [`crate::replication::quorum`]
+//! decides which replicas to contact and when enough have responded.
 //!
 //! | Request | Start at | Then |
 //! |---|---|---|
@@ -66,8 +67,9 @@ pub(crate) fn keyspace<'a>(view: &'a ClusterView, namespace: &Namespace) -> Resu
     view.keyspace(namespace).ok_or_else(|| unknown_namespace(view, namespace))
 }
 
-/// Rejects a request that may have been meant for a dropped namespace of the same name. A copy of a write can wait in
-/// the network or in a paused process long after the client has received a response from another node.
+/// Rejects a request if its namespace was dropped and created again after the request was sent. Such a request was
+/// meant for the old namespace. This can happen because a duplicate of a write can wait in the network or in a paused
+/// process long after the client has received a response from another node.
 fn check_not_recreated(
     base: &Base,
     view: &ClusterView,
@@ -101,7 +103,7 @@ fn ring<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Ring, Se
     view.ring(copies).ok_or_else(|| ServeError::Internal("a ring is missing".to_owned()))
 }
 
-/// Returns the quorum size. Fails early if it exceeds the number of nodes.
+/// Returns the quorum size. Fails if the quorum is larger than the number of nodes in the cluster.
 fn quorum_size(
     view: &ClusterView,
     policy: &NamespacePolicy,
@@ -125,8 +127,8 @@ fn quorum_size(
     Ok(needed)
 }
 
-/// Returns two write quorums: one for the current owners, and one for the owners in the other layout of an ownership
-/// change. The second quorum is capped at the other layout's replica count.
+/// Returns two write quorums: one for the owners that serve reads, and one for the other set of owners during an
+/// ownership change. The second quorum is capped at the replica count of that other set.
 fn write_quorums(
     view: &ClusterView,
     namespace: &Namespace,
@@ -138,13 +140,15 @@ fn write_quorums(
     Ok([first, quorum_size(view, &other, Verb::Write, requested.map(|requested| requested.within(other.n)))?])
 }
 
-/// If the old and new owners are the same nodes, applies the larger quorum to both.
+/// Returns the quorums to use for the two owner sets of an ownership change. If the old and the new owners are the same
+/// nodes, both entries are the larger quorum.
 fn joint_quorums(needed: [u8; 2], owners: Owners<'_>) -> [u8; 2] {
     if owners.other.is_empty() { [needed[0].max(needed[1]); 2] } else { needed }
 }
 
-/// Checks whether the current owners and the owners in the other layout each have a quorum. Only owners for which
-/// `counts` returns true are counted. Each quorum is capped at the size of its owner set.
+/// Checks whether the owners that serve reads have a quorum. During an ownership change, the other set of owners must
+/// have a quorum too. Only owners for which `counts` returns true are counted. Each quorum is capped at the size of its
+/// owner set.
 fn has_quorums(owners: Owners<'_>, needed: [u8; 2], counts: impl Fn(&NodeId) -> bool) -> bool {
     let has_enough = |(side, needed): (&[NodeId], u8)| {
         side.iter().filter(|owner| counts(owner)).count() >= usize::from(needed).min(side.len())

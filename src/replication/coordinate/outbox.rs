@@ -24,7 +24,7 @@ use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// The maximum number of items in a message.
 const ITEMS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
-/// The size limit of a message with several items, which has to fit on a lane.
+/// The size limit of a message with several items. Such a message must fit into one frame on a lane.
 const BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
 
 /// A request to a peer that can share a message with others.
@@ -105,8 +105,8 @@ impl<P: OutboxItem> Drop for Delivery<P> {
 }
 
 /// Yields once, so that the tasks that are already runnable go first. Tokio's `yield_now` would instead wait until no
-/// task is runnable, which is also when the lane writers send their data. The message would then miss the packet that
-/// carries this node's responses to the same peer.
+/// task is runnable. By then, the tasks that write to the lanes would have sent their data, and this message could not
+/// share a packet with this node's responses to the same peer.
 async fn yield_once() {
     let mut has_waited = false;
     poll_fn(|context| {
@@ -119,9 +119,9 @@ async fn yield_once() {
     .await;
 }
 
-/// Splits items into messages that have one layout version, at most `max_items` items and a bounded size. An item that
-/// would exceed the size starts the next message, because a message too large for a lane would queue behind bulk
-/// traffic.
+/// Splits items into messages. All items of a message have the same layout version, and a message has at most
+/// `max_items` items. A new message is also started if the next item would exceed `BYTES_MAX`, because a message that
+/// is too large for a lane would queue behind bulk traffic.
 fn messages<P: OutboxItem>(items: Vec<P>, max_items: usize) -> Vec<Vec<P>> {
     let mut messages: Vec<Vec<P>> = Vec::with_capacity(1);
     let mut bytes = 0;
@@ -147,8 +147,8 @@ fn messages<P: OutboxItem>(items: Vec<P>, max_items: usize) -> Vec<Vec<P>> {
     messages
 }
 
-/// Sends one message on behalf of several items, and returns each item's result, which `split` extracts from the
-/// response. Each item gets its own span and `explain` entry.
+/// Sends one message on behalf of several items, and returns one result per item. `split` extracts these results from
+/// the response. Each item gets its own tracing span and its own entry in the call log that `explain` shows.
 pub(super) async fn send_batch<T>(
     peers: &Peers,
     node: NodeId,

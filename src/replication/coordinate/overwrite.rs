@@ -1,11 +1,12 @@
-//! Overwrites that do not use consensus. This is the case if W is below a majority, if the quorum is sloppy, or if
-//! owners run an older release. Such an overwrite replaces all versions that a quorum of the replicas holds, and is
-//! eventually consistent.
+//! Overwrites that do not use consensus. An overwrite bypasses consensus if W is below a majority, if it needs a sloppy
+//! quorum, or if owners run an older release. Such an overwrite replaces all versions that a quorum of the replicas
+//! holds, and is eventually consistent.
 //!
-//! The coordinator replaces its own versions and replicates the record like any other write. Each replica responds with
-//! the earlier versions that it holds and the record does not cover. Usually there are none, and the overwrite costs
-//! the same as a put. Otherwise the coordinator adds them to the record's context and writes it again. It does so only
-//! once, because any version that appears later is concurrent and stays as a sibling.
+//! The coordinator replaces the versions in its local replica and replicates the record like any other write. Each
+//! replica responds with any earlier versions that it holds and that the new record does not supersede. Usually there
+//! are no such versions, and the overwrite costs the same as a put. If there are some, the coordinator adds them to the
+//! record's context and writes the record again. It does so only once, because any version that appears later is
+//! concurrent and stays as a sibling.
 //!
 //! Of two concurrent overwrites, only the one with the later stamp replaces the other. If each replaced the other, the
 //! key would be left without a value. A write must therefore never have an earlier stamp than a version that it
@@ -54,7 +55,8 @@ pub(super) async fn supersede(
     Ok(Minted { record, ..minted.clone() })
 }
 
-/// Checks whether any owner speaks only protocol version 1, and so cannot report the versions that a write missed.
+/// Checks whether any owner speaks only protocol version 1. Such an owner cannot report the versions that an overwrite
+/// failed to replace.
 pub(super) fn has_old_owner(base: &Base, owners: &[NodeId]) -> bool {
     owners.iter().any(|owner| base.peer(*owner).uses_first_protocol())
 }

@@ -21,9 +21,10 @@ use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
 use crate::wire::rpc::{Fetched, Reply, Request};
 
-/// The time until the request's deadline is divided by this number to limit the duration of the read.
+/// The read may take the time that remains until the request's deadline, divided by this number.
 const TIME_DIVISOR: u32 = 3;
-/// After a quorum has responded, stragglers get this multiple of the time that the quorum took.
+/// After a quorum has responded, the wait for the remaining owners (stragglers) is the time that the quorum took,
+/// multiplied by this number.
 const STRAGGLER_FACTOR: u32 = 3;
 /// The minimum wait for stragglers. The maximum is the hedge delay of reads.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
@@ -57,8 +58,8 @@ pub(super) async fn read_peers(
     let mut responded = vec![coordinator.id];
     let mut is_replaced = false;
     let mut wait_deadline = started + timeout;
-    // A duplicate that is missed here is removed later by its request ID, so a temporary sibling is better than a long
-    // wait.
+    // Do not wait long for slow owners. If one of them holds an earlier attempt of this write, the key temporarily has
+    // an extra sibling, which deduplication later removes by its request ID.
     while let Ok(Some(((node, record), replaced_there))) = timeout_at(wait_deadline, responses.next()).await {
         let failure = match record.map(|found| found.fetched) {
             Ok(Fetched::Record(record)) => {
@@ -91,8 +92,9 @@ pub(super) async fn read_peers(
     is_replaced
 }
 
-/// Asks an owner whether the write with this request ID has been replaced. Returns `None` if the query fails. An owner
-/// on protocol version 1 does not track replaced writes, so it is not asked and the result is `false`.
+/// Asks an owner whether the write with this request ID was stored and has since been overwritten. Returns `None` if
+/// the query fails. An owner on protocol version 1 does not track overwritten writes, so it is not asked and the result
+/// is `Some(false)`.
 async fn was_replaced(
     peers: &Peers,
     node: NodeId,

@@ -20,8 +20,8 @@ use crate::replication::coordinate::key_write::{KeyWrite, WriteStep, slow_storag
 use crate::replication::replica::{Mint, MintResult, OpCapacity, Replica};
 use crate::wire::rpc::ServeError;
 
-/// The request timeout is divided by this number to get the maximum difference between the deadlines in a batch. The
-/// batch's timer uses the earliest deadline.
+/// The deadlines in a batch may differ by at most the request timeout divided by this number. The batch's timer uses
+/// the earliest deadline.
 const DEADLINE_SLACK_DIVISOR: u32 = 64;
 /// The number of recent batches that a write tries to join. The limit matters if all clients have different deadlines.
 const BATCHES_SEARCHED: usize = 8;
@@ -117,7 +117,7 @@ struct PutBatch {
     slack: Duration,
     capacity: OpCapacity,
     writes: Vec<KeyWrite>,
-    /// One for each write.
+    /// The operations that assign the dots, in the same order as `writes`.
     mints: Vec<Mint>,
 }
 

@@ -20,13 +20,14 @@ use crate::replication::coordinate::{ClientKind, Coordinator, policy, quorum_siz
 use crate::replication::replica::OverwriteCutoff;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
-/// The maximum number of a request's keys that read from their peers at the same time.
+/// The maximum number of keys of one request that are read from the other owners at the same time.
 const PEER_READ_CONCURRENCY: usize = 16;
 
 /// One outcome for each item, in order.
 pub(crate) type PutOutcomes = Result<Vec<Result<PutAck, ServeError>>, ServeError>;
 
-/// Receives a request's outcomes and stage timings. It is dropped without a call if the node shuts down first.
+/// A callback that receives a request's outcomes and stage timings. If the node shuts down first, the callback is
+/// dropped without being called.
 pub(crate) type PutResponder = Box<dyn FnOnce(PutOutcomes, &StageTimings) + Send + Sync>;
 
 /// A put request with its options.
@@ -51,7 +52,7 @@ pub(super) struct PutSettings {
     pub(super) needed: [u8; 2],
     pub(super) sloppy: bool,
     pub(super) policy: NamespacePolicy,
-    /// Limits the versions that overwrites replace.
+    /// The time limit that keeps a delayed overwrite from replacing versions that were written after it was sent.
     pub(super) cutoff: OverwriteCutoff,
 }
 
@@ -121,9 +122,9 @@ fn overwrite_cutoff(env: &Env, scope: RequestScope<'_>, max_delay: Duration) -> 
     OverwriteCutoff { until_ms, arrived_late: scope.arrived.saturating_duration_since(sent) > max_delay }
 }
 
-/// Returns how long an overwrite may be delayed and still replace all versions. A client retries after 15 to 60 ms, or
-/// after a second for a large request. The returned delay is short enough that a client cannot, within that time,
-/// complete a retry on another node and then overwrite the key again.
+/// Returns how long an overwrite may be delayed and still replace all versions. The limit protects newer values from a
+/// delayed first attempt: it is meant to be too short for a client to complete a retry on another node and then write
+/// the key again. A client retries after 15 to 60 ms, or after a second for a large request.
 fn max_overwrite_delay(items: usize, bytes: usize) -> Duration {
     let base = if bytes > limits::LANE_FRAME_MAX { Duration::from_secs(1) } else { Duration::from_millis(100) };
     let scaled = |count: usize, each: Duration| each * u32::try_from(count).unwrap_or(u32::MAX);
@@ -145,7 +146,7 @@ pub(super) struct PutContext {
     scope: OwnedScope,
     /// The request without its items.
     pub(super) header: PutRequest,
-    /// Limits the number of keys that read from their peers concurrently.
+    /// Limits the number of keys that are read from the other owners concurrently.
     pub(super) peer_read_permits: Semaphore,
     pub(super) span: Span,
     outcomes: Mutex<Vec<Option<Result<PutAck, ServeError>>>>,
@@ -221,8 +222,10 @@ impl PutContext {
     }
 
     /// Returns the expiry time of an item. The TTL counts from when the client sent the request, so transit time does
-    /// not extend it. If the transit time appears to exceed the request's timeout although this process was not paused,
-    /// the sender must have been paused. The TTL then counts from now.
+    /// not extend it.
+    ///
+    /// There is one exception. If the request appears to have been in transit for longer than its timeout, and this
+    /// process was not paused, then the sender must have been paused. In that case, the TTL counts from now.
     pub(super) fn expires_at(&self, item: &PutItem) -> Option<u64> {
         self.mode.until.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.settings.policy.ttl)?;

@@ -1,8 +1,8 @@
 //! Restores records from a backup by merging them into their owners, so that version vectors decide which versions are
 //! newer.
 //!
-//! Restored versions keep their dots. A dot includes a storage epoch, which is derived from the clock, so versions from
-//! another cluster are never mistaken for known ones, even if the node names are the same.
+//! Restored versions keep their dots. A dot includes a storage epoch, which is derived from the clock. A version from
+//! another cluster is therefore never mistaken for a version of this cluster, even if the node names are the same.
 //!
 //! A value that was deleted after the backup is superseded by its tombstone. The tombstone may already have been
 //! garbage collected, so the owners are first asked which versions they have collected (see `query_collected`). They
@@ -202,7 +202,8 @@ async fn without_collected(
     Ok(remaining)
 }
 
-/// Asks the owners of a tree which of these versions they have collected. A majority must respond.
+/// Asks the owners of a partition which of the versions in `keys` they have garbage collected. A majority of the owners
+/// must respond.
 async fn query_collected(
     base: &Base,
     tree: TreeId,

@@ -1,8 +1,9 @@
 //! Coordinates a scan. Buckets are read in order, each from R replicas of its partitions, and the pages are merged.
 //!
 //! A replica omits its dead (deleted or expired) records, so that they cost neither network traffic nor a merge. An
-//! omitted tombstone may supersede a value that another replica has returned, so the coordinator fetches the keys on
-//! which the pages differ. A page ends early after a fixed number of dead records, which bounds its cost.
+//! omitted tombstone may supersede a value that another replica has returned. If a key appears in only some of the
+//! pages, the coordinator therefore fetches it from the replicas that omitted records. A page ends early after a fixed
+//! number of dead records, which bounds its cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -87,7 +88,8 @@ pub(super) struct Scan<'a> {
     pub(super) limit: usize,
     /// The time that decides whether a value has expired.
     pub(super) wall_ms: u64,
-    /// Whether keys with an explicit delete are wanted.
+    /// Whether the results include the tombstones of keys that a client deleted. Expired records are omitted either
+    /// way.
     pub(super) with_deletes: bool,
     pub(super) scope: RequestScope<'a>,
 }
@@ -97,7 +99,7 @@ pub(super) struct Scan<'a> {
 struct Page {
     /// The records by namespaced key.
     records: BTreeMap<Bytes, Siblings>,
-    /// The last key examined, if there are more.
+    /// The last key that was examined, or `None` if the page reached the end of its range.
     resume: Option<Bytes>,
     /// The number of dead records that were omitted.
     skipped: usize,
@@ -159,8 +161,8 @@ impl Scan<'_> {
             }
             concurrency = read_ahead(self.limit - items.len(), items.len(), next_bucket - start.0);
             if skipped > 0 {
-                // A page ends after a fixed number of dead records, so do not read far beyond the bucket in which that
-                // will happen.
+                // A page ends after a fixed number of dead records. Estimate the bucket in which that limit will be
+                // reached, and do not read far beyond it.
                 let buckets_read = next_bucket - start.0;
                 let affordable = read_ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, buckets_read);
                 concurrency = concurrency.min(affordable).min(2 * buckets_read as usize);
@@ -411,7 +413,7 @@ fn page_limit(request: &PageRequest) -> usize {
     usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX)
 }
 
-/// Times a read from the store, and fails if the store skipped a corrupt region.
+/// Awaits a read from the store and records its duration. Fails if the store skipped a corrupt region.
 async fn read_page(
     base: &Base,
     partition: PartitionId,
@@ -435,7 +437,7 @@ mod tests {
 
     #[test]
     fn read_ahead_matches_the_remaining_page() {
-        assert_eq!(read_ahead(100, 0, 1), CONCURRENCY, "nothing was found yet");
+        assert_eq!(read_ahead(100, 0, 1), CONCURRENCY, "read as many buckets as allowed while no record has been found");
         assert_eq!(read_ahead(900, 100, 1), 9);
         assert_eq!(read_ahead(1, 999, 1), 1);
         assert_eq!(read_ahead(50, 150, 3), 1);

@@ -11,7 +11,8 @@ use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::stats::Stage;
 use crate::wire::rpc::{Request, Traced};
 
-/// The trace IDs that a message is logged with: its own, or those of the requests that it batches.
+/// The trace IDs to log for a message. A batch message uses the IDs of the requests that it contains, and any other
+/// message uses its own ID.
 #[derive(Debug)]
 pub(crate) struct TraceIds(TraceId, Vec<TraceId>);
 
@@ -93,8 +94,8 @@ impl OwnedScope {
     }
 }
 
-/// The duration of each stage of one request. If the request has several keys, each stage holds the duration of its
-/// slowest key.
+/// The duration of each stage of one request. If the request has several keys, each stage holds the longest duration
+/// among those keys.
 #[derive(Debug, Default)]
 pub(crate) struct StageTimings([AtomicU32; Stage::ALL.len()]);
 

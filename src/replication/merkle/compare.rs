@@ -1,8 +1,9 @@
 //! Compares one tree between two nodes: first the sums, level by level, and then the records in the differing leaves.
 //!
-//! The initiator drives a [`Descent`] and sends the digests of its records. The responder matches them against its own
-//! records with [`PeerDigests`]. Neither side keeps state between exchanges, so an interrupted comparison starts over
-//! with the remaining differences.
+//! The node that starts the comparison (the initiator) drives a [`Descent`] and sends the digests of its records. The
+//! other node (the responder) matches them against its own records with [`PeerDigests`]. Neither side keeps state
+//! between exchanges. An interrupted comparison starts again at the root, and finds only the differences that have not
+//! been repaired yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +53,7 @@ pub enum DescentStep {
     Differ(Leaves),
 }
 
-/// The state of a descent from two differing roots to the differing leaves.
+/// The state of a walk down two trees with different roots, which finds the leaves that differ.
 #[derive(Debug, Clone)]
 pub struct Descent {
     shape: Shape,

@@ -1,8 +1,8 @@
 //! Keeps all hash trees of a node consistent with its store.
 //!
-//! The writer announces each batch before storing it, and reports the outcome afterwards. The trees change only once a
-//! batch is known to be stored. If the outcome is unknown, the affected partitions lose their trees until they are
-//! rescanned (see [`super::rescan`]).
+//! The replica's write loop announces each batch before storing it, and reports the outcome afterwards. The trees
+//! change only once a batch is known to be stored. If the outcome is unknown, the trees of the affected partitions are
+//! discarded, and a rescan rebuilds them (see [`super::rescan`]). A partition without trees is called *unknown*.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ pub(crate) struct Rescan {
 }
 
 impl Rescan {
-    /// Notes an in-flight write. Until the write is stored, the record counts with its old digest.
+    /// Records that a write is in flight. Until the write is stored, the scan uses the record's old digest.
     pub(super) fn announce(&mut self, change: &TreeChange) {
         if self.is_ahead(change)
             && let Some(written) = &mut self.written
@@ -112,8 +112,8 @@ impl Forest {
         self.epoch
     }
 
-    /// Discards all trees if `epoch` is newer than the forest's, because the store may now hold anything. Returns
-    /// whether the epoch was newer.
+    /// Discards all trees if `epoch` is newer than the forest's epoch, because the store's contents may have changed
+    /// arbitrarily. Returns whether the epoch was newer.
     pub fn reset(&mut self, epoch: Epoch) -> bool {
         let is_new = epoch > self.epoch;
         if is_new {
@@ -223,7 +223,8 @@ impl Forest {
         }
     }
 
-    /// Returns a record's tree key and the value that it adds to its leaf.
+    /// Returns a record's tree key (the hash of its key, which selects a leaf) and the value that the record adds to
+    /// that leaf.
     pub(super) fn item(&self, key: &[u8], digest: u64) -> (u64, u128) {
         let tree_key = self.hash.tree_key(key);
         (tree_key, self.hash.tree_item(tree_key, digest))

@@ -1,9 +1,9 @@
 //! Rescans one partition page by page to build or verify its trees, concurrently with writes.
 //!
-//! No lock is held while a page is read, so the page may show a record before or after a concurrent write. For a key
-//! that is written during the read, the state that the writer reports to the [`Forest`] overrides the page. Each page
-//! therefore matches the store at the moment it is applied. If a key is written after the scan has passed it, the write
-//! is applied to the new trees as well.
+//! No lock is held while a page is read, so the page may show a record before or after a concurrent write. If a key is
+//! written during the read, the scan ignores the page's entry and uses the digest that the write loop reported to the
+//! [`Forest`]. Each page therefore matches the store at the moment it is applied. If a key is written after the scan
+//! has passed it, the write is applied to the new trees as well.
 
 use std::collections::BTreeMap;
 

@@ -303,7 +303,8 @@ fn only_a_newer_epoch_discards_the_trees() {
     forest.stored(&handle);
 }
 
-/// Without the invalidation, the forest would trust a tree built from a page that was read before the batch was stored.
+/// A batch that is in flight when the forest is cleared must invalidate its partition once it is stored. If it did not,
+/// the forest would trust a tree built from a page that was read before the batch was stored.
 #[test]
 fn batch_in_flight_during_clear_invalidates_its_partition() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));

@@ -26,7 +26,7 @@ impl Shape {
         1 << self.bits
     }
 
-    /// Returns the index of the leaf that covers a tree key.
+    /// Returns the index of the leaf that covers a tree key, which is the hash of a record's key.
     pub fn leaf(self, tree_key: u64) -> u32 {
         u32::try_from(tree_key >> (u64::BITS - self.bits)).expect("a shape has fewer than 32 bits")
     }

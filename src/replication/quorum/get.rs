@@ -175,8 +175,8 @@ mod tests {
         assert_eq!(get.reply(NodeId(1), Some(1)), GetStep::GiveUp);
     }
 
-    /// Two owners acknowledged a write. One has since failed, the other is slow, and the third owner coordinates the
-    /// read.
+    /// Two owners acknowledged a write. One of them has since failed, and the other is slow. The third owner, which
+    /// missed the write, coordinates the read.
     #[test]
     fn empty_fallback_does_not_outrun_a_slow_owner() {
         let candidates = [(NodeId(3), Role::Owner), (NodeId(1), Role::Owner), (NodeId(9), Role::Fallback)];

@@ -37,7 +37,8 @@ pub struct PutQuorum {
     failures: Vec<ReplicaFailure>,
     /// The owners that missed the write and for which no fallback node was available.
     uncovered: Vec<NodeId>,
-    /// During an ownership change, the quorum size and members of each of the two owner sets. Otherwise empty.
+    /// The quorum size and the members of each of the two owner sets of an ownership change. Empty if the owners are
+    /// not changing.
     groups: Vec<(usize, Vec<NodeId>)>,
     decided: bool,
 }
@@ -110,8 +111,8 @@ impl PutQuorum {
     }
 
     /// Records a failure or timeout. `maybe_applied` indicates that the replica may have applied the write anyway.
-    /// Returns the next step and the send to a fallback node, if one is available. See [`PutQuorum::start`] for
-    /// `fallbacks`.
+    /// Returns the next step. If a fallback node is available, also returns the instruction to send the record to that
+    /// node. See [`PutQuorum::start`] for `fallbacks`.
     pub fn fail(
         &mut self,
         node: NodeId,
@@ -303,7 +304,8 @@ mod tests {
         }
     }
 
-    /// A fallback node counts in each set that contains the owner it replaces.
+    /// A fallback node's acknowledgement counts towards every owner set that contains the owner for which it stores the
+    /// write.
     #[test]
     fn joint_quorum_needs_both_owner_sets() {
         let others = [NodeId(2), NodeId(3), NodeId(4)];

@@ -43,8 +43,8 @@ pub(super) enum Outcome {
 /// The result of a batch.
 #[derive(Debug)]
 pub(super) struct Evaluation {
-    /// The outcomes of the first operations of the batch, in order. There is at least one. Operations without an
-    /// outcome did not fit into the proposal.
+    /// The outcomes of the operations, in batch order. There is at least one outcome. If the list is shorter than the
+    /// batch, the remaining operations did not fit into the proposal.
     pub(super) outcomes: Vec<Outcome>,
     /// The new value, unless the batch changes nothing.
     pub(super) new: Option<NewValue>,
@@ -61,7 +61,7 @@ pub(super) fn evaluate<'a>(
 ) -> Evaluation {
     let mut evaluator = Evaluator { base, environment, written: None, requests: Vec::new(), seen: Context::new() };
     let mut outcomes = Vec::with_capacity(operations.size_hint().0);
-    // Whether the previous operation was an overwrite that nobody can have observed yet.
+    // Whether the previous operation was an unconditional write whose value nobody can have read yet.
     let mut follows_overwrite = false;
 
     for (operation, history) in operations {
@@ -83,11 +83,11 @@ pub(super) fn evaluate<'a>(
                 }
                 None => {
                     if follows_overwrite && write.condition.is_none() {
-                        // This write replaces the previous overwrite before anything has read it, so the previous
+                        // This write replaces the previous write before anything has read its value, so the previous
                         // request ID need not be recorded. Without the ID, a delayed duplicate of the previous write
                         // may be applied later. That is harmless: its value was never visible, so it looks as if the
-                        // write was applied only once, at that later time. A proposal holds only a few IDs, so dropping
-                        // them lets any number of overwrites share a round.
+                        // write was applied only once, at that later time. A proposal holds only a few IDs, so omitting
+                        // these IDs lets any number of overwrites share a consensus round.
                         evaluator.requests.pop();
                     } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
                         break;
@@ -119,7 +119,8 @@ struct Written {
 }
 
 impl Evaluator<'_> {
-    /// Returns the key's live value. If there are siblings, the newest one decides, even if it is deleted or expired.
+    /// Returns the key's live value. If there are siblings, only the newest counts: if that sibling is a tombstone or
+    /// has expired, the result is `None`.
     fn current(&self) -> Option<LiveValue> {
         let now_ms = self.environment.now_ms;
         match &self.written {
@@ -172,9 +173,10 @@ impl Evaluator<'_> {
         }
 
         // A context with a ballot covers all lower ballots, but the reader may have seen a proposal that was never
-        // chosen. It is therefore not enough that the context covers the current proposal: the current proposal must be
-        // the very one that was read. That is the case if it has the same ballot. It is also the case if the proposal
-        // was repeated under a higher ballot, which shows in its value coming from the same request (its origin).
+        // chosen. It is therefore not enough that the context covers the current proposal: the reader must have seen
+        // exactly this proposal. That is true if the two ballots are equal. It is also true if the same value was
+        // proposed again under a higher ballot. In that case, the request that wrote the value (the proposal's origin)
+        // is among the request IDs that the reader saw.
         let ballot = Ballot::of(&read.context);
         let has_proposal = self.base.proposal().is_none_or(|proposal| {
             proposal.dot == ballot.dot()
@@ -183,7 +185,7 @@ impl Evaluator<'_> {
         has_proposal && self.base.unseen(&read.context, &read.request_ids).all(|version| version.is_proposal())
     }
 
-    /// Like [`Self::is_current`], but the expiry of the value also counts as a change.
+    /// Like [`Self::is_current`], but the key also counts as changed if its value has expired since the read.
     fn is_unchanged(&self, watch: &Watch) -> bool {
         self.is_current(&watch.context) && self.current().is_some() == watch.existed
     }
@@ -277,7 +279,7 @@ mod tests {
         write(sequence, None, KeyContext::default())
     }
 
-    /// Appends the command to the value and replies with the result.
+    /// A test interpreter that appends the command's bytes to the value and replies with the new value.
     struct Append;
 
     impl Interpreter for Append {

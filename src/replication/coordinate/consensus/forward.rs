@@ -16,7 +16,8 @@ use crate::wire::rpc::{Reply, Request, ServeError, Verb};
 
 pub(super) enum Forwarded {
     Done(Result<Applied, ServeError>),
-    /// No owner before this node in the order of preference took the operation, so this node must run it.
+    /// This node must run the operation itself, because no owner ahead of it in the preference list accepted the
+    /// operation.
     RunHere,
 }
 

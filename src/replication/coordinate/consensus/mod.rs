@@ -2,10 +2,10 @@
 //!
 //! An operation takes this path:
 //!
-//! 1. [`submit`] puts it into the queue of its key, or [`forward`]s it to another owner.
+//! 1. [`submit`] puts the operation into the queue of its key, or [`forward`]s it to another owner.
 //! 2. One task per key, the [`proposer`], takes the waiting operations as a batch.
 //! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] asks a majority to accept the result.
-//! 4. The proposer calls each operation's responder.
+//! 4. The proposer passes each result to the operation's callback (its *responder*).
 
 mod evaluate;
 mod forward;
@@ -30,7 +30,8 @@ use crate::wire::command::CommandRequest;
 use crate::wire::consensus::{Applied, KeyCommand, Operation, Submission};
 use crate::wire::rpc::{self, ServeError, Verb};
 
-/// Returns the submission for a command, or `None` if too many owners run a release without consensus.
+/// Converts a Redis command into an operation for consensus. Returns `None` if too many owners run a release without
+/// consensus.
 pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Submission>, ServeError> {
     let CommandRequest { namespace, key, command, watch, w } = request.clone();
     let view = base.view();

@@ -7,7 +7,7 @@ use crate::replication::coordinate::{has_quorums, joint_quorums};
 use crate::replication::replica::locator::Owners;
 use crate::storage::Health;
 
-/// Whether consensus can decide on a key, as far as this node knows.
+/// Whether enough owners of a key are available for consensus, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::replication::coordinate) enum Availability {
     /// A majority of the owners can vote.

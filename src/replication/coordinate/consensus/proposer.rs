@@ -1,4 +1,4 @@
-//! The task that decides the operations of one key, one batch at a time.
+//! The task that runs consensus on the operations of one key, one batch at a time.
 //!
 //! A batch first tries the [fast round](Batch::fast_round), which skips phase 1 of Paxos by assuming that the local
 //! record is current. If that fails, the batch is either forwarded to the key's preferred owner, or this node runs
@@ -36,11 +36,12 @@ const FAST_RETRIES: u32 = 2;
 /// duration of a round.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The maximum increment by which a prepare raises the ballot. A random increment breaks ties, and lets this node
-/// overtake a proposer that raises the ballot with every fast round.
+/// The maximum amount by which phase 1 (prepare) raises the ballot. The actual amount is random, which breaks ties
+/// between proposers. A large step also lets this node overtake another proposer that keeps raising the ballot by one
+/// in fast rounds.
 const BALLOT_STEPS_MAX: u64 = 1024;
 
-/// Submits an operation, and calls its responder when it is decided.
+/// Submits an operation for consensus. The operation's `respond` callback is called when the result is known.
 pub(crate) fn submit(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
     if !pending.is_pinned {
         let view = coordinator.view();
@@ -120,8 +121,8 @@ impl Proposer {
         }
     }
 
-    /// Decides a batch and responds. Returns a future that replicates the result to the owners that were not part of
-    /// the majority.
+    /// Runs consensus on a batch and sends the results to the callers. Returns a future that replicates the chosen
+    /// record to the owners that were not part of the majority.
     async fn serve(&self, operations: Vec<Pending>) -> Option<BoxFuture<'static, ()>> {
         let mut batch =
             Batch { coordinator: &self.coordinator, key: &self.key, operations, undecided: Vec::new(), exposed: 0 };
@@ -328,7 +329,7 @@ impl Batch<'_> {
     }
 
     /// Fails all operations. An operation that was part of a proposal may still be applied later, so its error says
-    /// that the outcome is unknown. The other errors say that nothing was applied.
+    /// that the outcome is unknown. The errors of all remaining operations say that nothing was applied.
     fn fail<T>(&mut self, error: &ServeError) -> Option<T> {
         for (index, pending) in self.operations.drain(..).enumerate() {
             let may_be_applied = index < self.exposed && *pending.operation() != Operation::Read;
@@ -392,8 +393,9 @@ impl Batch<'_> {
         operations: Vec<(Operation, History)>,
     ) -> Result<Evaluation, ServeError> {
         let (coordinator, policy, deadline) = (self.coordinator.clone(), round.policy.clone(), round.deadline());
-        // Operations that were part of an earlier proposal must be evaluated even after the time slice ends. They
-        // cannot move to a later batch, because only this batch tracks the earlier proposals.
+        // Scripts normally stop being evaluated after `SCRIPT_BATCH_TIME`, and the rest move to a later batch.
+        // Operations that were part of an earlier proposal must be evaluated even after that time, because only this
+        // batch tracks the earlier proposals.
         let required = self.exposed.max(1);
         let job = move || {
             let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
@@ -411,7 +413,8 @@ impl Batch<'_> {
         Ok(evaluation)
     }
 
-    /// Tries to decide the batch in one round trip, with the local record as the base.
+    /// Tries to decide the batch in one round trip, by applying the operations to the local record and skipping phase
+    /// 1.
     async fn fast_round(&mut self, round: &Round) -> Result<Progress, Failure> {
         let (replica, key) = (&self.coordinator.replica, &self.key.location.storage_key);
         let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
@@ -502,8 +505,8 @@ impl Batch<'_> {
         }
     }
 
-    /// If the promises show that an earlier proposal for this batch was applied, returns the outcomes of that proposal.
-    /// If not, evaluates the batch again on the record that phase 1 returned.
+    /// Evaluates the batch on the record that phase 1 returned. If the promises show that an earlier proposal for this
+    /// batch was already applied, returns the outcomes of that proposal instead.
     async fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
         if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
             return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });

@@ -45,7 +45,7 @@ impl From<ServeError> for Failure {
     }
 }
 
-/// One round for one key, under one layout.
+/// One consensus round for one key. The whole round uses the same layout version.
 pub(super) struct Round {
     coordinator: Arc<Coordinator>,
     key: Arc<Key>,
@@ -65,7 +65,7 @@ pub(super) struct Round {
     _layout_guard: WorkGuard,
 }
 
-/// The promises of a majority.
+/// The promises that a majority of the owners gave in phase 1 of Paxos.
 pub(super) struct Promises {
     /// The result of merging the records that the owners sent with their promises. The next proposal builds on it.
     pub(super) base: Siblings,
@@ -156,8 +156,8 @@ impl Round {
         has_quorums(self.owners(), self.majority, |node| counts(*node))
     }
 
-    /// Returns the number of owners that must respond. If the quorum is larger than a majority, fallback nodes may
-    /// supply the rest.
+    /// Returns the number of owners that must respond. If the quorum is sloppy, a majority of the owners is enough,
+    /// because fallback nodes may supply any further acknowledgements.
     fn owners_needed(&self) -> [u8; 2] {
         if self.sloppy { self.majority } else { self.needed }
     }
@@ -274,8 +274,9 @@ impl Round {
             };
             failures.extend(added.err().map(|reason| ReplicaFailure { node, reason, maybe_applied: false }));
 
-            // Even with enough promises, it can pay to wait for one more. It may prove that the base is chosen, which
-            // saves a round, or that a request was not applied, which avoids an uncertain result.
+            // Even with enough promises, it can be worth waiting for one more. The extra promise may prove that the
+            // merged record (`base`) is already chosen, which saves a round. It may also prove that a request was not
+            // applied, which avoids reporting an unknown outcome.
             let has_enough = is_enough(&|node| promises.has(node));
             let is_ideal =
                 has_enough && promises.is_base_chosen(self) && promises.history_covers(self, age + started.elapsed());
@@ -315,9 +316,9 @@ impl Round {
         let apply = Apply { storage_key: key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
         let local = Some(Proposal { apply, state, base, unprepared: None });
         let mut proposed = Proposed { ballot, record, origin, tally, local };
-        // If phase 1 was skipped, the local record on which the proposal builds may be stale, and such a proposal must
-        // not be stored anywhere. In that case this node votes only after another owner has accepted the proposal,
-        // unless this node is a majority by itself.
+        // If phase 1 was skipped, the proposal may be based on a stale local record, and must then not be stored
+        // anywhere. This node therefore delays its vote until another owner has accepted the proposal. It votes
+        // immediately only if phase 1 was run, or if its own vote is a majority.
         if is_prepared || self.is_majority(|node| node == coordinator.id) {
             self.vote_locally(&mut proposed);
         }

@@ -35,7 +35,7 @@ impl<T> Responses<T> {
         self.nodes().any(|waiting| waiting == node)
     }
 
-    /// Returns the next response, or `None` if no request is left. Cancelling the call loses nothing.
+    /// Returns the next response, or `None` if no request is outstanding. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Option<(NodeId, Result<T, PeerError>)> {
         poll_fn(|context| {
             for index in 0..self.0.len() {

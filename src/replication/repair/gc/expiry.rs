@@ -1,7 +1,8 @@
 //! Strips the values from expired records, which frees their space long before the tombstone can be removed.
 //!
-//! Each replica strips on its own. A stripped record keeps the digest of the original (see `model::record`), so
-//! anti-entropy and reads see no difference between the replicas that have stripped it and those that have not.
+//! Each replica strips its records independently. A stripped record keeps the digest of the original (see
+//! `model::record`), so anti-entropy and reads see no difference between the replicas that have stripped it and those
+//! that have not.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ async fn strip(repairer: &Repairer, now_ms: u64) {
         let began = Instant::now();
         match repairer.replica.strip(keys, now_ms).await {
             Ok(stripped) => repairer.meters.values_stripped.count(stripped),
-            // The next survey queues these records again.
+            // The next survey (the scan that looks for garbage) queues these records again.
             Err(error) => return tracing::debug!(%error, "failed to strip expired values; will retry"),
         }
         repairer.pace.throttle_with(Priority::Urgent, &repairer.meters, began.elapsed()).await;

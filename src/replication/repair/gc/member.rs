@@ -23,7 +23,8 @@ use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
-/// The time after which a sync step starts no further exchange. The remaining trees wait for the next round.
+/// After this time, the sync step starts no further anti-entropy exchanges. The trees that are not yet synchronized
+/// wait for the next round.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of times that a sync step compares a tree with another owner.
 const SYNC_ATTEMPTS: u32 = 5;
@@ -72,7 +73,7 @@ pub(crate) async fn serve(repairer: &Arc<Repairer>, request: GcRequest) -> Resul
         GcStep::Purge { tree, watermark } => member.purge(tree, watermark).await.map(|()| GcReply::Done)?,
     };
 
-    // The result counts only if the conditions held throughout the step.
+    // The result is valid only if the session stayed valid throughout the step, so check the session again.
     Ok(current_session(repairer, &repairer.view(), token).map_or_else(rejected, |_| reply))
 }
 
@@ -162,8 +163,9 @@ impl Member<'_> {
     /// other owners, and unowned trees in which it has no record.
     async fn sync(&self, trees: Vec<TreeId>) -> Result<Vec<TreeId>, ServeError> {
         self.check_trees(&trees, limits::SYNC_ROOTS_MAX)?;
-        // During a round, this node tracks its writes in a window. The window misses the batches that were announced
-        // before it opened. Wait until those batches are stored, so that the sync includes them.
+        // During a round, this node keeps track of the keys that are written. That tracking misses any write batch that
+        // was already in flight when the round began. Wait until those batches are stored, so that the sync includes
+        // them.
         self.repairer.replica.barrier().await?;
 
         let (mut synced, unowned): (Vec<TreeId>, Vec<TreeId>) =
