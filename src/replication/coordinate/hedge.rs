@@ -27,7 +27,7 @@ pub(crate) struct ReadHedge {
 }
 
 impl ReadHedge {
-    /// Creates a policy that always hedges after `max_delay`.
+    /// Creates a policy that hedges a slow read after `max_delay` at the latest.
     pub(crate) fn new(max_delay: Duration) -> Self {
         Self { recent: RecentLatency::new(PERCENTILE), budget: Budget::new(HEDGE_BUDGET), max_delay }
     }

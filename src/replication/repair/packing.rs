@@ -2,8 +2,8 @@
 
 use crate::common::limits;
 
-/// Splits records, in order, into messages of at most `max_records` records. A message also ends with the record that makes it
-/// reach [`limits::SYNC_BYTES`], so it can exceed that size.
+/// Splits records, in order, into messages of at most `max_records` records. A message is also closed once its size has
+/// reached [`limits::SYNC_BYTES`], so its last record can take it beyond that size.
 pub(crate) fn pack<T>(
     records: impl IntoIterator<Item = T>,
     max_records: usize,

@@ -4,10 +4,10 @@
 //! that existed when the pass began, after these steps:
 //!
 //! 1. Wait for the longest request deadline, after which no client retries.
-//! 2. Check that every member responds, so that none is stalled with a queued duplicate, and wait for the longest
-//!    deadline again. Every duplicate has then been stored as a version or discarded.
-//! 3. Check that no member holds hints from that period, or records that it no longer owns. Every version has then
-//!    reached an owner.
+//! 2. Check that every member responds, which shows that no member is stalled with a duplicate in its queue. Then wait
+//!    for the longest deadline again. Every duplicate has now been stored as a version or discarded.
+//! 3. Check that no member still holds hints that are this old, or records that it no longer owns. Every version has
+//!    now reached an owner.
 //! 4. Wait until this node has received all records of the other owners. Merging discards the duplicates, and from then
 //!    on the records themselves show that the duplicates are superseded.
 //!
@@ -84,8 +84,9 @@ async fn rule_out_duplicates(base: &Base, sync: &SyncState) -> Result<(), String
     Err("replicas still differ: see `dynamomini repair`".to_owned())
 }
 
-/// Checks that every other member responds and has delivered its hints and unowned records. This node is exempt,
-/// because its own records were already checked against its request IDs.
+/// Checks that every other member responds, has delivered its hints, and has handed over the records that it no longer
+/// owns. This node need not be checked, because it has already deduplicated its own records with the request IDs that
+/// it holds.
 async fn all_have_delivered(base: &Base) -> Result<(), String> {
     let view = base.view();
     for member in view.others() {

@@ -32,7 +32,7 @@ pub(crate) struct Acceptor(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
-    /// Whether the stored ceiling has been read. Until then nothing is confirmed or promised.
+    /// Whether the stored ballot ceiling has been read. Until then, no record is confirmed and no ballot is promised.
     is_loaded: bool,
     /// The highest ballot that this node has used or heard of.
     highest: Ballot,
@@ -46,9 +46,10 @@ struct State {
     promises: BTreeMap<StorageKey, Ballot>,
     /// The proposals in the batch that is being written.
     storing: BTreeMap<StorageKey, Ballot>,
-    /// The keys whose corrupt record was overwritten. An accepted proposal may have been lost with that record.
+    /// The keys whose corrupt record was overwritten. The corrupt record may have held an accepted proposal, which is
+    /// now lost.
     corrupt: BTreeSet<StorageKey>,
-    /// Counts the proposals that were stored, by the hash of their key.
+    /// The change counters. Each counts the proposals that were stored for the keys that hash to it.
     changes: Vec<u32>,
 }
 
@@ -85,7 +86,8 @@ pub(crate) struct PendingRecovery {
 }
 
 impl Acceptor {
-    /// Creates an acceptor. Starting the ballots at the wall clock keeps them rising even if every disk is replaced.
+    /// Creates an acceptor. The initial ballot is derived from the wall clock, so ballots keep increasing even if every
+    /// disk is replaced.
     pub(crate) fn new(wall_ms: u64) -> Self {
         Self(Mutex::new(State {
             is_loaded: false,
@@ -160,9 +162,9 @@ impl Acceptor {
         state.check_no_promise_above(key, accepted)
     }
 
-    /// Promises `ballot` to this node's own proposer, provided that the record it builds on can be confirmed. `base` is
-    /// that record's ballot, and the record must have been read after the ticket was taken. The persisted ceiling must
-    /// already be at least `ballot`.
+    /// Promises `ballot` to this node's own proposer, provided that the record on which the proposal builds can be
+    /// confirmed. `base` is that record's ballot, and the record must have been read after the ticket was taken. The
+    /// persisted ceiling must already be at least `ballot`.
     pub(crate) fn promise_locally(
         &self,
         key: &StorageKey,
@@ -225,8 +227,8 @@ impl Acceptor {
     }
 
     /// Votes on a proposal whose proposer skipped phase 1 (prepare). `base` is the ballot of the record that the
-    /// proposal builds on. The proposal is accepted if this owner could have accepted that record and then promised
-    /// `ballot`.
+    /// proposal builds on. The proposal is accepted only if both skipped steps would have succeeded on this owner:
+    /// accepting that record, and then promising `ballot`.
     pub(super) fn accept_unprepared(
         &self,
         key: &StorageKey,
@@ -254,7 +256,8 @@ impl Acceptor {
         self.state().begin_storing(key, ballot);
     }
 
-    /// Ends the batch. A promise is removed if the batch stored a proposal with at least the promised ballot.
+    /// Ends the current write batch. A promise is removed if the batch stored a proposal with at least the promised
+    /// ballot.
     pub(super) fn end_batch(&self, result: BatchResult) {
         let mut state = self.state();
         for (key, ballot) in std::mem::take(&mut state.storing) {
@@ -262,7 +265,8 @@ impl Acceptor {
             *changes = changes.wrapping_add(1);
             match result {
                 BatchResult::Stored if state.promised(&key) <= ballot => drop(state.promises.remove(&key)),
-                // The proposal may still appear in the store, so nothing older may be confirmed.
+                // The proposal may still appear in the store. Treat its ballot as promised, so that no older record of
+                // the key is confirmed.
                 BatchResult::Unknown => state.promise(&key, ballot),
                 BatchResult::Stored | BatchResult::NotStored => {}
             }
@@ -286,7 +290,7 @@ impl Acceptor {
         self.state().corrupt.contains(key)
     }
 
-    /// Rejects all ballots up to this one from now on, for every key.
+    /// From now on, rejects all ballots up to and including `ballot`, for every key.
     pub(crate) fn fence(&self, ballot: Ballot) {
         let mut state = self.state();
         state.fence = state.fence.max(ballot);
@@ -298,14 +302,15 @@ impl Acceptor {
         self.state().forget_up_to(ballot);
     }
 
-    /// Returns the open promises, or `None` if some may have been forgotten or there are too many for one message.
+    /// Returns the promises for which no proposal has been stored yet. Returns `None` if some promises may have been
+    /// forgotten, or if there are too many for one message.
     pub(crate) fn open_promises(&self) -> Option<Vec<(StorageKey, Ballot)>> {
         let state = self.state();
         let is_known = state.forgotten == Ballot::NONE && state.promises.len() <= limits::BATCH_KEYS_MAX;
         is_known.then(|| state.promises.iter().map(|(key, ballot)| (key.clone(), *ballot)).collect())
     }
 
-    /// Takes over a promise of a previous owner.
+    /// Adopts a promise that a previous owner of the key made before an ownership change.
     pub(crate) fn inherit(&self, key: &StorageKey, ballot: Ballot) {
         self.state().promise(key, ballot);
     }
@@ -320,8 +325,8 @@ impl Acceptor {
         is_needed.then(|| PendingRecovery { ballot, corrupt: state.corrupt.clone() })
     }
 
-    /// Completes a recovery pass. All owners must have fenced its ballot and then exchanged their records with this
-    /// node.
+    /// Completes a recovery pass. Before this is called, all owners must reject ballots up to `pending.ballot`, and
+    /// must then have exchanged their records with this node.
     pub(crate) fn complete_recovery(&self, pending: &PendingRecovery) {
         let mut state = self.state();
         if state.forgotten <= pending.ballot {
@@ -363,7 +368,7 @@ impl State {
     fn promise(&mut self, key: &StorageKey, ballot: Ballot) {
         self.highest = self.highest.max(ballot);
         if self.promises.len() >= limits::PROMISES_MAX {
-            // Forgetting all promises is safe, as it is in a restart.
+            // Forgetting all promises is safe, because a restart also forgets them and is handled in the same way.
             self.promises.clear();
             self.forget_up_to(self.highest);
         }
@@ -449,7 +454,7 @@ mod tests {
         );
         acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
         assert_eq!(confirm(&acceptor, 3), Ok(()));
-        assert_eq!(acceptor.prepare(&KEY, Ballot(3), Ballot(10)), Err(Ballot(10)), "the fence stays");
+        assert_eq!(acceptor.prepare(&KEY, Ballot(3), Ballot(10)), Err(Ballot(10)), "ballots up to the old ceiling must still be rejected after recovery");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Plans one write batch in memory: takes the stored records and the operations, and returns mutations and outcomes.
+//! Plans one write batch in memory. Planning takes the stored records and the operations, and returns the mutations to
+//! store and the outcome of each operation.
 //!
 //! Planning is synchronous and does no I/O. Operations on the same key see each other's effects in order. Each outcome
 //! carries the record as it is after the whole batch, which includes the effect of that operation.
@@ -37,7 +38,7 @@ use crate::wire::rpc::ServeError;
 /// The node state that planning reads and updates.
 pub(crate) struct PlanContext<'a> {
     pub(crate) hash: &'a ClusterHash,
-    /// This node. Together with `epoch`, it is the actor of new dots.
+    /// This node's ID. New dots consist of this ID, `epoch` and a counter.
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     /// Whether the store is caught up, which means that it has lost none of the writes that it acknowledged.
@@ -48,7 +49,7 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) clock: &'a mut Clock,
     /// The current wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
-    /// The lower bound on dot counters for this process start.
+    /// The lower bound on dot counters that was set when this process started.
     pub(crate) start_floor: u64,
     pub(crate) send_times: &'a mut SendTimes,
     /// The lower bound for the counters of new dots.
@@ -116,7 +117,7 @@ pub(crate) struct BatchPlan {
     pub(crate) dedup_update: DedupUpdate,
     /// A key that now has many siblings, with its sibling count.
     pub(crate) many_siblings: Option<(StorageKey, usize)>,
-    /// The new ballot ceiling, if the batch stores one.
+    /// The new ballot ceiling (the persisted upper bound on promised ballots), if the batch stores a new ceiling.
     pub(crate) ceiling: Option<Ballot>,
     entries: BTreeMap<StorageKey, BatchEntry>,
 }

@@ -185,7 +185,7 @@ impl Member<'_> {
         Ok(synced)
     }
 
-    /// Synchronizes trees with another owner, and returns those for which that failed.
+    /// Synchronizes trees with another owner, and returns the trees that could not be synchronized.
     async fn sync_with(&self, peer: NodeId, mut pending: BTreeSet<TreeId>, deadline: Instant) -> BTreeSet<TreeId> {
         for attempt in 0..SYNC_ATTEMPTS {
             if pending.is_empty() || Instant::now() >= deadline {
@@ -218,7 +218,7 @@ impl Member<'_> {
         pending
     }
 
-    /// Checks that this node has no record of a tree that it does not own.
+    /// Checks that this node stores no records in the given tree, which belongs to other owners.
     async fn holds_nothing(&self, tree: TreeId) -> Result<bool, ServeError> {
         if let Some(root) = self.repairer.replica.current_root(tree) {
             return Ok(root == 0);
@@ -250,24 +250,27 @@ impl Member<'_> {
         self.drain().await?;
 
         // A store is normally treated as rolled back if it lacks a write that a peer saw it acknowledge. A purge can
-        // remove such a write legitimately, so from here on only the checkpoints are used to detect a rollback.
+        // remove such a write legitimately, so this node forgets the writes that it has seen so far. A rollback to an
+        // earlier state is then detected by the checkpoints alone.
         let replica = &self.repairer.replica;
         replica.last_seen_writes().clear();
-        // A crash must not remove a tombstone on which the other owners rely.
+        // Flush the store. The other owners are about to purge their tombstones, and a crash must not undo the same
+        // deletes here.
         replica.flush().await.map_err(|error| storage_error(&error))?;
         let checkpoint = recovery::write_checkpoint(self.repairer).await.map_err(|error| storage_error(&error))?;
 
-        // The watermark must respect the minimum tombstone age. It must also lie before the start of this round, and
-        // thus before the sync step, even if the round has stalled. The reason is that the purge records a frontier: a
-        // timestamp up to which the owners have exchanged all versions. Only versions older than the sync step are
-        // known to have been exchanged.
+        // The watermark has two upper bounds. First, tombstones must have reached their minimum age. Second, the
+        // watermark must lie before the start of this round, even if the round has stalled. The second bound exists
+        // because the purge records a *frontier*, a timestamp up to which the owners have exchanged all versions. That
+        // is known only for versions that are older than this round's sync step.
         let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
         let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
         let watermarks = trees.iter().map(|tree| self.watermark(*tree).min(by_clock)).collect();
         Ok(GcReply::Confirmed { watermarks, checkpoint })
     }
 
-    /// Returns the highest watermark that this node's writes during the round allow.
+    /// Returns the highest watermark that this node can agree to for a tree. The result protects the records that this
+    /// node has written since the round began.
     fn watermark(&self, tree: TreeId) -> u64 {
         let is_owner = self.owners(tree).contains(&self.repairer.id);
         self.repairer.replica.trees().garbage(|garbage| garbage.watermark(self.session.token, tree, is_owner))
@@ -287,8 +290,8 @@ impl Member<'_> {
         let mut scan = HeaderScan::new(repairer, tree);
         let mut removed = 0;
         while let Some(mut dead) = scan.next(watermark).await.map_err(|error| storage_error(&error))? {
-            // A write is added to the round's write-tracking window before a scan can see it. Recomputing the watermark
-            // after the read therefore excludes every record that was written during the round.
+            // The round's write tracking registers each write before a scan can see it. Recomputing the watermark after
+            // the read therefore excludes every record that was written during the round.
             let allowed = self.watermark(tree);
             dead.retain(|record| record.lifetime.dead_at < allowed);
 
@@ -308,7 +311,8 @@ impl Member<'_> {
         Ok(())
     }
 
-    /// Removes records that are still unchanged, and returns their number.
+    /// Removes the given records, except for those that have changed since they were scanned. Returns the number
+    /// removed.
     async fn remove(&self, tree: TreeId, records: &[ExpiringRecord]) -> Result<u64, ServeError> {
         let keyspace = |record: &ExpiringRecord| record::keyspace_of(&record.key.key).unwrap_or_default().to_owned();
         let is_same_keyspace = |one: &ExpiringRecord, other: &ExpiringRecord| {

@@ -43,13 +43,13 @@ pub(super) struct GcState {
     rounds: u64,
     /// The error that ended the latest round, if this node coordinated it.
     last_error: Option<String>,
-    /// The time at which the surveys began to find overdue tombstones, which a round should already have removed.
-    /// `None` if the latest survey found none.
+    /// The time since which every survey has found overdue tombstones, that is, tombstones that a round should already
+    /// have removed. `None` if the latest survey found no overdue tombstones.
     overdue_since: Option<Instant>,
 }
 
-/// Returns the time for which a round waits for delayed messages. Every valid configuration gets the full period; only
-/// tests use a tombstone age that is short enough to reduce it.
+/// Returns the time for which a round waits for delayed messages. With any valid configuration, this is `GC_GRACE`.
+/// Only tests set `reap_after` low enough to shorten it.
 fn grace_period(reap_after: Duration) -> Duration {
     limits::GC_GRACE.min(reap_after / 2)
 }
@@ -59,14 +59,14 @@ fn owned_trees(view: &ClusterView, node: NodeId) -> BTreeSet<TreeId> {
     rings.flat_map(|(copies, ring)| ring.owned(node).map(move |partition| TreeId { partition, copies })).collect()
 }
 
-/// A record that is dead or will expire.
+/// A record that is deleted, has expired, or will expire.
 struct ExpiringRecord {
     key: StorageKey,
     digest: u64,
     lifetime: Lifetime,
 }
 
-/// A scan of one tree that reads no values where the storage engine can avoid it.
+/// A scan of the record headers in one tree. Values are not read if the storage engine can skip them.
 ///
 /// The headers are not verified. The write loop reads each record again before it changes the record.
 struct HeaderScan<'a> {

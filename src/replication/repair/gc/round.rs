@@ -1,21 +1,23 @@
-//! One round of garbage collection, in which all members agree on a watermark for each hash tree.
+//! One round of garbage collection, in which all members agree on a watermark for each hash tree. A watermark is a
+//! point in time: records that were deleted or expired before it are removed.
 //!
 //! A tombstone may be removed once no older state of its key exists on any disk, in any node's memory or in the
 //! network. A round proves this for all tombstones of a tree at once:
 //!
 //! 1. **Begin.** Every member starts to track its writes.
-//! 2. **Sync.** Every owner synchronizes the tree with every other owner, and every other member checks that it holds
-//!    nothing of the tree. All owners now have each tombstone that was stored before step 1, or a later state.
+//! 2. **Sync.** Every owner synchronizes the tree with every other owner, and every non-owner checks that it stores no
+//!    records of the tree. For each tombstone that was stored before step 1, all owners now have that tombstone or a
+//!    later state of its key.
 //! 3. **Drain.** Every member finishes the work that it had in flight, which may have read an older state.
-//! 4. **Wait** for requests that timed out at their senders but may still be delivered. An owner that receives such a
-//!    request still has the tombstone.
+//! 4. **Wait** for requests that timed out at their senders but may still be delivered. If such a request carries an
+//!    older state, the receiving owner still has the tombstone that supersedes it.
 //! 5. **Confirm.** Every member proposes a watermark. An owner's watermark excludes the records written since step 1.
-//!    Any other member vetoes the tree if it has stored a record of the tree since step 1.
+//!    A non-owner vetoes the tree if it has stored a record of the tree since step 1.
 //! 6. **Commit.** Every member stores the checkpoints of the others, so that a rolled-back store is detected.
-//! 7. **Purge.** The owners remove the records that died before the lowest watermark.
+//! 7. **Purge.** The owners remove the records that were deleted or expired before the lowest proposed watermark.
 //!
-//! A member that is down, restarts or changes its view ends the round. If only some owners purge a tree, anti-entropy
-//! copies the tombstones back to them, which is harmless.
+//! The round is aborted if a member is down, restarts or changes its cluster view. If only some owners purge a tree,
+//! anti-entropy copies the tombstones back to them, which is harmless.
 //!
 //! This module reaches the members only through [`Members`], which the tests implement with a model.
 
@@ -138,7 +140,7 @@ impl<'a, M: Members> Round<'a, M> {
         Ok(trees.into_iter().zip(lowest).filter(|(_, watermark)| *watermark > 0).collect())
     }
 
-    /// Purges a tree on all of its owners at the same time, so that anti-entropy does not find them different.
+    /// Purges a tree on all of its owners at the same time, so that anti-entropy does not see the owners' trees differ.
     async fn purge(&self, tree: TreeId, watermark: u64) -> Result<(), String> {
         let owners = self.members.owners(tree);
         self.send(GcStep::Purge { tree, watermark }, |member| owners.contains(&member)).await.map(drop)

@@ -1,5 +1,5 @@
-//! Scans the record headers of the trees that contain deleted or expiring records. A survey counts the tombstones,
-//! marks the trees that are due for collection, and queues the values that expire soon.
+//! The *survey*: a periodic scan of the record headers in the trees that contain deleted or expiring records. A survey
+//! counts the tombstones, marks the trees that are due for collection, and queues the values that expire soon.
 //!
 //! A tree without deletes or expiries is scanned only once after the node starts.
 
@@ -22,7 +22,8 @@ const START_DELAY: Duration = Duration::from_secs(10);
 const WORK_SLICE: Duration = Duration::from_millis(2);
 /// The length of a sleep, as a multiple of the work before it.
 const SLEEP_FACTOR: u32 = 9;
-/// The longest sleep. A page can take arbitrarily long if the process is suspended.
+/// The longest sleep. The limit is needed because the measured work time is arbitrarily long if the process was
+/// suspended while it read a page.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the survey loop.
@@ -32,7 +33,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let interval = repairer.reap_after.map_or(limits::SURVEY_INTERVAL, |age| limits::SURVEY_INTERVAL.min(age / 2));
     pause(START_DELAY.min(interval)).await;
     loop {
-        // In a new epoch the store may hold anything.
+        // In a new epoch, the store's contents may have changed arbitrarily, so the earlier counts are invalid.
         let current = repairer.replica.epoch();
         if std::mem::replace(&mut epoch, current) != current {
             trees.garbage(|garbage| garbage.reset());

@@ -1,8 +1,9 @@
 //! Runs complete rounds of garbage collection against a model cluster. The model uses the real replica logic, and randomly
 //! interleaves writes, in-flight records, restarts and store rollbacks with the steps of a round.
 //!
-//! No deleted value may ever reappear, and no written value may be mistaken for a dropped one. A second test omits each
-//! part of the protocol in turn, and checks that the model detects the resulting bug.
+//! No deleted value may ever reappear, and no live value may be discarded in the mistaken belief that it was garbage
+//! collected. A second test omits each part of the protocol in turn, and checks that the model detects the resulting
+//! bug.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,10 +29,10 @@ use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::recovery::Checkpoint;
 use crate::wire::sync::TreeId;
 
-/// The indices of the owners. The last node, `FALLBACK`, owns nothing and is their fallback node.
+/// The indices of the owners. The last node, `FALLBACK`, owns nothing and acts as the fallback node for all owners.
 const OWNERS: std::ops::Range<usize> = 0..3;
 const FALLBACK: usize = 3;
-/// The number of random histories, all of which must pass.
+/// The number of random histories (simulated sequences of events), all of which must pass.
 const SEEDS: u64 = 1_000;
 /// The number of histories within which an omitted part of the protocol must cause a failure.
 const OMISSION_SEEDS: u64 = 4_000;
@@ -60,13 +61,13 @@ enum Event {
 /// The scenario of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scenario {
-    /// Random events on a single record. The steps of a round must keep it correct without relying on clocks.
+    /// Random events on a single record. The steps of a round must keep the record correct without relying on clocks.
     Random,
     /// The fallback node still holds the deleted value for an owner that has already received the delete.
     StaleFallback,
     /// The deleted value is still in flight to the fallback node, and nodes restart.
     InFlightToFallback,
-    /// The tree contains a second record, which must not be mistaken for a dropped one.
+    /// The tree contains a second record, which must not be mistaken for a record that was garbage collected.
     SecondKey,
 }
 
@@ -82,9 +83,9 @@ enum Omission {
     Drain,
     /// The round does not wait for messages whose senders have timed out.
     GracePeriod,
-    /// The owners ignore the records that they write during the round.
+    /// The owners do not lower their watermarks for the records that they write during the round.
     OwnerWindow,
-    /// The fallback node ignores the records that it stores during the round.
+    /// The fallback node does not veto the tree when it stores a record during the round.
     Veto,
     /// A member that has restarted continues the round.
     RestartCheck,
@@ -280,8 +281,9 @@ impl World {
         self.messages.push(Message { from, to, record, hint, delivers, sent: false, open: true, age: 0 });
     }
 
-    /// Reads a record in order to send it: to an owner, to the fallback node, or from the fallback node to a hinted
-    /// owner. An owner may also read it from the fallback node to repair another owner.
+    /// Reads a record from a random node and queues a message that carries it. The record goes from an owner to another
+    /// owner, from an owner to the fallback node, or from the fallback node to an owner for which it has a hint. In the
+    /// last case, the sender may also be an owner that read the record from the fallback node for a read repair.
     fn read(&mut self) {
         let from_fallback = self.stored(FALLBACK).is_some() && self.rng.random_bool(0.5);
         let from = if from_fallback { FALLBACK } else { self.rng.random_range(0..=FALLBACK) };
@@ -341,7 +343,8 @@ impl World {
         };
         self.nodes[FALLBACK].run(&[done(storage_key(), record_hint_digest, delivered)]);
         if self.nodes[FALLBACK].bucket_hints && delivered == self.stored(FALLBACK).as_deref().and_then(record::digest) {
-            // The record is still held for another owner, but this target now has the whole bucket.
+            // The fallback node still holds the record for another owner. This target has now received the whole
+            // bucket, so its bucket hint is removed.
             self.nodes[FALLBACK].run(&[done(hint_record::whole_bucket(storage_key().bucket), hint.digest, None)]);
         }
     }
@@ -560,7 +563,8 @@ impl Model {
         let mut world = self.0.borrow_mut();
         world.tick();
         world.token += 1;
-        // Only the frontier relies on clocks. The other scenarios run without any minimum age.
+        // Only the `SecondKey` scenario tests the frontier, which is the only part of the protocol that relies on
+        // clocks. The other scenarios run without a minimum tombstone age.
         world.clock_bound = if world.scenario == Scenario::SecondKey { world.nodes[0].wall_ms } else { NEVER };
         drop(world);
         round::run(self).now_or_never().expect("the model responds at once").is_ok()

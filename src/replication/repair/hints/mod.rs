@@ -1,9 +1,9 @@
 //! Hinted handoff: sends an owner the writes that it missed, once it is reachable again.
 //!
 //! The write path creates a hint for a record or for a whole bucket (see `replica::hint_record`), and `replica::hints`
-//! counts the hints and chooses between the two kinds. This module scans each target's hints at a throttled rate, sends
-//! the current records and removes the delivered hints. [`bucket`] delivers bucket hints. A fallback node deletes a
-//! record together with its last hint.
+//! counts the hints and chooses between the two kinds. The owner that missed the write is the hint's *target*. This
+//! module scans each target's hints at a throttled rate, sends the current records and removes the delivered hints.
+//! [`bucket`] delivers bucket hints. A fallback node deletes a record when it removes the record's last hint.
 
 mod bucket;
 mod page;
@@ -30,7 +30,8 @@ use crate::storage::StorageKey;
 const DELIVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry delay after a target failed to accept its hints.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The interval for recounting a target's hints when none are known or its hint budget appears to be exhausted.
+/// The interval at which a target's hints are counted again. This matters when the target appears to have no hints, or
+/// appears to have used up the storage that is allowed for its hints.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the delivery loop.
@@ -45,8 +46,9 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
             let has_hints = repairer.replica.hint_budget().has_hints(target);
             let is_backing_off = failed_at.get(&target).is_some_and(|at| at.elapsed() < RETRY_DELAY);
 
-            // Count every target's hints once, to find the hints stored before a restart. Recount periodically if the
-            // target is reachable or its budget appears exhausted, because a renewed hint is counted twice.
+            // Count every target's hints once, to find the hints stored before a restart. The running count drifts
+            // upwards, because a renewed hint is counted twice. Therefore recount periodically if the target is
+            // reachable or its hint budget appears to be exhausted.
             let due = match counted_at.get(&target) {
                 None => true,
                 Some(at) => {

@@ -39,7 +39,8 @@ struct Delivery {
     storage_key: StorageKey,
     hint_digest: u64,
     record: Option<Bytes>,
-    /// The record's owners, if this node is a fallback node that may delete the record with its last hint.
+    /// The record's owners. Set only if this node is a fallback node and may delete the record when its last hint is
+    /// removed.
     deletable_owners: Option<Vec<NodeId>>,
 }
 
@@ -88,8 +89,9 @@ pub(super) async fn deliver_page(
     counts
 }
 
-/// Loads the records for a page of hints, in order. A corrupt hint is rewritten. If a record is corrupt, an owner
-/// leaves it for anti-entropy to repair, and a fallback node discards it.
+/// Loads the records for a page of hints, in order. A corrupt hint is rewritten. If a record is corrupt and this node
+/// owns it, the record is left for anti-entropy to repair. If this node is only a fallback node, the corrupt record is
+/// discarded.
 async fn load_deliveries(
     base: &Base,
     target: NodeId,

@@ -1,11 +1,13 @@
 //! Catches up a store that has lost writes or was rolled back.
 //!
-//! 1. For each tree, the node asks every other owner which of the node's versions that owner has garbage collected
-//!    (see `replica::dropped`), and discards those versions. Until then the node sends no record of the tree to any
-//!    peer. All other versions are kept, because they may be acknowledged writes that the other owners lost.
+//! 1. For each hash tree, the node asks every other owner which of the locally stored versions have been garbage
+//!    collected on that owner (see `replica::dropped`), and discards those versions. Until then the node sends no
+//!    record of the tree to any peer. All other versions are kept, because they may be acknowledged writes that the
+//!    other owners lost.
 //! 2. The node makes the other owners reject the consensus ballots on which it may have voted (fencing).
-//! 3. The node runs one anti-entropy exchange per tree with every other owner. Later writes reach the node as they
-//!    reach any owner. It does not wait for equal roots, which are rare under heavy writes.
+//! 3. The node runs one anti-entropy exchange per tree with every other owner. Later writes reach the node through
+//!    normal replication. The node does not wait until the root hashes are equal, because that rarely happens under
+//!    heavy writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,12 +39,12 @@ use crate::wire::sync::TreeId;
 
 /// How long to wait for owners that are down.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// The timeout for a query about removed versions.
+/// The timeout for asking an owner which versions it has garbage collected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of trees that are checked concurrently. Most checks are one small request, but each can be slow under
 /// load.
 const CHECK_CONCURRENCY: usize = 128;
-/// The number of trees that are scanned concurrently for removed versions.
+/// The number of trees that are scanned concurrently for versions that other owners have garbage collected.
 const SCAN_CONCURRENCY: usize = 16;
 
 /// Runs the loop that catches up whenever the store falls behind.
@@ -107,7 +109,7 @@ fn check_same_start(replica: &Replica, start_id: u64) -> Result<(), String> {
     }
 }
 
-/// Discards the versions that other owners have removed, in every tree.
+/// Discards the local versions that other owners have garbage collected, in every tree.
 async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     let mut done: BTreeSet<Pair> = BTreeSet::new();
     let scans = Semaphore::new(SCAN_CONCURRENCY);
@@ -136,8 +138,8 @@ async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id:
     }
 }
 
-/// Discards the versions of a tree that the given owners have removed. Returns the tree, the owners that need no
-/// further query, and whether any owner must be asked again.
+/// Discards the local versions in a tree that the given owners have garbage collected. Returns the tree, the owners
+/// that need no further query, and whether any owner must be asked again.
 async fn check_tree(
     repairer: &Arc<Repairer>,
     tree: TreeId,
@@ -174,8 +176,8 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
     loop {
         check_same_start(&repairer.replica, start_id)?;
         let pairs = pairs(repairer);
-        // A split or a change of the replication factor creates new trees, which must be checked before they are
-        // exchanged.
+        // A split or a change of the replication factor creates new trees. Return to the caller, which must check them
+        // for garbage-collected versions before they are exchanged.
         if !repairer.replica.gate().unchecked(pairs.iter().map(|(tree, _)| *tree).collect()).is_empty() {
             return Ok(());
         }
@@ -242,7 +244,7 @@ async fn unchecked(base: &Base, start_id: u64) -> Result<Vec<TreeId>, String> {
     Ok(trees)
 }
 
-/// Asks one owner which of the local versions it has removed, and discards them.
+/// Asks one owner which of the local versions it has garbage collected, and discards those versions.
 async fn discard_removed(
     repairer: &Arc<Repairer>,
     (tree, peer): Pair,

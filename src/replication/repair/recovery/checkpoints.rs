@@ -26,7 +26,8 @@ use crate::storage::StoreError;
 use crate::wire::recovery::{Checkpoint, LastSeen, SeenWrite};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
-/// How long the startup query waits if too few members respond.
+/// The longest time for which a starting node waits for the other members to report what they have seen in its store
+/// (the startup query).
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time after which responses from half of the other members are enough.
 const MAJORITY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,8 +42,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 const ROLLED_BACK: &str = "the store was rolled back to an older copy";
 /// The reason for catching up after the storage engine has detected missing records.
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
-/// The checkpoint sequence that is stored for a former member that missed a purge of tombstones. If that node rejoins,
-/// its store counts as rolled back, whatever it contains.
+/// The checkpoint sequence number that is stored for a former member that missed a purge of tombstones. If that node
+/// rejoins, its store counts as rolled back, whatever it contains.
 const MISSED_PURGE: u64 = u64::MAX;
 
 /// Runs the startup query, and then the loop that writes and sends checkpoints and detects lost writes.
@@ -78,7 +79,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Sends `checkpoint` to a member, and returns the checkpoint and writes that the member last saw in this node's store.
+/// Sends `checkpoint` to a member. Returns this node's latest checkpoint and writes as that member remembers them.
 async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Checkpoint>) -> Option<LastSeen> {
     match peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await {
         Ok(Reply::Checkpoint(seen)) => Some(seen),
@@ -90,7 +91,7 @@ async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Che
     }
 }
 
-/// The combined observations that the other members have of this store.
+/// The checkpoints and writes that the other members remember for this node's store.
 #[derive(Default)]
 struct Observations {
     checkpoints: Vec<Checkpoint>,
@@ -182,10 +183,10 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
 
-    // If this store is an older copy, it may lack dots that this node has already assigned in this epoch. A new dot in
-    // the same epoch would supersede the versions with those dots and remove them from every replica. The node
-    // therefore starts a new epoch unless it is certain that there was no rollback. To be certain, it needs a response
-    // from every member. After a crash, each member must also report at least one write that it saw in this store.
+    // If this store was rolled back, it may lack versions whose dots this node has already assigned in this epoch. A
+    // new dot in the same epoch would supersede those versions and remove them from every replica. The node therefore
+    // starts a new epoch unless it is certain that there was no rollback. To be certain, it needs a response from every
+    // member. After a crash, each member must also report at least one write that it saw in this store.
     let may_be_rolled_back =
         reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.had_unclean_shutdown());
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.served) {
@@ -228,8 +229,8 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     Ok(())
 }
 
-/// Stores the startup checkpoint. If the disk is full but the store is trusted, the node serves reads until the
-/// checkpoint can be stored.
+/// Stores the startup checkpoint. If that fails because the disk is full, and the store is trusted, the node serves
+/// only reads until the checkpoint can be stored.
 async fn store_startup_checkpoint(base: &Base, own: OwnCheckpoint, is_trusted: bool) -> Result<(), StoreError> {
     base.replica.write_own_checkpoint(own).await.inspect_err(|error| {
         let is_full = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
@@ -248,7 +249,7 @@ async fn detect_loss(repairer: &Repairer) {
     }
 }
 
-/// Starts catching up. If that state cannot be stored, the caller detects the loss again and retries.
+/// Starts catching up. If the catching-up state cannot be stored, the caller detects the loss again later and retries.
 async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u64) {
     repairer.replica.gate().stop_serving(reason);
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
@@ -303,7 +304,8 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
                 return supersede_checkpoint(repairer, &own, &known).await;
             }
 
-            // This member did not respond at startup, and has seen more of the store than those that did.
+            // This member did not respond at startup. It remembers a later checkpoint than the members that did
+            // respond, so the store was rolled back.
             let from = repairer.replica.epoch();
             repairer.replica.gate().stop_serving(ROLLED_BACK);
             match repairer.replica.renew(from, ROLLED_BACK).await {
@@ -316,8 +318,9 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
     }
 }
 
-/// Advances this node's checkpoint beyond `known`. A member received `known` from another process that used this node's
-/// name. Although `known` is ahead of this node's checkpoint, it therefore does not indicate a rollback.
+/// Advances this node's checkpoint beyond `known`, a checkpoint that a member received from another process with this
+/// node's name. `known` describes that other process's store, so it is no evidence of a rollback, although it is ahead
+/// of this node's checkpoint.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let GateSnapshot { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
@@ -362,7 +365,8 @@ pub(crate) async fn send_final_checkpoint(repairer: &Repairer, time_limit: Durat
     }
 }
 
-/// Returns what this node last saw of a peer's store, and stores the peer's new checkpoint.
+/// Returns the checkpoint and the latest writes that this node remembers for a peer, and stores the peer's new
+/// checkpoint.
 pub(crate) async fn serve_checkpoint(
     repairer: &Repairer,
     from: &Identity,

@@ -1,5 +1,5 @@
-//! Detects a rolled-back store by checking that it contains the last writes that other members saw in it. This detects
-//! a rollback to a copy that was made after the last checkpoint, which checkpoints alone would miss.
+//! Detects a rolled-back store by checking that it still contains the latest writes that other members know it has
+//! stored. Checkpoints alone would miss a rollback to a copy that was made after the last checkpoint.
 //!
 //! Each node remembers two writes per peer, in memory only. Losing them in a restart is acceptable, because checkpoints
 //! cover everything older.
@@ -12,7 +12,7 @@ use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StoreError;
 use crate::wire::recovery::SeenWrite;
 
-/// Returns the last writes that this node saw in a peer's store.
+/// Returns the latest writes that this node knows the given peer has stored.
 pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
     let PeerWrites { acknowledged, coordinated } = base.replica.last_seen_writes().get(node);
     let mut writes: Vec<SeenWrite> = acknowledged
@@ -21,8 +21,8 @@ pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWr
         .collect();
 
     if let Some(storage_key) = coordinated {
-        // The peer has certainly stored the dots that it assigned itself. It may not have received the dots of other
-        // nodes.
+        // Report only the dots that the peer assigned itself, because it has certainly stored those versions. It may
+        // not have received the versions that other nodes wrote.
         let context = base.replica.context(&storage_key).await?.unwrap_or_default();
         let peer_entries = context.entries().iter().filter(|(actor, _)| actor.node == node);
         let dots = peer_entries.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();
@@ -31,7 +31,7 @@ pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWr
     Ok(writes)
 }
 
-/// Checks whether this store lacks any of the writes that other members saw in it.
+/// Checks whether this store lacks any of the writes that other members know it had stored.
 pub(super) async fn lacks_any(base: &Base, writes: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
     for SeenWrite { storage_key, dots } in writes {

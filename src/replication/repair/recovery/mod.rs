@@ -6,8 +6,9 @@
 //! ([`last_seen_writes`]). A starting node compares its store with these checkpoints and writes before it serves reads
 //! or assigns dots ([`checkpoints`]).
 //!
-//! A store that is behind, or that may have lost writes, gets a new epoch and *catches up* ([`catch_up`]). It discards
-//! the versions that the other owners have removed, keeps those that they lack, and synchronizes its trees with theirs.
+//! A store that is behind, or that may have lost writes, gets a new epoch and *catches up* ([`catch_up`]). The node
+//! discards the versions that the other owners have garbage collected, keeps any other versions that those owners lack,
+//! and synchronizes its hash trees with theirs.
 
 pub(super) mod catch_up;
 pub(super) mod checkpoints;
@@ -30,7 +31,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The state for exchanging checkpoints.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// The members that have reported their observations of this store since the process started.
+    /// The members that have told this node, since the process started, which checkpoint and writes they remember for
+    /// its store.
     heard: Mutex<BTreeSet<NodeId>>,
     /// Serializes access to the stored checkpoints.
     checkpoint_lock: tokio::sync::Mutex<()>,

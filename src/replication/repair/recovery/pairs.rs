@@ -1,4 +1,5 @@
-//! The hash trees that this node owns, each paired with each of its other owners.
+//! Lists the (hash tree, peer) pairs that recovery must synchronize. There is one pair for each tree that this node
+//! owns and each other owner of that tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use crate::wire::sync::TreeId;
 /// The number of pairs that are exchanged concurrently.
 pub(super) const EXCHANGE_CONCURRENCY: usize = 16;
 
-/// A tree and another owner of it.
+/// A hash tree, and one of its owners other than this node.
 pub(super) type Pair = (TreeId, NodeId);
 
-/// Returns the pairs whose trees are already equal.
+/// Returns the pairs for which the local tree already equals the peer's tree.
 pub(super) async fn equal_pairs(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
     let mut by_peer: BTreeMap<NodeId, Vec<TreeId>> = BTreeMap::new();
     pairs.iter().for_each(|(tree, peer)| by_peer.entry(*peer).or_default().push(*tree));

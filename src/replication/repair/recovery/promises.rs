@@ -26,7 +26,7 @@ use crate::replication::repair::sync::refill;
 use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery};
 use crate::wire::consensus::Fenced;
 
-/// The time after which a promise that no proposal has fulfilled counts as abandoned by its proposer.
+/// If no proposal has followed a promise within this time, the promise counts as abandoned by its proposer.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// Runs the loop that recovers whenever promises may have been forgotten or abandoned.
@@ -87,11 +87,11 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
     }
 }
 
-/// Makes the other owners reject every ballot that this node may have voted on before it lost data. After that, no round
-/// that is still running can count a lost vote.
+/// Makes the other owners reject every ballot that this node may have voted on before it lost data. After that, a
+/// consensus round that is still running cannot succeed on the basis of a vote that this node has forgotten.
 pub(super) async fn fence_lost_votes(base: &Base, owners: &BTreeSet<NodeId>) -> Result<(), String> {
     let highest = fence(base, owners, Ballot::NONE).await?;
-    // The margin covers this node's own last ballots, which the others may not have seen yet.
+    // Add a margin for this node's own most recent ballots, which the other owners may not have seen yet.
     let highest = highest.max(base.replica.acceptor().highest()).plus(CEILING_MARGIN);
     fence(base, owners, highest).await?;
     base.replica.inherit(Fenced { highest, open: None }).await.map_err(|error| error.to_string())

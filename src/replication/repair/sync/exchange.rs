@@ -5,8 +5,8 @@
 //! 3. Merge the records that the peer returns, and send the records that it asks for.
 //! 4. Repeat from step 2 until the partition is covered.
 //!
-//! Records use the normal replica write path in both directions. An interrupted exchange needs no saved state, because
-//! the records that it has already transferred no longer differ in the next exchange.
+//! Records use the normal replica write path in both directions. An interrupted exchange needs no saved state: the
+//! records that were already transferred are equal on both sides, so the next exchange skips them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,8 +6,9 @@
 //!    the peer's side of that exchange.
 //!
 //! The least recently compared tree goes first. Exchanges run one at a time, each followed by a pause proportional to
-//! its duration. When a peer reconnects or a partition is rescanned, comparisons are reordered but do not run faster.
-//! Records held as a fallback node are not compared, because hinted handoff delivers them.
+//! its duration. When a peer reconnects or a partition is rescanned, the affected comparisons move to the front of the
+//! schedule, but the pauses still apply. Records that this node holds as a fallback node are not compared, because
+//! hinted handoff delivers them.
 
 mod exchange;
 mod partition_locks;
@@ -70,7 +71,8 @@ pub(crate) async fn copy_tree(repairer: &Arc<Repairer>, peer: NodeId, tree: Tree
     (Exchange { repairer, peer, purpose: Purpose::Copy }).sync_once(tree).await
 }
 
-/// Synchronizes a tree in both directions. On success, each side has merged every record that the other had before.
+/// Synchronizes a tree in both directions. On success, each node has merged every record that the other node held when
+/// the exchange began.
 pub(crate) async fn exchange(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::Repair }).sync_once(tree).await
 }

@@ -1,8 +1,8 @@
 //! Tracks the partitions with an exchange in progress. A partition is synchronized with only one peer at a time,
 //! because two peers would send the same records.
 //!
-//! A local exchange holds the partition until it ends. A peer's exchange gets a lease, which ends when the peer
-//! compares roots again or stays silent for too long.
+//! An exchange that this node starts holds the partition until the exchange ends. An exchange that a peer starts gets a
+//! lease on the partition. The lease ends when the peer compares root hashes again, or sends no request for too long.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -103,7 +103,7 @@ mod tests {
         assert!(!locks.grant_lease(partition, NodeId(2)));
         assert!(locks.try_lock(partition).is_none());
         locks.end_lease(partition, NodeId(2));
-        assert!(locks.try_lock(partition).is_none(), "another peer holds the lease");
+        assert!(locks.try_lock(partition).is_none(), "a peer must not be able to end another peer's lease");
         tokio::time::advance(LEASE * 2).await;
         assert!(locks.grant_lease(partition, NodeId(2)), "the lease of a silent peer must expire");
         locks.end_lease(partition, NodeId(2));

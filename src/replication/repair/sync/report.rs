@@ -62,9 +62,10 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
 
     let now = Instant::now();
     let running_ms = millis(now - repairer.started);
-    // A start time in the future came from an earlier run of this process, so the repair starts again.
+    // The start time counts from the start of the process. A time in the future must therefore date from before a
+    // restart, so the repair starts again.
     let since_ms = request.since_ms.filter(|since| *since <= running_ms).unwrap_or_else(|| {
-        // Clear earlier rejections, because those records are retried.
+        // Clear the list of trees with rejected records, because this repair tries to merge those records again.
         repairer.sync.clear_rejections(request.partition);
         repairer.sync.schedule().expedite(None, request.partition, now);
         let repair =

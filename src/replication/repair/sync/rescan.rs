@@ -32,7 +32,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     loop {
         repairer.replica.reset_trees_on_new_epoch();
         let maintained = repairer.sync.maintained();
-        // After a split, `maintained` can briefly lag behind the forest. Skip partitions that the forest does not have.
+        // After a split, `maintained` can briefly list partitions that no longer exist in the forest (this node's set
+        // of hash trees). Skip those partitions.
         let unknown = repairer.replica.trees().with(|forest| {
             let is_in_forest = |partition| forest.partitions().index_of(partition).is_some();
             next_unknown(&maintained, last_tried, |partition| forest.is_known(partition) || !is_in_forest(partition))
@@ -84,7 +85,7 @@ async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause_
         let (items, more, corrupt) = read_page(repairer, &cursor).await?;
         unreadable += corrupt;
 
-        // If the store's epoch changed during the read, the page does not belong to the epoch of the trees.
+        // If the store's epoch changed during the read, the trees are discarded and the page must not be applied.
         if repairer.replica.reset_trees_on_new_epoch() {
             return Ok(());
         }

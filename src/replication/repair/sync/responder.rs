@@ -64,8 +64,8 @@ pub(crate) fn sums(repairer: &Repairer, from: &Identity, request: &SumsRequest) 
     sums.ok_or_else(|| ServeError::Invalid("the requested hash tree nodes do not exist".to_owned()))
 }
 
-/// Returns a page of the records in the requested leaves that the peer lacks, and the tree keys that this node wants in
-/// return.
+/// Returns a page of records from the requested leaves, containing only records that the peer lacks or holds in a
+/// different state. Also returns the key hashes (tree keys) of the records that the peer should send to this node.
 pub(crate) async fn records(
     repairer: &Arc<Repairer>,
     from: &Identity,

@@ -1,4 +1,5 @@
-//! The anti-entropy job, which compares the roots that are due and synchronizes the trees that differ.
+//! The anti-entropy job. It compares the root hashes of the trees that are due for comparison, and synchronizes the
+//! trees that differ.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -43,7 +44,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
         track_connections(repairer, &view, &mut connected);
 
-        // A node that is catching up synchronizes with every other owner itself, so comparing would duplicate the work.
+        // Skip scheduled comparisons while either node is catching up. That node already synchronizes with every other
+        // owner, so comparing would duplicate the work.
         let is_catching_up = repairer.replica.gate().catching_up().is_some();
         let usable = |peer: NodeId| {
             let is_past_connect_delay = connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY);
@@ -79,7 +81,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Tracks when peers connected, and makes all comparisons with a newly connected peer due.
+/// Records the time at which each peer connected, and schedules all comparisons with a newly connected peer to run as
+/// soon as possible.
 fn track_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTreeMap<NodeId, Instant>) {
     connected.retain(|peer, _| repairer.peer(*peer).is_connected());
     for peer in view.others() {

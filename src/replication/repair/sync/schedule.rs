@@ -1,4 +1,5 @@
-//! Schedules tree comparisons. The least recently verified (peer, tree) pair goes first, unless others are expedited.
+//! Schedules tree comparisons. The (peer, tree) pair that was least recently found equal goes first, unless other pairs
+//! have been expedited.
 //!
 //! This module is pure. The caller supplies the time, the results of comparisons and the reachability of peers.
 
@@ -26,7 +27,7 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 #[derive(Debug, Clone, Copy)]
 struct Comparison {
     verified: Option<Instant>,
-    /// This node has received every record that the peer held at this time. The time is tracked separately from
+    /// A time at which the peer held no record that this node has not since received. It is tracked separately from
     /// `verified`, because a tree with a constantly written key may never be found equal.
     received_at: Option<Instant>,
     /// The root when the trees were last equal. `None` forces a comparison even if the local tree is unchanged.
@@ -310,7 +311,7 @@ mod tests {
         assert_eq!(schedule.stuck(), BTreeMap::from([(NodeId(1), 1)]));
         schedule.expedite(Some(NodeId(2)), None, now);
         schedule.expedite(None, Some(PartitionId(9)), now);
-        assert!(schedule.next(now, |_| true).is_none(), "the filters do not match this comparison");
+        assert!(schedule.next(now, |_| true).is_none(), "filters for another peer or partition must not expedite this comparison");
         schedule.expedite(Some(NodeId(1)), Some(PartitionId(0)), now);
         assert!(schedule.next(now, |_| true).is_some());
     }

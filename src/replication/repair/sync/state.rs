@@ -29,7 +29,7 @@ pub(crate) struct SyncState {
     pub(super) traffic: Mutex<BTreeMap<NodeId, SyncTraffic>>,
     /// The repair that an administrator requested most recently.
     pub(super) repair: Mutex<Option<RequestedRepair>>,
-    /// The (peer, tree) pairs that remain different because records were rejected.
+    /// The (peer, tree) pairs that remain different because one side rejected records during an exchange.
     pub(super) rejected: Mutex<BTreeSet<(NodeId, TreeId)>>,
     rng: Mutex<StdRng>,
 }
