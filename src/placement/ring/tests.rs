@@ -87,7 +87,10 @@ fn check_balance(ring: &Ring, what: &str) {
         // ideal.
         let first = f64::from(load.first);
         let ideal = load.ideal.max(owned) / width as f64;
-        assert!(first <= (ideal * 1.05).max(ideal + 1.0) + 1e-6, "{what}: {load:?} is the first owner of too many partitions");
+        assert!(
+            first <= (ideal * 1.05).max(ideal + 1.0) + 1e-6,
+            "{what}: {load:?} is the first owner of too many partitions"
+        );
     }
 }
 

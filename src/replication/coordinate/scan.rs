@@ -437,7 +437,11 @@ mod tests {
 
     #[test]
     fn read_ahead_matches_the_remaining_page() {
-        assert_eq!(read_ahead(100, 0, 1), CONCURRENCY, "read as many buckets as allowed while no record has been found");
+        assert_eq!(
+            read_ahead(100, 0, 1),
+            CONCURRENCY,
+            "read as many buckets as allowed while no record has been found"
+        );
         assert_eq!(read_ahead(900, 100, 1), 9);
         assert_eq!(read_ahead(1, 999, 1), 1);
         assert_eq!(read_ahead(50, 150, 3), 1);

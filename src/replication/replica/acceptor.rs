@@ -454,7 +454,11 @@ mod tests {
         );
         acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
         assert_eq!(confirm(&acceptor, 3), Ok(()));
-        assert_eq!(acceptor.prepare(&KEY, Ballot(3), Ballot(10)), Err(Ballot(10)), "ballots up to the old ceiling must still be rejected after recovery");
+        assert_eq!(
+            acceptor.prepare(&KEY, Ballot(3), Ballot(10)),
+            Err(Ballot(10)),
+            "ballots up to the old ceiling must still be rejected after recovery"
+        );
     }
 
     #[test]

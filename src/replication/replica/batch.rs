@@ -123,8 +123,9 @@ pub(crate) struct BatchPlan {
 }
 
 impl BatchPlan {
-    /// Returns the keys that the batch writes, excluding deleted keys. Each key comes with a flag that is set if its
-    /// record replaces another record or is a new proposal. Watchers must always be notified of flagged keys.
+    /// Returns the keys that the batch writes, excluding keys whose records it removes. Each key comes with a flag,
+    /// which is set if the key already had a record or if the batch accepts a consensus proposal for it. Watchers must
+    /// always be notified of flagged keys.
     pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
         let written = self.entries.iter().filter(|(_, entry)| entry.dirty && !entry.drop && !entry.is_only_stripped());
         written.map(|(storage_key, entry)| (storage_key, entry.before != PreviousRecord::Absent || entry.is_accepted))
@@ -245,7 +246,8 @@ pub(crate) fn plan(
     renew_hints(ops, &mut entries, context.wall_ms);
 
     let mut mutations = Vec::with_capacity(entries.len());
-    // Write the floor even if it is unchanged: a store that was wiped while the node was running has lost it.
+    // Write the floor for dot counters even if it is unchanged, because a store that was wiped while the node was
+    // running has lost it.
     if writes_floor {
         let value = system::encode_floor(context.hash, context.floor.get());
         mutations.push(Mutation::Put { slot: system::floor_key(context.node), value });
@@ -303,7 +305,8 @@ fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_
         let Some(entry) = entries.get_mut(storage_key).filter(|_| !hints.is_empty()) else { continue };
         let Some(digest) = entry.record.as_deref().and_then(record::digest) else { continue };
 
-        // The new hint needs the record, so cancel any deletion caused by a hint that this batch removes.
+        // The new hint needs the record. If this batch also removes the record's previous last hint, cancel the
+        // resulting deletion of the record.
         entry.drop = false;
         for hint in hints {
             let entry = entries.entry(hint.clone()).or_default();
@@ -325,12 +328,12 @@ struct Planner<'a, 'b> {
     context: &'a mut PlanContext<'b>,
     /// Whether the batch deletes a record, which requires storing the counter floor.
     writes_floor: bool,
-    /// The requests whose versions the batch replaces.
+    /// The fingerprints of the requests whose versions the batch overwrites.
     replaced: Vec<Fingerprint>,
     /// The fingerprints of retried requests whose IDs this batch evicts from their records. They must be persisted in
     /// the deduplication table instead.
     retried: Vec<Fingerprint>,
-    /// The last key with many siblings.
+    /// The last key in this batch that reached `MANY_SIBLINGS` siblings, with its sibling count.
     many_siblings: Option<(StorageKey, usize)>,
     /// The highest ballot that the stored ceiling must cover after this batch.
     promised: Ballot,
@@ -426,13 +429,14 @@ impl Planner<'_, '_> {
 
         let mut seen = Cow::Borrowed(&mint.seen);
         if Ballot::of(&seen) > state.ballot() {
-            // Only consensus may raise a key's ballot, and a client could send any number. The write still replaces the
-            // proposal that the client has read, because `after` lists that proposal's request ID.
+            // Only consensus may raise a key's ballot, and a client could put any ballot into its context, so cap the
+            // ballot at the stored one. The write still replaces the proposal that the client has read, because `after`
+            // lists that proposal's request ID.
             seen.to_mut().limit(Actor::REGISTER, state.ballot().0);
         }
         if is_late {
-            // A late overwrite replaces only versions written before its cutoff, and writes that were queued ahead of
-            // it.
+            // An overwrite that has missed its cutoff replaces only the versions that were written before the cutoff,
+            // and the writes that were queued ahead of it on this node.
             let OverwriteCutoff { until_ms, arrived_late } = mint.cutoff;
             let was_queued_ahead = |version: &Version| {
                 version.dot.actor == actor
@@ -467,8 +471,8 @@ impl Planner<'_, '_> {
         }
 
         let may_replace = !is_late && !was_replaced && state.last().is_some_and(|last| last.request == request);
-        // A duplicate overwrite can still change the record, because the coordinator of the first attempt may have
-        // crashed before it replaced the versions that it had missed.
+        // A duplicate of an overwrite can still change the record. The coordinator of the first attempt may have
+        // crashed before it replaced the older versions that only other replicas held.
         let is_changed = is_new || mint.replaces_all && may_replace && state.forget_before(request);
         if is_changed {
             check_limits(&state)?;
@@ -488,8 +492,9 @@ impl Planner<'_, '_> {
         Ok(PlannedMint::Done { dot, may_replace })
     }
 
-    /// Checks whether the client has seen a version that this replica lacks, either in its context or by request ID.
-    /// The new version's stamp must be later than the stamps of all such versions.
+    /// Checks whether the client has seen a version that this replica lacks. The request identifies such versions
+    /// through its causal context or by their request IDs. This matters because the new version's stamp must be later
+    /// than the stamps of all versions that the client has seen.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |request_id: &RequestId| {
             state.applies(request_id.plain())
@@ -573,9 +578,9 @@ impl Planner<'_, '_> {
         let vote = match unprepared {
             None => acceptor.accept(key, accepted, *base, ballot),
             Some(Unprepared { age_ms, .. }) => {
-                // The proposer skipped phase 1, so reject the proposal if this replica's response to a prepare would
-                // have changed the outcome. That is the case if the replica has versions that the proposer lacks, or
-                // cannot rule out that one of the requests was already applied.
+                // The proposer skipped phase 1 (prepare). Reject the proposal if this replica's response in phase 1
+                // would have changed the outcome. That is the case if this replica has versions that the proposer
+                // lacks, or if it cannot rule out that one of the proposal's requests was already applied.
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
                 let is_new = *age_ms <= millis(dedup.dedup_window())
@@ -588,14 +593,15 @@ impl Planner<'_, '_> {
             }
         };
         match vote {
-            // If the merge fails, reset the pending ballot to the previously accepted one, so that the batch does not
-            // clear the promise.
+            // If the merge fails, tell the acceptor that the batch stores the previously accepted ballot instead of the
+            // new one. The end of the batch then does not clear the promise.
             Ok(()) => {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
                 self.entry(key)?.is_accepted = true;
-                // This vote does not need a higher ceiling. Raising it now lets this node propose later without first
-                // storing a new ceiling, which would fail if its disk were full by then.
+                // This vote does not need a higher ballot ceiling (the persisted upper bound on promised ballots).
+                // Raising the ceiling now lets this node propose later without first storing a new ceiling, which would
+                // fail if its disk were full by then.
                 self.promised = self.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
                 self.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
@@ -633,9 +639,10 @@ impl Planner<'_, '_> {
         }
 
         let entry = self.entry(&apply.storage_key)?;
-        // Compare digests if the local record has one. A record whose expired values were stripped keeps its digest, so
-        // it counts as equal to the original. Two stripped records with the same state but different digests count as
-        // different, so their replicas still converge.
+        // If the local record has a digest, compare the digests instead of the decoded states. A record whose expired
+        // values were stripped keeps its digest, so it counts as equal to the original. Two stripped records with the
+        // same state but different digests count as different. They are then merged, which makes the replicas' digests
+        // converge.
         let is_same = match entry.digest() {
             Some(digest) => record::digest(&apply.record) == Some(digest),
             None => entry.state.as_ref() == Some(&incoming),
@@ -654,8 +661,9 @@ impl Planner<'_, '_> {
             _ => (incoming, None),
         };
         let is_intact = entry.before != PreviousRecord::Unreadable;
-        // Only a version with an unknown dot can be a delayed duplicate. If the dot is known, the version was replaced
-        // earlier, and it can come back only because consensus did not choose the proposal that replaced it.
+        // Only a version with an unknown dot can be a delayed duplicate. A version with a known dot must not be
+        // removed: if it was replaced earlier and now returns, then consensus did not choose the proposal that replaced
+        // it.
         let is_new = |version: &Version| entry.state.as_ref().is_none_or(|local| !local.context().covers(version.dot));
         let deduplicated = state.forget_replaced(|version| {
             is_intact && is_new(version) && dedup.was_replaced(hash, &apply.storage_key, version.request)
@@ -704,8 +712,8 @@ impl Planner<'_, '_> {
             (entry.drop, entry.dirty) = (true, false);
         }
 
-        // A bucket hint for this target does not keep the record alive, because the target now has the current record.
-        // The bucket hint itself stays for the other records.
+        // If the removed hint was the last one, delete the record. A bucket hint for the same target does not prevent
+        // that, because the target now has the current record. The bucket hint itself stays for the other records.
         let local_actor = self.actor();
         let Some(entry) = self.entries.get_mut(&removal.storage_key).filter(|entry| is_last && !entry.dirty) else {
             return;
@@ -735,7 +743,7 @@ impl Planner<'_, '_> {
         !cleanup.hint_targets.iter().any(has_hint) && self.remove(&cleanup.storage_key, cleanup.digest).is_some()
     }
 
-    /// Removes the dead records that have not changed, and returns their number.
+    /// Removes each deleted or expired record that still has the expected digest, and returns the number removed.
     fn purge(&mut self, purge: &Purge) -> usize {
         let wall_ms = self.context.wall_ms;
         let mut removed = 0;
@@ -747,7 +755,8 @@ impl Planner<'_, '_> {
             }
             let Some(state) = self.remove(storage_key, *digest) else { continue };
 
-            // Another owner may still hold the tombstone, which would win over a proposal with a lower ballot.
+            // Reject all ballots up to the tombstone's from now on. Another owner may still hold the tombstone, which
+            // would win over a new proposal with a lower ballot.
             self.context.acceptor.fence(state.ballot());
             self.promised = self.promised.max(state.ballot());
             self.advance_frontier(purge.frontier.clone(), state.latest_stamp().unwrap_or_default());
@@ -796,7 +805,8 @@ impl Planner<'_, '_> {
         true
     }
 
-    /// Raises a garbage collection frontier, in the same batch that removes the record.
+    /// Raises a garbage collection frontier (the latest stamp of any collected record) to `latest`. The new frontier is
+    /// stored in the same batch that removes the record.
     fn advance_frontier(&mut self, storage_key: StorageKey, latest: Stamp) {
         let hash = self.context.hash;
         let entry = self.entries.entry(storage_key).or_default();

@@ -1,11 +1,12 @@
 //! Deduplication: remembers the requests whose versions were replaced by later writes on this replica, so that a
 //! delayed duplicate of such a request has no effect.
 //!
-//! A retried request can be coordinated twice, and one of its two versions can arrive long after the other was
-//! replaced. Most such duplicates are recognized from the record alone, because a record lists its recent request IDs.
-//! This table holds the IDs that no longer fit into the record. A version whose ID is in the table is dropped from the
-//! record while its dot stays in the context, which removes the version from every replica. A coordinator that receives
-//! a write whose ID is in the table reports the write as already applied.
+//! A retried request can be coordinated twice, which creates two versions of the same write. One version can arrive at
+//! a replica long after a later write has replaced the other version. Most such duplicates are recognized from the
+//! record alone, because a record lists its recent request IDs. This table holds the IDs that no longer fit into the
+//! record. A version whose ID is in the table is dropped from the record while its dot stays in the context, which
+//! removes the version from every replica. If a coordinator receives a write whose ID is in the table, it reports the
+//! write as already applied.
 //!
 //! # Why every duplicate is caught
 //!
@@ -13,26 +14,28 @@
 //!    flagged attempt informs the other owners before it writes. If the first attempt succeeds after a retry was sent,
 //!    the client sends another attempt, and reports success only after a flagged attempt succeeds. The coordinator of
 //!    an acknowledged write therefore knows about the retry, and so does every owner that responded to it.
-//! 2. Those owners store a *retry marker* no later than the write itself ([`DedupTable::plan_update`]).
-//! 3. Those owners store the write, so they notice when it is replaced, and they store its ID in the same batch.
+//! 2. Those owners store a *retry marker*, which records that the request was retried. The marker is stored no later
+//!    than the write itself ([`DedupTable::plan_update`]).
+//! 3. Those owners also store the write, so they notice when a later write replaces it. The batch that replaces the
+//!    write also stores the write's request ID.
 //! 4. Stored IDs are removed only after repair has proven that no duplicate is left.
-//! 5. A duplicate eventually reaches every owner, including an owner that has its ID, unless all such owners have lost
-//!    their disks or no longer own the key.
+//! 5. A duplicate eventually reaches every owner. It is therefore caught by an owner that has stored its ID, unless all
+//!    such owners have lost their disks or no longer own the key.
 //!
-//! A write can be replaced before its retry marker arrives. To cover that gap, the IDs of *all* replaced requests stay
-//! in memory for a limited time. This is also the only protection with clients and nodes of release 0.1.0, which have
-//! no retry flag.
+//! A write can be replaced before its retry marker arrives. To cover that gap, the request ID of *every* replaced write
+//! stays in memory for a limited time, whether or not the write was retried. These in-memory IDs are also the only
+//! protection against duplicates from clients and nodes of release 0.1.0, which have no retry flag.
 //!
 //! # Why no write is lost
 //!
 //! A write's ID is in the table only if the version that replaced the write was stored here in the current epoch. That
 //! version supersedes the write on every replica that it reaches, whether or not the replica has the duplicate.
 //!
-//! - If the store may have lost data, its epoch changes, and only the IDs that are still stored remain.
-//! - A corrupt record may have been the only copy of the replacing version, so the batch that overwrites it invalidates
-//!   all IDs for its key.
-//! - If corruption destroys a log range including its record keys, it is unknown which records are missing, so all IDs
-//!   that were stored before the corruption was detected are invalid.
+//! - If the store may have lost data, its epoch changes. The table then keeps only the IDs that are still in the store.
+//! - A corrupt record may have held the only copy of the replacing version. The batch that overwrites the corrupt
+//!   record therefore invalidates all IDs for its key.
+//! - If corruption destroys a range of the log together with the keys in it, it is unknown which records are missing.
+//!   All IDs that were stored before the corruption was detected are then invalid.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -81,7 +84,8 @@ pub(crate) struct DedupTable {
     complete_since: Instant,
     /// The maximum number of fingerprints in a generation.
     generation_max: usize,
-    /// The retried requests, which are persisted and kept longer.
+    /// The part of the table that is stored on disk. It covers only retried requests, and keeps them longer than the
+    /// in-memory generations do.
     pub(crate) persisted: DedupStore,
     /// The retry markers that no batch has stored yet.
     pending_markers: Vec<Fingerprint>,
@@ -123,8 +127,8 @@ impl DedupTable {
             || self.persisted.contains(fingerprint)
     }
 
-    /// Checks whether the write with this request ID was replaced on this replica. Returns `false` if the key's record
-    /// was found corrupt, because the replacing version may have been lost.
+    /// Checks whether the write with this request ID was stored on this replica and then overwritten. Returns `false`
+    /// if the key's record was found corrupt, because the version that overwrote the write may have been lost.
     pub(crate) fn was_replaced(&self, hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> bool {
         self.contains(dedup_store::fingerprint(hash, storage_key, request))
             && !self.persisted.contains(dedup_store::corruption_marker(hash, storage_key))
@@ -135,12 +139,13 @@ impl DedupTable {
         epoch == self.epoch
     }
 
-    /// Returns how far back the table is complete, measured from now.
+    /// Returns the length of the period, ending now, for which the table is complete.
     pub(crate) fn dedup_window(&self) -> Duration {
         self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
     }
 
-    /// Records that requests up to now may have been applied without this replica's knowledge.
+    /// Marks the table as incomplete for the time before now, because requests may have been applied without this
+    /// replica's knowledge.
     pub(crate) fn restart_dedup_window(&mut self) {
         self.complete_since = Instant::now();
     }
@@ -181,8 +186,8 @@ impl DedupTable {
         self.remember(stored.replaced);
     }
 
-    /// Returns the exclusive bound on entry numbers from [`DedupStore::needed_until`], together with the current epoch.
-    /// Pass both to `release`.
+    /// Returns the current epoch and an exclusive upper bound on the numbers of the persisted entries (see
+    /// [`DedupStore::needed_until`]). Passing both to `release` later frees the entries that exist now.
     pub(crate) fn needed_until(&self) -> Option<(Epoch, u64)> {
         self.persisted.needed_until().map(|until| (self.epoch, until))
     }
@@ -238,6 +243,9 @@ mod tests {
         assert!(table.contains(1) && !table.contains(999));
         assert!(table.is_for_epoch(Epoch(1)) && !table.is_for_epoch(Epoch(2)));
         table.reload(Epoch(2), DedupStore::default());
-        assert!(!table.contains(1), "the store may have lost the replacing version");
+        assert!(
+            !table.contains(1),
+            "a new epoch must clear the table, because the store may have lost the overwriting version"
+        );
     }
 }

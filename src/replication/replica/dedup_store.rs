@@ -1,9 +1,9 @@
-//! The persisted part of the deduplication table: retry markers, and the IDs of retried writes whose versions were
-//! replaced by later writes.
+//! The persisted part of the deduplication table. It holds the IDs of retried writes whose versions were replaced by
+//! later writes, and a *retry marker* for each retried write that has not been replaced yet.
 //!
-//! A duplicate can stay for days on the disk of a node that is down. Its ID is therefore kept like a tombstone: it is
-//! never evicted by age or count, and is removed only once repair has shown that no duplicate is left. The
-//! [`dedup`](super::dedup) module explains why that is sufficient.
+//! A duplicate of a write can stay for days on the disk of a node that is down. The write's ID is therefore kept like a
+//! tombstone: it is never evicted by age or count, and is removed only once repair has shown that no duplicate is left.
+//! The [`dedup`](super::dedup) module explains why that is sufficient.
 //!
 //! Each batch stores its fingerprints in one storage entry. Entries are numbered in increasing order, and all of them
 //! are also kept in memory.
@@ -41,9 +41,10 @@ pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
     !fingerprint
 }
 
-/// Returns the marker for a key whose record was corrupt. The marker invalidates the key's fingerprints, because the
-/// replacing versions may have been lost with the record. No request has this fingerprint, because request IDs are
-/// hashed without their flag bits.
+/// Returns the marker that records that this key's record was corrupt. While the marker is in the table, all
+/// fingerprints of the key are ignored. They claim that later versions exist, but those versions may have been lost
+/// with the record. No request has the marker as its fingerprint, because request IDs are hashed without their flag
+/// bits.
 pub(crate) fn corruption_marker(hash: &ClusterHash, storage_key: &StorageKey) -> Fingerprint {
     hash.request_fingerprint(&storage_key.key, u64::MAX, u64::MAX)
 }
@@ -58,8 +59,8 @@ pub(crate) struct DedupStore {
     next: u64,
     /// Entries below this number are no longer needed, because no duplicate of their requests is left.
     needed_from: u64,
-    /// A tag that identifies the current gaps (log ranges lost to corruption), or `None` if there are no gaps. It is
-    /// appended to every new entry, so an entry without it predates the gaps.
+    /// A tag that identifies the log ranges that were lost to corruption (gaps), or `None` if the log has no gaps. The
+    /// tag is appended to every new entry. An entry without the tag was therefore stored before the gaps were detected.
     gap_tag: Option<Fingerprint>,
 }
 
@@ -85,8 +86,8 @@ impl DedupStore {
     /// Loads a stored entry. Entries must be loaded in order.
     pub(crate) fn load(&mut self, hash: &ClusterHash, key: &[u8], value: &[u8]) {
         let Some(number) = system::dedup_entry_number(key) else { return };
-        // Keep a corrupt entry as an empty one, so that it is eventually deleted. Other owners have its fingerprints
-        // too.
+        // Keep a corrupt entry as an empty entry, so that it is eventually deleted. Losing its fingerprints is
+        // tolerable, because other owners have them too.
         let Some(mut fingerprints) = system::decode_fingerprints(hash, value) else {
             return self.add(number, Vec::new());
         };
@@ -114,7 +115,8 @@ impl DedupStore {
         self.entries.len()
     }
 
-    /// Returns the next entry number, as an exclusive bound for `release`, or `None` if all entries are released.
+    /// Returns the number of the next entry. Passing it to `release` later frees all entries that exist now. Returns
+    /// `None` if all entries have already been released.
     pub(crate) fn needed_until(&self) -> Option<u64> {
         (self.next > self.needed_from).then_some(self.next)
     }

@@ -1,9 +1,10 @@
-//! Tells an owner whose store was rolled back which of its versions have been garbage-collected.
+//! Answers the query of an owner whose store was rolled back. That owner asks which of its versions have been
+//! garbage-collected in the meantime.
 //!
 //! The *frontier* of a namespace in a partition is the latest stamp of any record that this node has collected there. A
 //! record is collected only after all owners have synchronized their trees. At the time of the collection, this node
-//! therefore had every version that any owner had with a stamp up to the frontier. If such a version is now neither
-//! stored here nor covered by a stored context, all owners have collected it.
+//! had therefore received every version with a stamp up to the frontier. If such a version is now neither stored here
+//! nor covered by a stored context, all owners have collected it.
 //!
 //! Versions after the frontier are never reported, because they may be acknowledged writes that other owners have lost.
 //! The frontier is kept in the store that it describes, so a rolled-back or wiped store reports fewer versions, but
@@ -48,8 +49,8 @@ impl Replica {
             return Err(ServeError::Invalid(text));
         }
 
-        // Report no versions instead of failing. An error would block the caller from catching up, and this node's own
-        // repair may be waiting for the caller.
+        // If this store has lost records, respond with an empty result instead of an error. An error would block the
+        // caller from catching up, and this node's own repair may be waiting for the caller.
         if self.has_lost_records() {
             return Ok(DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] });
         }
@@ -106,8 +107,9 @@ fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = 
 /// (`local` is `None`), no version is reported.
 fn dropped(versions: &[(Dot, Stamp)], local: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
     let Some(local) = local else { return Vec::new() };
-    // A value that is proposed again keeps its stamp but gets a new ballot. If the local record has any ballot, the
-    // key's proposals have therefore not been collected.
+    // A consensus value that is proposed again keeps its stamp but gets a new ballot, and hence a new dot. A proposal's
+    // dot may therefore be unknown here although the proposal was not collected. If the local record has any ballot,
+    // report none of the key's proposals as collected.
     let is_known =
         |dot: Dot| local.context().covers(dot) || dot.actor == Actor::REGISTER && local.ballot() > Ballot::NONE;
     let is_collected = |(dot, stamp): &&(Dot, Stamp)| *stamp <= frontier && !is_known(*dot);
@@ -139,6 +141,10 @@ mod tests {
         assert_eq!(dropped(&versions, Some(&local), Stamp(5)), [dot(2)]);
         assert_eq!(dropped(&versions, Some(&Siblings::new()), Stamp(9)), [dot(1), dot(2), dot(3)]);
         assert_eq!(dropped(&versions, Some(&Siblings::new()), Stamp(0)), []);
-        assert_eq!(dropped(&versions, None, Stamp(9)), [], "an unreadable record proves nothing");
+        assert_eq!(
+            dropped(&versions, None, Stamp(9)),
+            [],
+            "no version may be reported as collected if the local record is unreadable"
+        );
     }
 }

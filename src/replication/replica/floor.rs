@@ -1,8 +1,8 @@
-//! The lower bound for the counters of new dots.
+//! The *floor*: the lower bound for the counters of new dots.
 //!
 //! The dots that this node has assigned for a key are recorded only in the context of the key's record. Before a record
-//! is removed, the floor is therefore raised to the record's counter, and stored in the same batch. New counters start
-//! above the floor, so a dot never identifies two values.
+//! is removed, the floor is therefore raised to this node's highest counter in that record. The new floor is stored in
+//! the same batch as the removal. New counters start above the floor, so a dot never identifies two values.
 //!
 //! Dropping a namespace removes all its records at once. If the namespace is created again, a context or backup from
 //! the dropped namespace must not cover the new writes. Every catalog change therefore raises the floor above all

@@ -1,12 +1,14 @@
 //! In-memory bookkeeping for garbage collection. The write loop updates it, and `repair::gc` reads it.
 //!
-//! - The *window* records which trees were written since a round began. The safety of garbage collection depends on it.
+//! - The *window* records which trees were written since the current garbage collection round began. The safety of
+//!   garbage collection depends on it.
 //! - The *summaries* tell which trees have tombstones, so that the other trees are never scanned.
 //! - The *expiry queue* lists the large values that expire soon.
 //!
-//! The summaries and the queue are only hints for scheduling. An error in either can delay a removal, but cannot cause
-//! one. All times are milliseconds since the Unix epoch. A record's *time of death* is the time at which it was deleted
-//! or expires. This module is pure.
+//! The summaries and the queue are used only for scheduling. An error in either can delay the removal of a record, but
+//! can never cause a wrong removal. All times are milliseconds since the Unix epoch. A record's *time of death* is the
+//! time at which it was deleted or expires. A *survey* is a scan of a tree's record headers that counts its dead
+//! records. This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +28,8 @@ const ENTRY_BYTES: usize = 96;
 pub(crate) struct Garbage {
     window: Option<Window>,
     summaries: BTreeMap<TreeId, Summary>,
-    /// Keys by the time at which their values expire. A key that was overwritten since keeps its entry.
+    /// Keys ordered by the time at which their values expire. An entry stays in the queue even if its key is
+    /// overwritten.
     expiring: BTreeSet<(u64, StorageKey)>,
     expiring_bytes: usize,
 }
@@ -116,11 +119,13 @@ impl Garbage {
         }
     }
 
-    /// Returns the highest watermark that the writes in the window allow.
+    /// Returns the highest watermark that the writes in the window allow. A round removes the records that died before
+    /// its watermark.
     ///
-    /// On an owner, every record that died before the watermark is unchanged since the window opened. A member that is
-    /// not an owner has no tombstones, so it cannot tell whether a record that it stored was already deleted. After a
-    /// single write it therefore returns 0, which vetoes collection of the whole tree.
+    /// On an owner, every record that died before the returned watermark is unchanged since the window opened. A
+    /// non-owner has no tombstones, so it cannot tell whether a record that it stored has already been deleted on the
+    /// owners. If a non-owner has written any record of the tree, the result is therefore 0, which vetoes collection of
+    /// the whole tree.
     pub(crate) fn watermark(&self, token: u64, tree: TreeId, is_owner: bool) -> u64 {
         match self.window(token).map(|window| window.written.get(&tree)) {
             Some(None) => NEVER,
@@ -129,8 +134,8 @@ impl Garbage {
         }
     }
 
-    /// Records that a write is now readable from the store. A survey in progress may have missed the record, so this
-    /// causes the tree to be surveyed again in time.
+    /// Records that a write is now readable from the store. A survey in progress may have missed the record, so the
+    /// tree will be surveyed again when the record's time of death approaches.
     pub(crate) fn stored(&mut self, tree: TreeId, dead_at: u64) {
         if dead_at != NEVER {
             let summary = self.summary(tree);
@@ -148,7 +153,8 @@ impl Garbage {
         self.summaries.get(&tree).is_some_and(|summary| oldest(summary) < watermark)
     }
 
-    /// Starts a survey of the tree if its tally is missing or will be outdated by `until_ms`. Returns whether it did.
+    /// Starts a survey of the tree if the tree has never been surveyed, or if its counts will be out of date by
+    /// `until_ms`. Returns whether a survey was started.
     pub(crate) fn begin_survey(&mut self, tree: TreeId, until_ms: u64) -> bool {
         let summary = self.summary(tree);
         let is_needed = summary.tally.is_none_or(|tally| tally.next.min(summary.uncounted()) <= until_ms);
@@ -160,14 +166,14 @@ impl Garbage {
     }
 
     pub(crate) fn end_survey(&mut self, tree: TreeId, tally: Tally) {
-        // The summary is missing if everything was reset during the survey.
+        // The summary is missing if `reset` was called during the survey.
         if let Some(summary) = self.summaries.get_mut(&tree) {
             summary.tally = Some(tally);
             summary.surveying = NEVER;
         }
     }
 
-    /// Records that `count` records below a watermark were removed, and requests a new survey of the tree.
+    /// Records that `count` records that died before `watermark` were removed, and requests a new survey of the tree.
     pub(crate) fn purged(&mut self, tree: TreeId, watermark: u64, count: u64) {
         if let Some(tally) = &mut self.summary(tree).tally {
             *tally = Tally { dead: tally.dead.saturating_sub(count), oldest: tally.oldest.max(watermark), next: 0 };
@@ -184,7 +190,8 @@ impl Garbage {
         self.summaries.values().filter_map(|summary| summary.tally).fold(Tally::EMPTY, add)
     }
 
-    /// Discards the window and the summaries, because the contents or the arrangement of the trees have changed.
+    /// Discards the window and the summaries. Call this when the store's contents or the assignment of records to trees
+    /// may have changed.
     pub(crate) fn reset(&mut self) {
         self.window = None;
         self.summaries.clear();
@@ -195,8 +202,9 @@ impl Garbage {
         self.summaries.retain(|tree, _| trees.contains(tree));
     }
 
-    /// Queues a record for stripping if its values are large and expire soon. A full queue keeps the earliest entries,
-    /// and a later survey finds the rest. Returns whether the queue was empty before and no longer is.
+    /// Queues a record for stripping if its values are large and expire soon. If the queue is full, the entries that
+    /// expire last are dropped, and a later survey queues them again. Returns whether this call made an empty queue
+    /// non-empty.
     pub(crate) fn queue_expiry(&mut self, key: &StorageKey, lifetime: Lifetime, now_ms: u64) -> bool {
         if !is_worth_stripping(lifetime) || lifetime.dead_at > now_ms.saturating_add(millis(limits::EXPIRY_HORIZON)) {
             return false;
@@ -273,7 +281,10 @@ mod tests {
         let mut garbage = Garbage::default();
         garbage.stored(tree(1), 10);
         assert!(garbage.begin_survey(tree(1), 0));
-        assert!(garbage.is_due(tree(1), 11), "the survey may never finish");
+        assert!(
+            garbage.is_due(tree(1), 11),
+            "the tree must stay due during a survey, because the survey may never finish"
+        );
 
         garbage.stored(tree(1), 50);
         garbage.end_survey(tree(1), Tally::EMPTY);

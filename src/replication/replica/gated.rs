@@ -42,7 +42,7 @@ impl Replica {
     }
 
     /// Reads records in order to send them to other nodes. Fails while this node is catching up, because it may still
-    /// hold records that the other owners have collected.
+    /// hold records that the other owners have garbage collected.
     pub(crate) async fn fetch_for_peer(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let epoch = self.epoch();
         let records = self.fetch(storage_keys).await?;
@@ -50,14 +50,14 @@ impl Replica {
     }
 
     /// Returns the current epoch if the records of a tree may be sent to other nodes. Sending is forbidden while the
-    /// tree could hold records that the other owners have collected. Call this before and after a read, and use the
-    /// data only if both results are equal.
+    /// tree could hold records that the other owners have garbage collected. Call this before and after a read, and use
+    /// the data only if both calls return the same epoch.
     pub(crate) fn offer_epoch(&self, tree: TreeId) -> Option<Epoch> {
         let epoch = self.epoch();
         self.gate.may_offer(tree, epoch).then_some(epoch)
     }
 
-    /// Waits until the startup check is complete and recorded. No dot may be assigned before then.
+    /// Waits until the startup check has finished and its result is stored. No dot may be assigned before then.
     pub(crate) async fn wait_for_startup_check(&self, deadline: Instant) -> Result<(), ServeError> {
         if self.gate.is_checking() {
             self.gate.wait_for_check(deadline).await;

@@ -1,10 +1,11 @@
 //! The stored format of hints, which live in the system bucket.
 //!
-//! A *hint* records that an owner (its target) lacks one record. A *bucket hint* records that the target may lack any
-//! record of a bucket, and replaces individual hints once the target's budget is exhausted.
+//! A *hint* records that an owner (the hint's *target*) lacks one record. A *bucket hint* records that the target may
+//! lack any record of a bucket. Bucket hints are used instead of individual hints once the limit on hints for a target
+//! is reached.
 //!
-//! Neither contains a value: the record is stored under its normal key, even on a fallback node. A hint is written in
-//! the same batch as its record.
+//! Neither kind of hint contains the record, which is stored under its normal key, even on a fallback node. A hint is
+//! written in the same batch as its record.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};

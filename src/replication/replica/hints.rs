@@ -1,4 +1,5 @@
-//! Counts the hints stored for each target, and decides when further hints collapse into bucket hints.
+//! Counts the hints stored for each target (the owner that missed the write). Once a target has too many hints, further
+//! writes get one hint per bucket (a *bucket hint*) instead of one per record.
 //!
 //! The stored hints are recounted periodically. Between recounts, a count may be too high but never too low. See
 //! [`hint_record`] for the stored format.
@@ -135,7 +136,7 @@ impl HintBudget {
         self.counts().get(&target).is_some_and(|counts| !counts.is_empty()) || self.uncounted().contains(&target)
     }
 
-    /// Forgets the targets that are no longer members. Call it once their hints are deleted.
+    /// Forgets the targets that are no longer members. Call this after their hints have been deleted.
     pub(crate) fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
         self.counts().retain(|target, _| is_member(target));
         self.uncounted().retain(is_member);
@@ -151,8 +152,8 @@ impl HintBudget {
         self.hints_added.notified().await;
     }
 
-    /// Checks whether hinted handoff is about to bring the target up to date: a delivery is in progress, and there are
-    /// too few hints for anti-entropy to be faster.
+    /// Checks whether hinted handoff is about to bring the target up to date. That is the case if a delivery is in
+    /// progress and so few hints remain that anti-entropy would not be faster.
     pub(crate) fn is_delivering(&self, target: NodeId) -> bool {
         let few =
             |counts: &HintCounts| counts.count <= limits::HINTS_BEFORE_SYNC_MAX && counts.hinted_buckets.is_empty();
@@ -203,7 +204,8 @@ impl HintBudget {
         self.uncounted().remove(&target);
     }
 
-    /// Finishes a recount. Hints added during the recount are included, and may count twice until the next one.
+    /// Finishes a recount. Hints that were added during the recount are included, and may be counted twice until the
+    /// next recount.
     pub(crate) fn end_count(&self, target: NodeId, mut counted: HintCounts) {
         let mut counts = self.counts();
         let added = self.counting().remove(&target).unwrap_or_default();
@@ -214,7 +216,8 @@ impl HintBudget {
         counts.insert(target, counted);
     }
 
-    /// Returns the totals per target, and whether all members have been counted since the node started.
+    /// Returns the hint totals per target, and whether the hints for every member have been counted since this node
+    /// started.
     pub(crate) fn report(&self, local_id: NodeId, view: &ClusterView, now_ms: u64) -> (Vec<HintsFor>, bool) {
         let counts = self.counts();
         let summarize = |(target, counts): (&NodeId, &HintCounts)| HintsFor {

@@ -1,8 +1,9 @@
 //! Tracks in-flight work, so that a caller can wait for everything that started before a given moment.
 //!
 //! Work is anything that may hold a record in memory: requests and their background replication, hint deliveries and
-//! anti-entropy exchanges. Each piece of work, including its follow-up work, belongs to the generation in which it
-//! started. Tracking never cancels or delays work.
+//! anti-entropy exchanges. Each call of `drained` starts a new *generation* and waits for the earlier generations. Each
+//! piece of work, including its follow-up work, belongs to the generation in which it started. Tracking never cancels
+//! or delays work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -48,7 +48,8 @@ struct JournalState {
     /// This node's watermark from before the batch that is being written. A watermark is a position in the sequence of
     /// writes that this node has coordinated.
     in_flight: Option<Watermark>,
-    /// The watermark from before a batch with an unknown outcome, and the time until which that batch may still appear.
+    /// Set if the outcome of a batch is unknown. Holds this node's watermark from before that batch, and the time until
+    /// which the batch may still appear in the store.
     uncertain: Option<(Watermark, Instant)>,
     /// The highest watermark given to any watcher. New versions must have a later stamp.
     max_watermark: Stamp,
@@ -82,7 +83,7 @@ pub(crate) struct JournalBatch<'a> {
     journal: &'a Journal,
     /// The wall-clock time at which the batch started.
     pub(crate) wall_ms: u64,
-    /// The batch's stamps must be later than this one.
+    /// The highest watermark given to any watcher. The batch's stamps must be later than this stamp.
     pub(crate) max_watermark: Stamp,
 }
 
@@ -197,7 +198,8 @@ impl JournalState {
         self.bytes = 0;
     }
 
-    /// Limits a watermark so that it excludes in-flight and uncertain batches, and records it as given out.
+    /// Lowers a watermark so that it covers neither the batch in flight nor a batch with an unknown outcome. Also
+    /// records that the result was given to a watcher.
     fn issue_watermark(&mut self, candidate: Watermark) -> Watermark {
         let uncertain = self.uncertain.map(|(before, _)| before);
         let watermark = [self.in_flight, uncertain].into_iter().flatten().fold(candidate, Watermark::min);
@@ -220,7 +222,8 @@ impl JournalState {
 }
 
 impl JournalBatch<'_> {
-    /// Ends the batch with its result and its keys. Each key has a flag that is set if it had a record before.
+    /// Ends the batch, given the result of storing it and the keys that it wrote. Each key has a flag that is set if
+    /// the key had a record before.
     pub(crate) fn end<'s>(
         self,
         written: &Result<(), StoreError>,
@@ -321,10 +324,17 @@ mod tests {
         assert_eq!(journal.now(EPOCH, 0, || 60).1, watermark_before(EPOCH, 0, 30));
         batch.end(&Err(StoreError::Timeout(String::new())), [(&storage_key("a"), false)].into_iter());
         assert_eq!(journal.now(EPOCH, 0, || 70).1, watermark_before(EPOCH, 0, 30));
-        assert_eq!(keys(&since(&journal, offset, "").unwrap()), [b"a"], "the batch may have been stored");
+        assert_eq!(
+            keys(&since(&journal, offset, "").unwrap()),
+            [b"a"],
+            "a batch with an unknown outcome must be reported"
+        );
 
         tokio::time::advance(UNCERTAIN_BATCH_TIMEOUT).await;
-        assert!(since(&journal, offset, "").is_none(), "the batch may have been stored after the last poll");
+        assert!(
+            since(&journal, offset, "").is_none(),
+            "the journal must be reset, because the batch may have been stored after the last poll"
+        );
         assert_eq!(journal.now(EPOCH, 0, || 80).1, watermark_before(EPOCH, 0, 80));
         assert!(journal.begin(EPOCH, 0, || 60).max_watermark >= Stamp::at(80).min(Stamp(Stamp::at(80).0 - 1)));
     }

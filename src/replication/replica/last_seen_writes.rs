@@ -1,6 +1,7 @@
-//! The last writes that this node knows each peer to have stored. A restarted peer uses them to detect data loss.
+//! The latest writes that each peer is known to have stored. A peer asks for them after a restart, to detect data loss.
 //!
-//! Only one write of each kind is kept per peer, in memory, so tracking adds almost no cost to a write.
+//! For each peer, this node keeps in memory only one write that the peer acknowledged and one write that the peer sent.
+//! Tracking therefore adds almost no cost to a write.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ pub(crate) struct LastSeenWrites(Mutex<BTreeMap<NodeId, PeerWrites>>);
 pub(crate) struct PeerWrites {
     /// A version that the peer acknowledged as an owner.
     pub(crate) acknowledged: Option<(StorageKey, Dot)>,
-    /// A key that the peer wrote itself and that this node has a copy of.
+    /// A key whose record the peer sent to this node. The peer may have coordinated the write itself.
     pub(crate) coordinated: Option<StorageKey>,
 }
 

@@ -26,8 +26,8 @@ pub(crate) struct KeyLocation {
 pub(crate) struct Owners<'a> {
     /// The owners that serve reads, in order of preference.
     pub(crate) read: &'a [NodeId],
-    /// During an ownership change, the owners in the other layout, which also receive writes. A node may be in both
-    /// lists.
+    /// During an ownership change, the set of owners (old or new) that receives writes but serves no reads. A node may
+    /// be in both lists.
     pub(crate) other: &'a [NodeId],
 }
 
@@ -44,7 +44,7 @@ impl<'a> Owners<'a> {
         tree.map_or(Self { read: &[], other: &[] }, |tree| Self::of(view, tree))
     }
 
-    /// Returns the owners of both layouts, without duplicates.
+    /// Returns the nodes in `read` and `other`, without duplicates.
     pub(crate) fn all(self) -> Vec<NodeId> {
         let mut all = [self.read, self.other].concat();
         all.sort_unstable();

@@ -172,7 +172,8 @@ impl Replica {
         &self.journal
     }
 
-    /// Returns the next journal offset and this node's watermark, and starts recording changes.
+    /// Returns the next journal offset and this node's watermark for watches, and starts recording changes in the
+    /// journal.
     pub(crate) fn changes_now(&self) -> (JournalOffset, Watermark) {
         let (epoch, floor) = self.dot_origin();
         self.journal.now(epoch, floor, || self.env.wall_ms())
@@ -197,8 +198,9 @@ impl Replica {
         [length(self.writes.capacity()), length(self.reads.capacity())]
     }
 
-    /// Assigns dots to new versions and stores them, unless this replica is behind the client. The versions must fit
-    /// into one operation (see [`OpCapacity`]). Returns one outcome per version, in order.
+    /// Assigns dots to new versions and stores them. A version is not stored if this replica lacks a version that the
+    /// client has seen. The versions must fit into one operation (see [`OpCapacity`]). Returns one outcome per version,
+    /// in order.
     pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<MintResult, ServeError>>, ServeError> {
         self.submit(|reply| Op::Mint(mints, reply)).await
     }
@@ -288,7 +290,8 @@ impl Replica {
         self.submit(|reply| Op::RemoveHint(removal, reply)).await
     }
 
-    /// Removes a record that was handed over to its owners. Returns `false` if it has changed or has a hint.
+    /// Removes a record that was handed over to its owners. If the record has changed since then or still has a hint,
+    /// keeps it and returns `false`.
     pub(crate) async fn clean_up(&self, cleanup: Cleanup) -> Result<bool, ServeError> {
         self.submit(|reply| Op::Cleanup(cleanup, reply)).await
     }
@@ -321,7 +324,7 @@ impl Replica {
         self.submit(|reply| Op::RaiseCeiling(Ballot::NONE, reply)).await
     }
 
-    /// Removes versions that the other owners have collected. Returns whether any version was removed.
+    /// Removes versions that the other owners have garbage collected. Returns whether any version was removed.
     pub(crate) async fn forget(&self, storage_key: StorageKey, dots: Vec<Dot>) -> Result<bool, ServeError> {
         self.submit(|reply| Op::Forget(Forget { storage_key, dots }, reply)).await
     }
@@ -395,7 +398,7 @@ impl Replica {
         walk::page(&self.engine, &self.locator, partition, prefix, after, size, Some(wall_ms)).await
     }
 
-    /// Verifies a record's checksum. A corrupt record is counted, and reported as if the replica were unavailable.
+    /// Verifies a record's checksum. A corrupt record is counted in the metrics, and results in an `Unavailable` error.
     pub(crate) fn verify(&self, key: &[u8], record: &Bytes) -> Result<(), ServeError> {
         record::check(self.locator.hash(), key, record).map_err(|error| self.unreadable(key, &error))
     }

@@ -49,7 +49,7 @@ pub(crate) enum Op {
     Discard(Vec<StorageKey>, ReplyTo<usize>),
     /// Remove versions that the other owners have garbage-collected.
     Forget(Forget, ReplyTo<bool>),
-    /// Vote on a prepare.
+    /// Vote on a prepare request, which is phase 1 of Paxos.
     Prepare(StorageKey, Ballot, ReplyTo<Result<PrepareVote, ServeError>>),
     /// Vote on proposals, and store those that are accepted; one vote each, in order.
     Accept(Vec<Proposal>, ReplyTo<Vec<Result<Vote, ServeError>>>),
@@ -65,7 +65,7 @@ pub(crate) struct Proposal {
     pub(crate) state: Siblings,
     /// The ballot of the record that the proposal was built on.
     pub(crate) base: Ballot,
-    /// Set if phase 1 was skipped. Its age includes the time in transit.
+    /// Set if the proposer skipped phase 1 of Paxos. The request age in this field includes the time in transit.
     pub(crate) unprepared: Option<Unprepared>,
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct Cleanup {
     pub(crate) storage_key: StorageKey,
     /// The digest of the record that was handed over. The record is kept if its digest has changed.
     pub(crate) digest: u64,
-    /// The nodes for which this node may have a hint. A record with a hint stays.
+    /// The nodes for which this node may have a hint about the record. The record is kept if such a hint exists.
     pub(crate) hint_targets: Vec<NodeId>,
 }
 
@@ -124,7 +124,8 @@ pub(crate) struct Mint {
     pub(crate) expires_at: Option<u64>,
     /// The value, or `None` for a delete.
     pub(crate) value: Option<Bytes>,
-    /// Whether another owner reported that this request was already applied and replaced.
+    /// Whether another owner reported that this request was already applied and that a later write replaced its
+    /// version.
     pub(crate) was_replaced: bool,
     /// Whether the other owners' records were read and merged first.
     pub(crate) has_read_peers: bool,
@@ -132,7 +133,7 @@ pub(crate) struct Mint {
     /// record may then be stale, and replicating it could resurrect versions that the other owners have
     /// garbage-collected.
     pub(crate) needs_caught_up: bool,
-    /// The hint keys for the owners, if this node is a fallback node for all of them.
+    /// The keys of the hints to store for the owners. Empty unless this node coordinates the write as a fallback node.
     pub(crate) hints: Vec<StorageKey>,
 }
 
@@ -143,8 +144,8 @@ impl Mint {
     }
 }
 
-/// Limits the versions that an overwrite replaces. The client may have retried a delayed overwrite on another node and
-/// then made further writes, which the delayed copy must not replace.
+/// Limits the versions that an overwrite replaces. If an overwrite is delayed, the client may retry it on another node
+/// and then make further writes. The delayed first attempt must not replace those writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OverwriteCutoff {
     /// The cutoff, in milliseconds since the Unix epoch. An overwrite that is applied by this time replaces all
@@ -174,16 +175,18 @@ pub(crate) struct Merged {
 pub(crate) enum MintResult {
     /// The version was stored, or the write was a duplicate.
     Done(Minted),
-    /// No dot was assigned, and the coordinator must read from the other owners first. There are two causes. The client
-    /// may have seen a version that this replica lacks. Or the write is an overwrite that has missed its cutoff, and
-    /// can therefore replace only versions that are stored on this replica.
+    /// No dot was assigned, and the coordinator must read from the other owners first. This has two possible causes.
+    /// The first is that the client has seen a version that this replica lacks. The second is an overwrite that has
+    /// missed its cutoff. Such an overwrite can replace only versions that are stored locally, so the other owners'
+    /// versions must be fetched first.
     Behind(Box<Mint>),
 }
 
 /// A version that has a dot and is stored.
 #[derive(Debug, Clone)]
 pub(crate) struct Minted {
-    /// The version's dot. If the write was already replaced, the dot of a current version.
+    /// The version's dot. If the write was a duplicate whose version has already been overwritten, this is the dot of
+    /// one of the current versions instead.
     pub(crate) dot: Dot,
     /// Whether the write may also replace versions on other replicas. False for an overwrite that has missed its
     /// cutoff, and for a duplicate of a write that has since been superseded.

@@ -5,18 +5,19 @@
 //! latency (Dynamo §6.5) every half second, or every few seconds if there are few requests:
 //!
 //! 1. While there are no requests, the share doubles until it is 100%.
-//! 2. When requests appear, or background work starts on a busy node, the share drops to its floor, which still
-//!    guarantees progress.
+//! 2. When requests appear, or background work starts on a busy node, the share drops to its minimum (the floor). The
+//!    floor is above zero, so background work still makes progress.
 //! 3. While background work is negligible or at the floor, the 99th percentile latency of each request kind over the
 //!    last five to ten seconds is recorded as the baseline.
-//! 4. If more than 1% of the requests, and more than one request, exceed the baseline by a quarter or exceed the
-//!    configured target, the share is halved.
-//! 5. Otherwise the share grows by a quarter.
+//! 4. A request is slow if its latency exceeds the baseline by a quarter, or exceeds the configured target. If more
+//!    than 1% of the requests are slow, and at least two are, the share is halved.
+//! 5. If fewer requests are slow, the share grows by a quarter.
 //!
 //! The source and the destination of a transfer each apply their own share, so the slower node sets the pace.
 //!
 //! Restoring a missing replica is urgent, because one more failure could fail a read or lose a record. Urgent work gets
-//! at least half of the time regardless of latency. Steps are small, so a request waits for at most one of them.
+//! at least half of the time regardless of latency. The steps of background work are small, so a request waits for at
+//! most one step.
 
 use std::future::Future;
 use std::time::Duration;
@@ -94,7 +95,7 @@ impl Priority {
     }
 }
 
-/// The latencies of requests that background work did not disturb.
+/// The request latencies that were measured while background work was negligible or at its minimum share.
 #[derive(Debug)]
 struct Baseline {
     since: Instant,
@@ -133,8 +134,8 @@ impl Pace {
         self.state().adjust(Instant::now(), MONITORED.map(|kind| meters.requests(kind).read()), self.target);
     }
 
-    /// Sleeps after a step that took `worked`. Sleeps do not overlap: this one starts when the sleeps of other tasks
-    /// end.
+    /// Sleeps after a step of background work that took the time `worked`. The sleeps of different tasks do not
+    /// overlap: each starts when the previously queued sleep ends.
     pub(crate) async fn throttle(&self, meters: &Meters, worked: Duration) {
         self.throttle_with(Priority::Normal, meters, worked).await;
     }
@@ -332,7 +333,7 @@ mod tests {
         assert_eq!(tokio::join!(throttle(&pace, &meters, WORK), urgent).1, WORK * 3);
         pace.state().share = FULL;
         pace.throttle_with(Priority::Urgent, &meters, WORK).await;
-        assert_eq!(began.elapsed(), WORK * (FULL / FLOOR - 1), "an idle node does not sleep");
+        assert_eq!(began.elapsed(), WORK * (FULL / FLOOR - 1), "urgent work must not sleep when the share is 100%");
     }
 
     #[tokio::test(start_paused = true)]

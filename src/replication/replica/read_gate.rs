@@ -23,10 +23,11 @@ use crate::wire::sync::TreeId;
 /// The recovery phase, which determines the requests that this node serves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RecoveryPhase {
-    /// The node is asking its peers for the last state that they saw of its store.
+    /// The node is running its startup check: it asks its peers which checkpoint and writes they remember for its
+    /// store.
     Checking,
-    /// The node serves only reads. The store is up to date, but the disk is too full to record this process start, so
-    /// dots assigned now could be assigned again after a restart.
+    /// The node serves only reads. The store is up to date, but the disk is too full to record that this process has
+    /// started. Without that record, dots assigned now could be assigned again after a restart.
     StartNotRecorded,
     /// The node serves all requests.
     Serving,
@@ -43,7 +44,7 @@ impl RecoveryPhase {
 /// Admits or rejects reads, depending on the store's recovery phase.
 #[derive(Debug)]
 pub(crate) struct ReadGate {
-    /// The epoch in which reads are served, or zero if they are not.
+    /// The epoch in which reads are served, or zero if no reads are served.
     serving: AtomicU64,
     state: Mutex<GateState>,
     changed: Notify,
@@ -59,8 +60,8 @@ struct GateState {
     checkpoint: Checkpoint,
     /// The number of batches written at the last checkpoint.
     batches_at_checkpoint: u64,
-    /// The trees that are known to hold no records that other owners have collected. This stays valid until the store
-    /// loses data, and survives an epoch renewal that this node started.
+    /// The trees that are known to hold no records that other owners have garbage collected. The set stays valid until
+    /// the store loses data, and survives an epoch renewal that this node started.
     checked: BTreeSet<TreeId>,
 }
 
@@ -118,7 +119,7 @@ impl ReadGate {
         }
     }
 
-    /// Checks whether the startup check is incomplete or not yet recorded.
+    /// Checks whether the startup check is still running, or its result has not been stored yet.
     pub(crate) fn is_checking(&self) -> bool {
         matches!(self.state().phase, RecoveryPhase::Checking | RecoveryPhase::StartNotRecorded)
     }
@@ -151,7 +152,7 @@ impl ReadGate {
     }
 
     /// Checks whether a tree's records may be sent to peers in this epoch. Sending is forbidden while the tree could
-    /// hold records that other owners have collected.
+    /// hold records that other owners have garbage collected.
     pub(super) fn may_offer(&self, tree: TreeId, epoch: Epoch) -> bool {
         let state = self.state();
         state.epoch == epoch
@@ -162,8 +163,9 @@ impl ReadGate {
             }
     }
 
-    /// Marks trees as free of records that other owners have garbage collected. The call is ignored if `start_id` is no
-    /// longer that of the current checkpoint, because the store has then lost data again since the check.
+    /// Marks trees as free of records that other owners have garbage collected. `start_id` is the checkpoint's
+    /// `start_id` from when the check began. If it has changed, the store has lost data again since then, and the call
+    /// is ignored.
     pub(crate) fn mark_checked(&self, start_id: u64, trees: impl IntoIterator<Item = TreeId>) {
         let mut state = self.state();
         if state.checkpoint.start_id == start_id {
@@ -171,7 +173,7 @@ impl ReadGate {
         }
     }
 
-    /// Returns those of `trees` that may hold records that other owners have collected.
+    /// Returns those of `trees` that may hold records that other owners have garbage collected.
     pub(crate) fn unchecked(&self, mut trees: Vec<TreeId>) -> Vec<TreeId> {
         let state = self.state();
         trees.retain(|tree| !state.checked.contains(tree));

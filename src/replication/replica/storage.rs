@@ -22,7 +22,8 @@ impl Replica {
         self.engine.health()
     }
 
-    /// Returns the health that is gossiped and displayed. A node that is catching up reports at best `CatchingUp`.
+    /// Returns the health that is gossiped and displayed. A node that is catching up reports `CatchingUp`, unless its
+    /// storage engine has a worse problem.
     pub(crate) fn health_status(&self) -> StorageHealth {
         let health_status = health_status(&self.health());
         let catching_up = self.gate.catching_up().map_or(StorageHealth::Ok, |_| StorageHealth::CatchingUp);
@@ -59,8 +60,8 @@ impl Replica {
 
     /// Closes the store. All writes must have finished.
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
-        // A store that was not closed cleanly may be an older copy. If the startup check has not finished, leave the
-        // store marked as unclean, so that the next start repeats the check.
+        // A store that was not closed cleanly may have been replaced by an older copy. If the startup check has not
+        // finished, leave the store marked as unclean, so that the next start repeats the check.
         let is_unverified = self.had_unclean_shutdown() && self.gate().is_checking();
         self.engine.clone().close_as(!is_unverified).await
     }

@@ -50,9 +50,9 @@ impl HeaderOnlyRecords {
         Self(headers.map(|(storage_key, stored)| (storage_key.clone(), dots(stored))).collect())
     }
 
-    /// Returns the keys whose full records must be read, because the batch keeps or uses one of their values.
-    /// `versions` returns the versions that the batch stores for a key, or `None` if the batch uses the record as it
-    /// is.
+    /// Returns the keys whose full records must be read, because the batch keeps or uses one of their values. The
+    /// `versions` callback returns the versions that the batch stores for a key, or `None` if the batch uses the stored
+    /// record unchanged.
     pub(crate) fn needed<'a>(self, versions: impl Fn(&StorageKey) -> Option<&'a [Version]>) -> Vec<StorageKey> {
         let survives = |(storage_key, dots): &(StorageKey, Vec<Dot>)| {
             let keeps_value = |version: &Version| version.value.is_some() && dots.contains(&version.dot);
@@ -136,8 +136,8 @@ pub(crate) fn decode_one(
     if is_checked { record::decode_checked(record) } else { record::decode(hash, key, record) }
 }
 
-/// Counts the corrupt records. Overwriting a corrupt record erases which dots this node has assigned for its key. The
-/// caller must therefore start a new epoch first, so that no dot is reused.
+/// Counts the corrupt records. Overwriting a corrupt record destroys the information about which dots this node has
+/// assigned for its key. The caller must therefore start a new epoch first, so that no dot is reused.
 pub(crate) fn count_corrupt(stored: &[StoredRecord]) -> usize {
     let is_corrupt =
         |stored: &&StoredRecord| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));

@@ -1,7 +1,8 @@
-//! The keys and encoding of a node's system records. They share the system bucket with hints, and each has a checksum.
+//! The keys and encoding of a node's system records. System records are stored in the system bucket, like hints, and
+//! each system record has a checksum.
 //!
-//! If a store is rolled back, its checkpoint record is rolled back with it, but the copies of the checkpoint on its
-//! peers are not. Comparing them reveals the rollback.
+//! If a store is rolled back, its checkpoint record is rolled back with it, but the peers' copies of the checkpoint are
+//! not. Comparing the local checkpoint with those copies reveals the rollback.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
@@ -68,8 +69,9 @@ pub(super) fn peer_of_checkpoint_key(key: &[u8]) -> Option<NodeId> {
     key.get(12..)?.try_into().ok().map(u64::from_be_bytes).map(NodeId)
 }
 
-/// Returns the key of a keyspace's garbage collection frontier in a partition. Frontiers are per keyspace, because
-/// another namespace may join the same tree later by changing its replica count.
+/// Returns the key of a keyspace's garbage collection frontier in a partition. The frontier is the latest stamp of any
+/// record that was collected there. Frontiers are per keyspace rather than per hash tree, because a change of its
+/// replica count can later move another namespace into the same tree.
 pub(crate) fn frontier_key(node: NodeId, partition: PartitionId, keyspace: &str) -> StorageKey {
     storage_key(node, FRONTIER_TAG, &[&partition.0.to_be_bytes()[..], keyspace.as_bytes()].concat())
 }
@@ -84,8 +86,8 @@ pub(crate) fn is_frontier_of(key: &[u8], keyspace: &Keyspace) -> bool {
     key.get(8 + FRONTIER_TAG.len() + 4..) == Some(keyspace.as_str().as_bytes())
 }
 
-/// Returns the key under which this node stores a catalog version. The data of all namespaces that were dropped up to
-/// that version has been deleted.
+/// Returns the key that records the progress of deleting dropped namespaces. Its value is a catalog version: this node
+/// has deleted the data of all namespaces that were dropped up to that version.
 pub(super) fn discarded_key(node: NodeId) -> StorageKey {
     storage_key(node, b"discarded", b"")
 }
@@ -138,7 +140,8 @@ pub(super) fn self_test_key(node: NodeId) -> StorageKey {
     storage_key(node, b"check", b"")
 }
 
-/// Returns the key of the cluster's lineage ID. See `node::backup`.
+/// Returns the key of the cluster's lineage ID, which tells whether a backup was taken from this cluster. See
+/// `node::backup`.
 pub(super) fn lineage_key(node: NodeId) -> StorageKey {
     storage_key(node, b"lineage", b"")
 }

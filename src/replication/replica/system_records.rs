@@ -63,7 +63,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the latest frontier of each keyspace among the given partitions.
+    /// Returns the garbage collection frontier of each keyspace. If several partitions are given for a keyspace, the
+    /// latest of their frontiers is returned.
     pub(crate) async fn frontiers(
         &self,
         partitions: Vec<(String, PartitionId)>,

@@ -36,7 +36,7 @@ pub(crate) struct TestReplica {
     pub(crate) stored: BTreeMap<StorageKey, Bytes>,
     /// The header length of each record, if batches are planned from headers.
     pub(crate) headers: Option<BTreeMap<StorageKey, usize>>,
-    /// The number of times a header was not sufficient.
+    /// The number of records that had to be read in full because their header was not sufficient.
     pub(crate) full_reads: usize,
     pub(crate) sequence: u64,
     pub(crate) send_times: SendTimes,
@@ -46,7 +46,7 @@ pub(crate) struct TestReplica {
     pub(crate) dedup: DedupTable,
     /// Whether the deduplication table is updated.
     pub(crate) deduplicates: bool,
-    /// Whether the last operation that could remove or strip something did so.
+    /// Whether the last operation of a removing kind, such as a purge or strip, actually removed anything.
     pub(crate) removed: bool,
     /// The result of the last single merge.
     pub(crate) merged: Merged,
@@ -435,8 +435,8 @@ fn late_overwrite_replaces_only_earlier_versions() {
     assert_eq!(survivors(false, 140), BTreeSet::from([3031, 41, 42]), "a write that overtook the overwrite survives");
 }
 
-/// A fallback node deletes a record with its last hint. If its counter then restarted at 1, its next version would be
-/// mistaken for the one that it delivered earlier, and be lost.
+/// A fallback node deletes a record together with the record's last hint. If the node's dot counter for the key then
+/// restarted at 1, the next version would be mistaken for the version that was delivered earlier, and would be lost.
 #[test]
 fn fallback_node_never_reuses_a_dot() {
     let mut replica = TestReplica::new(9);
@@ -545,7 +545,11 @@ fn new_hint_keeps_record_when_old_hint_is_removed() {
         deletable_owners: Some(owners.to_vec()),
     };
     replica.run(&[Op::Apply(vec![again], oneshot::channel().0), Op::RemoveHint(removal, oneshot::channel().0)]);
-    assert_eq!(replica.stored.get(&storage_key), Some(&record), "the second owner's hint has no record");
+    assert_eq!(
+        replica.stored.get(&storage_key),
+        Some(&record),
+        "the record was deleted although it has a hint for the second owner"
+    );
     assert!(replica.stored.contains_key(&hint_record::storage_key(owners[1], &storage_key)));
 }
 
@@ -603,7 +607,11 @@ fn operations_are_split_at_capacity() {
     let many: Vec<Apply> = (0..KEYS_MAX + 1).map(|_| apply(1, 0)).collect();
     assert_eq!(fitting_len(&many), KEYS_MAX);
     assert_eq!(fitting_len(&[apply(1, KEYS_MAX - 2), apply(1, 0), apply(1, 0)]), 2);
-    assert_eq!(fitting_len(&[apply(limits::RECORD_MAX, 0), apply(1, 0)]), 1, "the first always fits");
+    assert_eq!(
+        fitting_len(&[apply(limits::RECORD_MAX, 0), apply(1, 0)]),
+        1,
+        "the first record must always fit into an operation"
+    );
     assert_eq!(fitting_len(&[]), 0);
 }
 

@@ -413,8 +413,7 @@ impl Batch<'_> {
         Ok(evaluation)
     }
 
-    /// Tries to decide the batch in one round trip, by applying the operations to the local record and skipping phase
-    /// 1.
+    /// Tries to decide the batch in one round trip. This skips phase 1 and applies the operations to the local record.
     async fn fast_round(&mut self, round: &Round) -> Result<Progress, Failure> {
         let (replica, key) = (&self.coordinator.replica, &self.key.location.storage_key);
         let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));

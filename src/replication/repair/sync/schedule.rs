@@ -311,7 +311,10 @@ mod tests {
         assert_eq!(schedule.stuck(), BTreeMap::from([(NodeId(1), 1)]));
         schedule.expedite(Some(NodeId(2)), None, now);
         schedule.expedite(None, Some(PartitionId(9)), now);
-        assert!(schedule.next(now, |_| true).is_none(), "filters for another peer or partition must not expedite this comparison");
+        assert!(
+            schedule.next(now, |_| true).is_none(),
+            "filters for another peer or partition must not expedite this comparison"
+        );
         schedule.expedite(Some(NodeId(1)), Some(PartitionId(0)), now);
         assert!(schedule.next(now, |_| true).is_some());
     }

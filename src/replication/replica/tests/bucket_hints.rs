@@ -1,4 +1,5 @@
-//! Tests of bucket hints, which replace all hints for a bucket once the budget is exhausted.
+//! Tests of bucket hints. Once the limit on hints for an owner is reached, one bucket hint is stored instead of a hint
+//! for each record in the bucket.
 
 use std::collections::BTreeSet;
 
@@ -97,7 +98,11 @@ fn new_hint_cancels_deletion() {
         let hint = Op::Hint(storage_key.clone(), replica.hint_keys(&storage_key, &OWNERS[1..]), oneshot::channel().0);
         let removal = delivered_op(&storage_key, OWNERS[0], record::digest(&record).unwrap(), &record);
         replica.run(&if is_first { [hint, removal] } else { [removal, hint] });
-        assert_eq!(replica.stored.get(&storage_key), Some(&record), "the second owner's hint has no record");
+        assert_eq!(
+            replica.stored.get(&storage_key),
+            Some(&record),
+            "the record was deleted although it has a hint for the second owner"
+        );
     }
 }
 
@@ -116,7 +121,8 @@ fn retried_write_cancels_deletion() {
     }
 }
 
-/// A fallback node's dots include its storage epoch, which prevents reuse just as it does for an owner.
+/// A fallback node's dots include its storage epoch, just like an owner's dots. This prevents the node from reusing a
+/// dot after a rollback.
 #[test]
 fn rolled_back_fallback_node_reuses_no_dot() {
     for bucket_hints in [true, false] {
@@ -136,7 +142,8 @@ fn rolled_back_fallback_node_reuses_no_dot() {
 
 #[derive(Debug, Clone)]
 enum Action {
-    /// A write for some of the owners, which the fallback node either coordinates or receives.
+    /// A write that is meant for one or both owners. The fallback node either coordinates the write or receives it from
+    /// another coordinator.
     Write { key: usize, is_coordinator: bool, for_both: bool, bucket_hints: bool },
     /// Delivers the next record covered by a bucket hint, or removes the bucket hint if none is left.
     Walk,
