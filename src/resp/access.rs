@@ -32,7 +32,7 @@ const ANONYMOUS_NAME: &str = "redis";
 pub(super) struct AccessControl {
     local: Local,
     users: Option<Users>,
-    /// The signal of each open connection, by connection ID.
+    /// For each open connection, by connection ID, the signal that makes the connection check its access again.
     connections: Mutex<BTreeMap<u64, Arc<Signal>>>,
 }
 
@@ -69,7 +69,8 @@ impl AccessControl {
     /// Registers an unencrypted connection.
     pub(super) fn open(self: &Arc<Self>, id: u64, address: SocketAddr) -> Access {
         let signal = Arc::new(Signal::default());
-        // The first check rejects the connection if the node or the certificate has no access.
+        // Raise the signal to force an initial check. That check rejects the connection if this node is excluded from
+        // the cluster or the certificate is not trusted.
         signal.raise();
         self.connections.lock().insert(id, signal.clone());
         Access {
@@ -100,7 +101,8 @@ impl AccessControl {
         let endpoint = self.local.endpoint();
         let (verdict, signal, counters) = (access.verdict.clone(), access.signal.clone(), endpoint.counters().clone());
         let label = format!("{identity} at {address}");
-        // A resumed TLS session gets here with the chain of its first handshake, so it is checked like a new one.
+        // A resumed TLS session supplies the certificate chain of its original handshake, so it is checked in the same
+        // way as a new session.
         let monitor = endpoint.trust().monitor(chain, KeyUsage::Client, move |reason| {
             verdict.set(reason);
             signal.raise();
@@ -177,7 +179,8 @@ impl Access {
         Some(Principal { verdict: self.verdict.clone(), ..Principal::new(identity?, self.address) })
     }
 
-    /// Returns the principal that replaces `current`, or the error with which the connection must be closed.
+    /// Checks the connection's access again. Returns the up-to-date principal to use instead of `current`, or an error
+    /// if the connection must be closed.
     pub(super) fn check(&self, current: Option<&Principal>) -> Result<Option<Principal>, CommandError> {
         if let (Some(reason), Transport::Certificate { identity, .. }) = (self.verdict.distrust(), &self.transport) {
             return Err(CommandError::prefixed("NOPERM", reason.message(identity)));

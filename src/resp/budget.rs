@@ -1,8 +1,9 @@
 //! Memory accounting for one connection: unparsed input, in-flight commands, and unsent replies.
 //!
-//! A client may request many large values without reading any replies. A value that does not fit the budget is
-//! therefore dropped, and read again once all earlier commands have been answered and the output has free space. The
-//! second read is subject only to the server's limit, not to the connection's.
+//! A client may request many large values without reading any replies. If a value that was read from the store does not
+//! fit in the connection's budget, it is therefore discarded. The key is read again once all earlier commands have been
+//! answered and the output buffer has free space. That second read is subject only to the server's memory limit, not to
+//! the connection's.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -1,9 +1,11 @@
 //! This node's hash trees. The write loop updates them and anti-entropy compares them.
 //!
-//! [`crate::replication::merkle`] defines the trees. This module assigns records to trees by their namespace's replica
-//! count, and needs only each record's digest. The lock is held for one batch or one page, and never across an await.
+//! [`crate::replication::merkle`] defines the trees. A partition has one tree for each replica count in use, and this
+//! module assigns each record to the tree for its namespace's replica count. Only the record's digest is needed. The
+//! lock on the trees is held for one batch or one page, and never across an await.
 //!
-//! The bookkeeping for garbage collection is arranged by tree and sees the same batches, so it shares the lock.
+//! The same lock protects the bookkeeping for garbage collection, because that bookkeeping is also kept per tree and is
+//! updated by the same batches.
 
 pub(crate) mod file;
 
@@ -33,7 +35,7 @@ use crate::wire::sync::TreeId;
 /// The minimum time between two rebuilds of a partition's trees after corruption is found. It gives the previous
 /// rebuild, and the repair that follows it, time to finish.
 const REBUILD_INTERVAL_MIN: Duration = Duration::from_secs(60);
-/// How long a batch whose outcome is unknown may still take effect.
+/// The time for which a batch with an unknown outcome is assumed to be able to still take effect.
 const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The hash trees of this node.
@@ -94,7 +96,7 @@ impl Trees {
         }
     }
 
-    /// Returns the partition of a namespaced key, by the trees' current partitioning.
+    /// Returns the partition of a namespaced key, according to the partition count that the trees currently use.
     pub(crate) fn partition_of(&self, key: &[u8]) -> PartitionId {
         let partitions = self.lock().forest.partitions();
         record::position(&self.hash, key).map_or(PartitionId::NONE, |position| partitions.of(position))
@@ -106,7 +108,7 @@ impl Trees {
         self.lock().catalog.clone()
     }
 
-    /// Returns the replica count of each keyspace, as the trees currently use it.
+    /// Returns the replica count that the trees currently assume for each keyspace.
     pub(crate) fn copies(&self) -> Vec<(Keyspace, Copies)> {
         self.lock().copies.clone()
     }
@@ -152,7 +154,8 @@ impl Trees {
         can_open
     }
 
-    /// Queues each of these records for stripping if its values are large and expire soon.
+    /// Queues each of these records whose values are large and expire soon. Garbage collection frees (strips) the
+    /// values of a queued record once they have expired.
     pub(crate) fn queue_expiries<'a>(&self, records: impl Iterator<Item = (&'a StorageKey, Lifetime)>, now_ms: u64) {
         let mut state = self.state.lock();
         for (key, lifetime) in records {
@@ -194,8 +197,8 @@ impl Trees {
         work(&mut self.lock().forest)
     }
 
-    /// Converts a stored record to a tree item, with the error if the record is unreadable. Returns `None` if its
-    /// namespace does not exist.
+    /// Converts a stored record to an item for a hash tree. If the record is unreadable, the error is returned along
+    /// with the item. Returns `None` if the record's namespace does not exist.
     pub(crate) fn item(
         &self,
         copies: &[(Keyspace, Copies)],
@@ -217,7 +220,7 @@ impl Trees {
 }
 
 impl TreesState {
-    /// Records that it is unknown whether a batch was stored.
+    /// Records that the store may or may not have written this batch.
     fn unknown_outcome(&mut self, batch: &PendingBatch) {
         self.forest.outcome_unknown(batch);
         self.garbage.close_window();
@@ -255,12 +258,13 @@ fn copies_of_keyspace(copies: &[(Keyspace, Copies)], name: &str) -> Option<Copie
     Some(copies[index].1)
 }
 
-/// A guard for a batch that is being written. If it is dropped without a result, the batch's outcome counts as unknown.
+/// A guard for a batch that is being written. If the guard is dropped before `end` is called, the batch's outcome
+/// counts as unknown.
 #[derive(Debug)]
 pub(crate) struct TreeUpdate<'a> {
     trees: &'a Trees,
     batch: Option<PendingBatch>,
-    /// The records of the batch that are dead or will expire.
+    /// The records of the batch that are deleted, have expired or will expire.
     expiring: Vec<(TreeId, StorageKey, Lifetime)>,
     wall_ms: u64,
 }

@@ -1,5 +1,5 @@
-//! The replica's side of per-key consensus. Votes go through the write loop. Confirmations, which check that no ballot
-//! above a record's own has been promised, bypass the loop.
+//! The replica's side of per-key consensus. Votes go through the write loop. Confirmations bypass the loop: they only
+//! check that this replica has not promised a ballot higher than the ballot of the stored record.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::wire::blob::Blob;
 use crate::wire::consensus::{Accept, Fenced, Prepare, Prepared, Promise, Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
-/// This replica's record of a key, as its own proposer reads it.
+/// This replica's record of a key, as read by the proposer on the same node.
 pub(crate) struct LocalRecord {
     /// The key's change counter from before the read, used to detect concurrent changes.
     pub(crate) ticket: Ticket,
@@ -53,14 +53,15 @@ impl Replica {
         Ok(LocalRecord { ticket, bytes: stored.value, state })
     }
 
-    /// Checks that the record is unchanged since `ticket` was taken and that no higher ballot has been promised. The
-    /// caller must have verified the record.
+    /// Checks that the record is unchanged since `ticket` was taken, and that no ballot higher than the record's ballot
+    /// has been promised. The caller must have verified the record.
     pub(crate) fn confirms(&self, key: &StorageKey, ticket: Ticket, record: Option<&Bytes>) -> bool {
         let ballot = record.map_or(Ballot::NONE, |record| record::ballot(record));
         self.acceptor.confirm(key, ticket, ballot).is_ok()
     }
 
-    /// Ensures that the persisted ballot ceiling is at least `ballot`. This rarely needs a write.
+    /// Ensures that the ballot ceiling is at least `ballot`. The ceiling is a persisted upper bound on the ballots that
+    /// this node has promised. It is raised in large steps, so this call rarely needs a write.
     pub(crate) async fn raise_ceiling(&self, ballot: Ballot) -> Result<(), ServeError> {
         match self.acceptor.ceiling_for(ballot, self.epoch()) {
             Some(_) => Box::pin(self.submit(|reply| Op::RaiseCeiling(ballot, reply))).await,
@@ -68,7 +69,7 @@ impl Replica {
         }
     }
 
-    /// Votes on a prepare.
+    /// Votes on a prepare request, the first phase of Paxos.
     pub(crate) async fn prepare(&self, prepare: Prepare, deadline: Instant) -> Result<Prepared, ServeError> {
         let Prepare { key, ballot, requests } = prepare;
         let key = self.locator.storage_key_of(key)?;
@@ -90,7 +91,8 @@ impl Replica {
         Ok(Prepared::Promised(Promise { record, confirmed, applied, history_ms }))
     }
 
-    /// Votes on the proposals of one message, which was in transit for `transit`. Returns one vote each, in order.
+    /// Votes on the proposals of one message. `transit` is the time that the message took to arrive. Returns one vote
+    /// per proposal, in order.
     pub(crate) async fn accept_all(
         &self,
         accepts: Vec<Accept>,
@@ -147,12 +149,13 @@ impl Replica {
                 highest = fenced.highest;
             }
         }
-        // This node has not seen which requests the other owner has applied.
+        // This node does not know which requests the other owner has applied, so it can no longer claim to remember all
+        // requests that were applied before now.
         self.dedup.lock().restart_dedup_window();
         self.raise_ceiling(highest).await
     }
 
-    /// Returns how far back this replica remembers the requests that were applied.
+    /// Returns the length of the period, ending now, for which this replica remembers the applied requests.
     pub(crate) fn dedup_window(&self) -> Duration {
         let dedup = self.dedup.lock();
         if dedup.is_for_epoch(self.epoch()) { dedup.dedup_window() } else { Duration::ZERO }

@@ -31,7 +31,8 @@ pub(crate) struct Walk<'a> {
     after: Option<Bytes>,
     has_ended: bool,
     pace: Option<(&'a Pace, &'a Meters)>,
-    /// The time at which the most recent page began. `None` once the walk has slept for that page.
+    /// The time at which reading the most recent page began. It is reset to `None` when the walk sleeps after that
+    /// page.
     began: Option<Instant>,
 }
 

@@ -33,8 +33,8 @@ use crate::wire::rpc::ServeError;
 
 /// A batch is closed once its operations reach this size.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// A batch is closed once it touches this many keys. The value leaves enough of the store's limit for the operation
-/// that crosses the threshold and for the deduplication entries.
+/// A batch is closed once it touches this many keys. The value is below the store's limit on keys per call, to leave
+/// space for the keys of the batch's last operation and for the deduplication entries.
 const KEYS_MAX: usize = limits::STORE_CALL_MAX - op::KEYS_MAX - dedup_store::MUTATIONS_MAX;
 /// The number of times the loop yields to other tasks before it closes a batch that is not full.
 const GATHER_YIELDS: usize = 3;
@@ -67,7 +67,7 @@ pub(super) struct Writer {
     pub(super) floor_known: bool,
     /// The epoch in which the deduplication entries were loaded.
     pub(super) dedup_epoch: Option<Epoch>,
-    /// Whether the last batches may not be on disk.
+    /// Whether the most recent batches were written without an fsync, and may therefore not be on disk yet.
     pub(super) unsynced: bool,
 }
 
@@ -148,7 +148,8 @@ impl Writer {
     /// Loads the counter floor and the ballot ceiling. Must succeed before any dot is assigned. Returns `false` if the
     /// epoch changed during the read.
     ///
-    /// The floor stays in memory afterwards. A rolled-back store may have a lower floor, but it also has a new epoch.
+    /// The floor is loaded only once and then stays in memory. It need not be reloaded after a rollback: the store may
+    /// then hold a lower floor, but it also has a new epoch, which keeps new dots unique.
     async fn load_floor_and_ceiling(&mut self) -> Result<bool, ServeError> {
         let epoch = self.engine.epoch();
         let mut read = match self.engine.get_many(&[system::floor_key(self.node), system::ceiling_key(self.node)]).await
@@ -229,7 +230,8 @@ impl Writer {
         let by_headers = HeaderOnlyRecords::is_allowed(ops);
         let mut read = self.read_current(&storage_keys, |key| by_headers && !full_records.contains(key)).await?;
         if by_headers && read.as_ref().is_some_and(|(stored, _)| stored::count_corrupt(stored) > 0) {
-            // A batch that renews the epoch must not be planned twice, so read the full records.
+            // Overwriting a corrupt record starts a new epoch, which must happen only once per batch. Read the full
+            // records now, so that the batch does not have to be planned a second time.
             read = self.read_current(&storage_keys, |_| false).await?;
         }
         let Some((stored, is_cached)) = read else { return Ok(None) };
@@ -247,7 +249,8 @@ impl Writer {
 
         let start_floor = self.gate.start_floor();
         let batch = self.journal.begin(epoch, start_floor, || self.env.wall_ms());
-        // Advance the clock past the watermark given to watchers, so that they cannot miss new writes.
+        // Watchers have been told that they have seen every write up to a timestamp, the watermark. Advance the clock
+        // past the watermark, so that watchers cannot miss the new writes.
         self.clock.advance_to(batch.max_watermark);
 
         let catalog = self.trees.catalog();
@@ -296,7 +299,8 @@ impl Writer {
                 return Ok(None);
             }
             if synced && self.unsynced {
-                // The records that made this batch a no-op may have been written by an unsynced batch.
+                // This batch changes nothing because the store already has its records. An earlier batch may have
+                // written those records without an fsync, so sync them before acknowledging.
                 self.engine.flush().await.map_err(|error| write_error(&error))?;
                 self.unsynced = false;
             }
@@ -334,7 +338,7 @@ impl Writer {
     }
 }
 
-/// Checks whether the store is still in this epoch, so that cached records are valid.
+/// Checks whether the store is still in this epoch. Cached records are valid only if it is.
 async fn is_confirmed(engine: &Engine, epoch: Epoch) -> Result<bool, ServeError> {
     match engine.confirm(epoch).await {
         Err(StoreError::EpochChanged) => Ok(false),
@@ -386,7 +390,8 @@ pub(super) async fn gather(first: QueuedWrite, inbox: &mut mpsc::Receiver<Queued
     writes
 }
 
-/// Receives the next item. Once the scope stops, closes the queue, drains it and then returns `None`.
+/// Receives the next item. Once `env` is stopped, closes the queue, returns the items that are still queued, and then
+/// returns `None`.
 pub(super) async fn next<T>(env: &Env, inbox: &mut mpsc::Receiver<T>) -> Option<T> {
     if !inbox.is_closed() {
         tokio::select! {

@@ -10,7 +10,8 @@ use crate::wire::properties::RequestKind;
 use crate::wire::rpc::{Reply, ServeError};
 
 labels! {
-    /// The outcome of a request. For a request with several keys, the first failure.
+    /// The outcome of a request. For a request with several keys, this is the outcome of the first key that failed, if
+    /// any did.
     pub(crate) RequestOutcome {
         Ok => "ok",
         QuorumNotMet => "quorum_not_met",
@@ -93,7 +94,7 @@ pub(crate) struct Meters {
     pub(crate) read_repairs: Counter,
     pub(crate) hedges: Counter,
     pub(crate) fallback_writes: Counter,
-    /// Delayed duplicates of replaced writes.
+    /// Delayed duplicates of writes that had already been overwritten.
     pub(crate) late_duplicates: Counter,
     pub(crate) hints_created: Counter,
     pub(crate) hints_delivered: Counter,
@@ -111,13 +112,13 @@ pub(crate) struct Meters {
     pub(crate) epoch_retries: Counter,
     /// Partitions scanned to build their hash trees.
     pub(crate) trees_built: Counter,
-    /// Partitions rescanned whose trees were correct.
+    /// Rescanned partitions whose hash trees turned out to be correct.
     pub(crate) trees_checked: Counter,
-    /// Partitions rescanned whose trees were wrong.
+    /// Rescanned partitions whose hash trees turned out to be wrong.
     pub(crate) trees_corrected: Counter,
     /// Deleted and expired records that garbage collection removed from this node.
     pub(crate) gc_removed: Counter,
-    /// Expired records whose values this node has stripped.
+    /// Expired records whose values this node has freed while keeping their metadata.
     pub(crate) values_stripped: Counter,
     /// Hash trees that a round of garbage collection skipped.
     pub(crate) gc_trees_skipped: Counter,
@@ -127,7 +128,8 @@ pub(crate) struct Meters {
     pub(crate) reads_dropped: Counter,
     /// The number of times this node started to catch up.
     pub(crate) catch_ups: Counter,
-    /// Records or versions removed from a rolled-back store because the other owners had collected them.
+    /// Records or versions that were removed from a rolled-back store because the other owners had already
+    /// garbage-collected them.
     pub(crate) rollback_removed: Counter,
     /// Records fetched in ownership changes.
     pub(crate) copied: Counter,

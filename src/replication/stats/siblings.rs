@@ -35,7 +35,7 @@ impl SiblingPeak {
         }
     }
 
-    /// Returns the highest recent sibling count, if there is one.
+    /// Returns the highest recent sibling count, or `None` if no write was recorded within `RETENTION`.
     pub(crate) fn read(&self) -> Option<SiblingWarning> {
         let peak = self.0.lock();
         let Observation { at, namespace, siblings } = peak.as_ref().filter(|peak| peak.at.elapsed() <= RETENTION)?;

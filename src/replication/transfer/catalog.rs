@@ -61,8 +61,8 @@ impl Rebalancer {
                 return Err(ServeError::Unavailable(format!("{reason}; the change may still take effect")));
             }
         };
-        // `agree` may take an unknown-namespace error to mean that the change was already applied. For an alteration,
-        // the error means that the namespace was dropped concurrently.
+        // After a retry, `agree` treats an unknown-namespace error as a sign that the change was already applied. That
+        // is wrong for `AlterNamespace`, where the error means that the namespace was dropped concurrently.
         if let CatalogChange::AlterNamespace { namespace, .. } = &change
             && self.view().policy(namespace).is_none()
         {
@@ -85,7 +85,8 @@ impl Rebalancer {
         ))
     }
 
-    /// Fails if a member, or a running node outside the layout, runs a release without a catalog.
+    /// Fails if any node runs an older release that does not support the catalog. Checks all members, and also the
+    /// running nodes that are not in the layout.
     async fn check_upgraded(&self) -> Result<(), ServeError> {
         let gossiped = self.gossip.report().await?.members;
         let view = self.view();
@@ -98,7 +99,8 @@ impl Rebalancer {
         if old.is_empty() { Ok(()) } else { Err(ServeError::Unavailable(catalog::upgrade_incomplete(&old))) }
     }
 
-    /// Returns an error to reject the change with if it adds a node whose release would not enforce the catalog.
+    /// Checks whether the change adds a node whose release is too old to enforce the catalog. If so, returns the error
+    /// with which the change must be rejected.
     pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
         let (Change::Join { name, .. } | Change::Replace { new: name, .. }) = change else { return Ok(None) };
         if self.views.catalog().version == 0 {
@@ -113,8 +115,8 @@ impl Rebalancer {
         }))
     }
 
-    /// Returns whether a node is known to run a release without a catalog. For a node that is not connected, its last
-    /// gossip record counts.
+    /// Returns whether a node is known to run a release that does not support the catalog. If the node is not
+    /// connected, the protocol version in its last gossip record is used.
     fn predates_catalog(&self, name: &NodeName, gossiped: &[MemberStatus]) -> bool {
         let connected = self.peer(ClusterHash::node_id(name)).protocol().map(u16::from);
         let last_known = || gossiped.iter().find(|member| member.name == *name).map(|member| member.protocol);

@@ -3,7 +3,8 @@
 //! After an ownership change has completed, this node synchronizes each tree that it does not own with every owner. If
 //! all exchanges succeed and the local tree did not change meanwhile, it deletes the tree's records.
 //!
-//! Records with pending hints are kept until the hints are delivered, including records held as a fallback node.
+//! A record with a pending hint is kept until the hint is delivered. This also applies to records that this node stores
+//! as a fallback node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,9 @@ use crate::replication::replica::locator::Owners;
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, tasks, wait_for_change};
 use crate::wire::sync::TreeId;
 
-/// The delay after a round that made progress. It is short because the remaining trees were usually blocked only
-/// briefly, by another exchange. Without further progress, the delay doubles up to the polling interval.
+/// The delay after a round that deleted at least one tree. It is short because the remaining trees were usually only
+/// waiting for another anti-entropy exchange to finish. After each round that deletes nothing, the delay doubles, up to
+/// the polling interval.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The grace period between the end of an ownership change and the first deletion. During this period, coordinators
 /// that have not learned the new layout yet still find the data on the previous owners.
@@ -53,8 +55,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             pause = RETRY_DELAY;
         }
 
-        // Confirm the layout, which makes this node reject new requests that use earlier layouts and wait for those in
-        // flight.
+        // Confirm the layout. This node then rejects new requests that use an earlier layout, and waits for such
+        // requests that are already in flight.
         if let Err(error) = rebalancer.confirm(view.version()).await {
             tracing::debug!(%error, "failed to confirm the layout; postponing cleanup");
             continue;
@@ -74,8 +76,8 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let version = view.version();
     let trees = not_owned(rebalancer, view);
     let cleanup = &rebalancer.ownership.cleanup;
-    // A catalog change moves no data. Any remaining trees hold records that this node keeps for other nodes, so they
-    // are not reported as a cleanup task.
+    // A catalog change moves no data. If cleanup had already finished before the change, any trees that are left hold
+    // only records that this node keeps for other nodes. Those trees are not reported as a cleanup task.
     let is_catalog_change = view.catalog().version == version && rebalancer.ownership.state().cleaned_up >= version;
     if !trees.is_empty() && !is_catalog_change {
         cleanup.begin(version, (version, rebalancer.replica.epoch()), rebalancer.env.wall_ms());

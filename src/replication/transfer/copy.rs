@@ -2,9 +2,9 @@
 //!
 //! 1. Confirms the layout, locally and on the current owners. A node that has confirmed it rejects requests that use an
 //!    older layout, so all later writes also reach the next owners.
-//! 2. Takes over the current owners' open consensus promises.
+//! 2. Takes over the consensus promises that the current owners have made for proposals that are still undecided.
 //! 3. Synchronizes the hash tree of each gained partition with the current owners.
-//! 4. Flushes its store and records the layout version as copied.
+//! 4. Flushes its store and records that it has finished copying for this layout version.
 //!
 //! An interrupted copy starts over. The tree comparison skips records that were already transferred.
 
@@ -130,7 +130,8 @@ pub(super) struct GainedTree {
     tree: TreeId,
     /// The current owners, excluding this node and members that were declared dead.
     owners: Vec<NodeId>,
-    /// The number of owners to synchronize with, chosen so that they intersect every write quorum.
+    /// The number of owners to synchronize with. It is large enough that every write quorum includes one of those
+    /// owners, or this node itself.
     sources_needed: usize,
 }
 
@@ -143,7 +144,8 @@ pub(super) fn gained_count(base: &Base) -> usize {
     }
 }
 
-/// Returns the trees that `node_id` will own and may be missing data for.
+/// Returns the trees that `node_id` must fetch: it will own them under the next layout, and may lack some of their
+/// data.
 ///
 /// A write may be missing on up to N - W current owners. If N is unchanged, the quorums of the next layout tolerate the
 /// same number of missing copies. A node that already owns a partition therefore fetches it only if the replica count
@@ -204,9 +206,9 @@ async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
     ready
 }
 
-/// Returns the open consensus promises of the current owners, and removes from `owners` any owner that fails to report
-/// its promises. Every later consensus round includes the next owners, so these are the only promises that the next
-/// owners can have missed.
+/// Returns the consensus promises that the current owners have made for undecided proposals. Removes from `owners` any
+/// owner that fails to report its promises. These are the only promises that the next owners can have missed, because
+/// every later consensus round includes the next owners.
 async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {
@@ -221,7 +223,8 @@ async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced
     promises
 }
 
-/// Synchronizes a tree with its ready owners. Returns whether enough of them succeeded.
+/// Synchronizes a tree with those of its current owners that are in `ready`. Returns whether at least `sources_needed`
+/// of the synchronizations succeeded.
 async fn fetch(
     rebalancer: &Arc<Rebalancer>,
     view: &ClusterView,
@@ -286,8 +289,8 @@ mod tests {
         ClusterView::new(info).unwrap()
     }
 
-    /// A write may be on any W of the current owners. After the copy, every read quorum of the next owners must contain
-    /// it.
+    /// A write may be stored on any W of the current owners. After the copy, every read quorum of the next owners must
+    /// include a node that has the write.
     #[test]
     fn every_next_quorum_contains_each_write() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {

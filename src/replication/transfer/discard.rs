@@ -1,8 +1,9 @@
-//! Deletes the hints, records and garbage collection frontiers of dropped namespaces.
+//! Deletes the data of dropped namespaces: their hints, their records, and the markers of how far garbage collection
+//! has progressed (frontiers).
 //!
 //! Each replica does this on its own. No coordination is needed, because the write loop rejects writes to a dropped
-//! keyspace and no request reads from one. The store remembers the last drop that it has processed, so a node resumes
-//! after a restart, and starts over if its store was rolled back.
+//! keyspace and no request reads from a dropped keyspace. The node records in its store which dropped namespace it
+//! deleted last. It therefore resumes after a restart, and repeats the deletion if the store was rolled back.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! Exchanges decided layouts and catalogs with peers.
 //!
 //! The versions of the layout and the catalog only increase, so a node adopts a peer's layout or catalog whenever it is
-//! newer than the local one. A node does not adopt a peer's layout until it also has that peer's catalog. Only the
-//! parts that the receiver lacks are sent. With releases that have no catalog, only the layout is exchanged.
+//! newer than the local one. A node does not adopt a peer's layout until it also has that peer's catalog. The layout
+//! and the catalog are each sent only if the receiver lacks them. If the peer runs an older release that does not
+//! support the catalog, only the layout is exchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +30,8 @@ const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Rebalancer {
-    /// Returns the parts of this node's state that a peer with these versions lacks.
+    /// Returns an update for a peer that has these versions. It contains the layout and the catalog only where the
+    /// local version is newer.
     pub(super) fn update_for(&self, peer: Versions) -> Update {
         let view = self.view();
         let versions = Versions { layout: view.version(), catalog: view.catalog().version };
@@ -43,7 +45,8 @@ impl Rebalancer {
     /// Adopts the newer parts of a peer's update.
     pub(super) async fn apply_update(&self, update: Update) -> Result<(), ServeError> {
         if update.catalog.is_none() && update.versions.catalog > self.views.catalog().version {
-            // The reply shows the peer that this node lacks the catalog, and the peer then sends both.
+            // Ignore the update for now. The reply shows the peer that this node lacks the catalog, and the peer then
+            // sends the layout and the catalog together.
             return Ok(());
         }
         self.adopt(update.layout.map(|layout| *layout), update.catalog).await

@@ -27,7 +27,8 @@ use crate::wire::layout::LayoutRequest;
 const CHANGE_INTERVAL: Duration = Duration::from_millis(250);
 /// The polling interval while no change is in progress.
 const STABLE_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval at which an idle process polls for a newer layout. Each poll wakes two nodes several times.
+/// The interval at which an idle process polls for a newer layout. It is long because each poll wakes both nodes
+/// several times.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(240);
 /// The timeout for a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,8 +72,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     }
 }
 
-/// Returns the newly connected peers, or all connected peers if none is new. Peers that stayed connected were on this
-/// node's side of any network partition, and may be equally out of date.
+/// Returns the peers to poll: the newly connected peers, or all connected peers if none is new. Newly connected peers
+/// are preferred because the peers that stayed connected were on this node's side of any network partition, and may be
+/// as out of date as this node.
 fn refresh_candidates(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
     let reconnected: Vec<NodeId> = linked.iter().filter(|node| !before.contains(node)).copied().collect();
     if reconnected.is_empty() { linked.to_vec() } else { reconnected }
@@ -96,7 +98,7 @@ struct Leader {
     /// The layout version that the reports refer to.
     version: u64,
     reports: BTreeMap<NodeName, Report>,
-    /// The time before which the members are not asked to confirm the version.
+    /// The earliest time at which the leader asks the members to confirm the version.
     confirm_after: Option<Instant>,
     is_complete: bool,
 }

@@ -67,7 +67,8 @@ const ABSTAIN_PERIOD: Duration = Duration::from_secs(30);
 const SAVE_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The polling interval while there is no work.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The polling interval in an idle process. It coincides with the other jobs that run twice a minute.
+/// The polling interval in an idle process. Other background jobs use the same interval, so that they all wake up
+/// together.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The shared state of the jobs that move data to new owners.
@@ -94,7 +95,7 @@ impl Rebalancer {
         Report { adopted: self.view().version(), confirmed: state.confirmed, copied }
     }
 
-    /// Returns the layout, this node's progress and the obstacles that it knows of.
+    /// Returns the layout, this node's progress, and the known reasons why the current change cannot advance.
     pub(crate) fn show(&self) -> Shown {
         let obstacles = self.ownership.state().obstacles.clone();
         Shown { layout: self.view().layout().clone(), report: self.report(), obstacles }
@@ -120,8 +121,8 @@ impl Rebalancer {
         !has_role && self.ownership.state().was_member
     }
 
-    /// Starts rejecting coordinators that use a layout before `version`, and waits until this node's operations under
-    /// earlier layouts have finished.
+    /// Starts rejecting requests from coordinators whose layout is older than `version`. Then waits until the
+    /// operations that this node started under older layouts have finished.
     pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {
         let current = self.view().version();
         if current < version {
@@ -275,8 +276,8 @@ struct OwnershipState {
 }
 
 impl Ownership {
-    /// Loads the state from the data directory, if there is one, and also returns the last saved layout and catalog.
-    /// `initial` is the cluster description that a node without saved state starts from.
+    /// Loads the state from the data directory, if `data_dir` is given. Returns the state together with the last saved
+    /// layout and catalog. `initial` is the cluster description that a node uses if it has no saved state.
     pub(crate) fn open(
         data_dir: Option<&Path>,
         initial: &ClusterInfo,

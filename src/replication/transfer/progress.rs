@@ -17,7 +17,7 @@ pub(crate) struct ProgressTracker(Mutex<Option<TrackerState>>);
 #[derive(Debug)]
 struct TrackerState {
     progress: Progress,
-    /// The store epoch for which `mark_done` is valid.
+    /// The store epoch in which the trees in `done` were finished. They must be processed again if the epoch changes.
     epoch: Epoch,
     done: BTreeSet<TreeId>,
     /// The start of the current period of activity, or `None` while the work is idle.

@@ -1,8 +1,10 @@
-//! The proposer side of agreeing on the next layout. Changes requested by others pass the safety checks here first.
+//! The proposer side of agreeing on the next layout. This module also has the safety checks for changes that an
+//! administrator or a client requests.
 //!
 //! 1. The proposer derives the desired layout from the latest layout that it knows.
 //! 2. It collects promises from a majority of that layout's voters.
-//! 3. It asks them to accept the desired layout, or the highest-ballot layout that a voter has already accepted.
+//! 3. It asks those voters to accept the desired layout. If any of them has already accepted a layout, it proposes the
+//!    accepted layout with the highest ballot instead.
 //! 4. Once a majority accepts, it adopts the layout and sends it to the members. If another proposer's layout won, it
 //!    starts over from that layout.
 //!
@@ -68,8 +70,9 @@ pub(super) async fn join(
     change(rebalancer, requested, |current| requested.apply(current), deadline).await
 }
 
-/// Proposes a change, and retries while the previous change is in its final stage. If the new change declares a member
-/// dead, that declaration is proposed on its own first, so that the dead member cannot block the previous change.
+/// Proposes a change, and retries for as long as the previous change is still in its final stage. A dead member could
+/// block the previous change forever. If the new change declares a member dead, this function therefore first proposes
+/// only that declaration.
 pub(super) async fn change(
     rebalancer: &Arc<Rebalancer>,
     requested: &Change,
@@ -95,7 +98,8 @@ pub(super) async fn change(
     }
 }
 
-/// Rejects a change that `plan` considers dangerous. The command line runs the same checks, but other clients may not.
+/// Rejects a change that `Plan` considers dangerous. The command-line tool runs the same checks before it sends a
+/// request, but other clients might not.
 pub(super) fn check_safety(base: &Base, change: &Change) -> Result<(), ChangeError> {
     let view = base.view();
     let is_up = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_down();
@@ -150,8 +154,9 @@ pub(super) async fn agree<E: Rejection>(
         let mut attempt = Attempt { rebalancer, view: &view, highest, missing: BTreeSet::new(), has_proposed: false };
         let outcome = timeout_at(deadline, attempt.run(desired.clone())).await;
         highest = attempt.highest;
-        // A change without a catalog counts as proposed even if this attempt never sent it. If a concurrent request
-        // gets the same layout change decided, the result is the same, so this request can report success.
+        // A change that affects only the layout counts as proposed even if this attempt never sent it to the voters. If
+        // the voters accept the same change from a concurrent request, the resulting layout is the same, so this
+        // request can report success too.
         proposed |= attempt.has_proposed || desired.catalog.is_none();
 
         match outcome {
@@ -242,8 +247,8 @@ impl Attempt<'_> {
         self.view.layout().voters().count() / 2 + 1
     }
 
-    /// Sends a request to all voters and collects replies until a majority satisfies `is_granted` or no request is
-    /// left. Rejections are passed to `on_rejection`.
+    /// Sends a request to all voters. Collects replies until a majority of the voters has sent a reply that satisfies
+    /// `is_granted`, or until every request has completed. Rejections are passed to `on_rejection`.
     async fn request_all(
         &mut self,
         request: &LayoutRequest,
@@ -303,7 +308,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Adopts a decided proposal, and sends it to the connected members of both layouts in the background.
+/// Adopts a decided proposal. Then sends it, in the background, to the connected members of the previous layout and of
+/// the new layout.
 pub(super) async fn announce(
     rebalancer: &Arc<Rebalancer>,
     before: &Layout,

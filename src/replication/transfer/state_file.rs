@@ -1,7 +1,8 @@
 //! Persistence of the layout, the catalog and this node's vote.
 //!
-//! The catalog is the last field of both files, so it is written atomically with the layout that it belongs to.
-//! Releases without a catalog ignore this trailing field when they read a file, and omit it when they write a file.
+//! There are two files, one for the layout and one for the vote. The catalog is the last field of both, so it is
+//! written atomically with the layout that it belongs to. Older releases that do not support the catalog ignore this
+//! trailing field when they read a file, and omit it when they write a file.
 
 use std::io;
 use std::path::Path;
@@ -59,8 +60,9 @@ fn decode_with_trailer<T: DeserializeOwned, U: DeserializeOwned + Default>(body:
     Some((value, if trailer.is_empty() { U::default() } else { postcard::from_bytes(trailer).ok()? }))
 }
 
-/// The write lock. It moves into each write and is held until the write finishes, even if the caller is cancelled.
-/// If the lock were released earlier, an older vote could overwrite a newer vote on disk and break a Paxos promise.
+/// The guard of the write lock. Each file write takes ownership of the guard and holds it until the write finishes,
+/// even if the caller is cancelled. If the lock were released earlier, an older vote could overwrite a newer vote on
+/// disk and break a Paxos promise.
 pub(super) type WriteGuard = tokio::sync::OwnedMutexGuard<()>;
 
 /// The layout and vote files. The previous version of the layout file is kept as a fallback, which is safe because a
@@ -159,10 +161,10 @@ mod tests {
         let guard = writing.clone().lock_owned().await;
         assert!(
             save(&files.vote, &SavedVote::default(), guard, &env).now_or_never().is_none(),
-            "the write was started and then cancelled"
+            "the write should still be in progress when it is cancelled"
         );
         let _guard = writing.lock_owned().await;
         let (_, _, saved) = Files::open(Some(dir.path())).unwrap();
-        assert_eq!(saved, Some(SavedVote::default()), "the cancelled write finished before the lock was released");
+        assert_eq!(saved, Some(SavedVote::default()), "the cancelled write should finish before the lock is released");
     }
 }

@@ -144,7 +144,8 @@ pub(super) fn ended_by(rebalancer: &Rebalancer, before: &Layout, layout: &Layout
         return Vec::new();
     }
 
-    // This node may have missed versions, so it infers the outcome from the resulting placement.
+    // This node may have missed some layout versions. It therefore infers whether the change completed or was cancelled
+    // by comparing the new placement with the one that the change aimed for.
     let state = if layout.current.is_equivalent_to(&next.placement) { TaskState::Done } else { TaskState::Cancelled };
     let ended_ms = rebalancer.env.wall_ms();
     let what: Vec<String> = before.differences().iter().map(Change::describe).collect();

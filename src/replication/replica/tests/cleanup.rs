@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::replication::replica::op::Cleanup;
 
-/// The possible hint targets.
+/// The other nodes, for which the replica under test may hold hints.
 const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
 
 impl TestReplica {
@@ -57,8 +57,8 @@ fn hinted_record_is_kept_until_delivered() {
     let hint = Op::Hint(storage_key.clone(), replica.hint_keys(&storage_key, &OTHERS[..1]), oneshot::channel().0);
     replica.stored.remove(&hint_record::storage_key(OTHERS[1], &storage_key));
     replica.run(&[hint, clean_up(&storage_key, digest)]);
-    // All owners have the record by now, so it is fine to delete both the record and the hint. The hint must not remain
-    // without the record.
+    // All owners have the record by now, so the batch may delete both the record and the hint. The hint must never
+    // remain after the record has been deleted.
     assert_eq!(
         replica.stored.contains_key(&storage_key),
         replica.stored.contains_key(&hint_record::storage_key(OTHERS[0], &storage_key))
@@ -82,8 +82,8 @@ fn write_in_the_same_batch_survives_cleanup() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// No dot is reused when a key is repeatedly written and cleaned up, even if the node restarts or peers send old
-    /// records back.
+    /// Checks that no dot is reused when a key is repeatedly written and cleaned up, even if the node restarts or peers
+    /// send old records back.
     #[test]
     fn repeated_cleanup_reuses_no_dot(steps in prop::collection::vec(0_u8..5, 1..30)) {
         let mut replica = TestReplica::new(1);

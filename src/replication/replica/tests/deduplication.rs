@@ -1,6 +1,7 @@
-//! Tests deduplication in a model of a cluster. Any attempt of a request may be delayed while its key is overwritten
-//! repeatedly. Replaced values must not return, and later writes must not be lost. Each part of the mechanism is also
-//! disabled in turn, and the model must detect that.
+//! Tests deduplication in a model of a cluster. A client may send a write several times, and any of these attempts may
+//! be delayed while other writes overwrite the key. A value that was overwritten must not reappear, and later writes
+//! must not be lost. The tests also disable each part of deduplication in turn, and check that the model then finds a
+//! violation.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +13,9 @@ use super::*;
 use crate::model::version::request_ids;
 use crate::replication::replica::dedup_store;
 
-/// The number of histories that must all be correct.
+/// The number of random histories to run without an injected bug. All of them must be correct.
 const SEEDS: u64 = 1_000;
-/// The number of histories in which an injected bug must cause at least one violation.
+/// The maximum number of random histories to run for each injected bug. At least one of them must show a violation.
 const BUG_SEEDS: u64 = 3_000;
 const NODES: usize = 3;
 
@@ -22,22 +23,24 @@ const NODES: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
     None,
-    /// Coordinators do not record retry markers.
+    /// Coordinators do not record retry markers, which tell a replica that a request was sent more than once.
     NoRetryMarkers,
-    /// Replicas remember only the last few replaced requests.
+    /// Replicas often clear their deduplication table, and therefore remember only the most recently overwritten
+    /// writes.
     ShortMemory,
-    /// The coordinator of a retry does not ask its peers whether the request was replaced.
+    /// The coordinator of a retry does not ask its peers whether the write has already been applied and overwritten.
     NoPeerCheck,
     /// Requests carry no send time.
     NoSendTimes,
-    /// The coordinator of an overwrite replaces the versions that only a peer held without first merging that peer's
-    /// record.
+    /// The coordinator of an overwrite learns that a peer holds versions that the coordinator lacks. It replaces those
+    /// versions without first merging the peer's record, so it never learns their request IDs.
     NoMergeOfMissed,
     /// The persisted deduplication entries are lost in a restart.
     NoPersistence,
-    /// A client whose first attempt succeeds does not send the final flagged attempt.
+    /// A client sends a write twice, and the first attempt succeeds. The client then omits the final attempt with the
+    /// retry flag, which tells the replicas that a duplicate may still arrive.
     NoFinalRetry,
-    /// Entries are released while duplicates may remain, as they would be in a table of bounded size.
+    /// Deduplication entries are dropped while duplicates may still arrive, as would happen in a table of bounded size.
     EarlyRelease,
 }
 
@@ -62,7 +65,7 @@ struct Attempt {
     after: Vec<RequestId>,
     /// The send time, if the request carries one.
     sent_ms: Option<u64>,
-    /// The retry flag.
+    /// Whether the client flagged this attempt as a retry.
     is_retry: bool,
 }
 
@@ -70,28 +73,30 @@ struct World {
     nodes: Vec<TestReplica>,
     rng: StdRng,
     bug: Bug,
-    /// Whether requests carry their send time, so that a late overwrite replaces only earlier versions.
+    /// Whether requests carry their send time. With a send time, a delayed overwrite replaces only the versions that
+    /// were written before it was sent.
     has_send_times: bool,
     /// Whether nodes restart and lose their in-memory state.
     restarts: bool,
-    /// Whether the history has no more retried requests than a record can list, and the second attempt of a request
-    /// always succeeds. Under these conditions no read may ever return a replaced value.
+    /// Whether the history is restricted in two ways: few enough requests are retried that a record can list all of
+    /// their IDs, and the second attempt of a request always succeeds. Under these conditions, no read may ever return
+    /// an overwritten value.
     few_retries: bool,
     retries: usize,
-    /// Delayed attempts, each with its node.
+    /// The delayed attempts, each with the index of the node that will receive it.
     delayed: Vec<(usize, Attempt)>,
     /// Records on the disks of nodes that are down.
     hidden: Vec<Bytes>,
     /// Records in transit.
     in_transit: Vec<(usize, Bytes)>,
     written: u64,
-    /// The writes that must be visible. `replaced` holds those that must not.
+    /// The writes that must be visible. The next field, `replaced`, holds the writes that must not be visible.
     live: BTreeSet<u64>,
     replaced: BTreeSet<u64>,
     /// Whether a read returned a replaced write.
     saw_replaced: bool,
-    /// Whether a read missed a live write, or a coordinator stored a replaced write although it had read from all
-    /// peers.
+    /// Whether one of two violations occurred: a read missed a write in `live`, or a coordinator stored an already
+    /// overwritten write again even though it had read from all peers.
     has_violation: bool,
     /// The history, which is printed on failure.
     log: Vec<String>,
@@ -186,7 +191,7 @@ impl World {
         self.live.insert(self.written);
     }
 
-    /// Stores an attempt on an isolated node, where it stays on disk.
+    /// Stores an attempt on an isolated node. The other nodes do not see the resulting record until `converge` runs.
     fn hide(&mut self, attempt: &Attempt) {
         self.nodes.push(TestReplica { wall_ms: self.nodes[0].wall_ms, ..TestReplica::new(100 + self.written) });
         let minted = self.mint(NODES, attempt, Some(false), OverwriteCutoff::NONE).unwrap().unwrap();
@@ -222,7 +227,8 @@ impl World {
         let missed = self.apply(first, &minted.record);
         let mut record = minted.record.clone();
         if let Some(missed) = missed.filter(|_| attempt.kind == WriteKind::Overwrite && minted.may_replace) {
-            // Merge the missed record to learn its request IDs, in case their duplicates arrive here.
+            // Merge the peer's record, which holds versions that the coordinator missed. The coordinator needs their
+            // request IDs to recognize duplicates of those writes later.
             if let Some(peer_record) =
                 self.nodes[first].stored.get(&storage_key()).cloned().filter(|_| self.bug != Bug::NoMergeOfMissed)
             {
@@ -250,7 +256,8 @@ impl World {
         self.in_transit.push((second, record));
     }
 
-    /// Merges the peers' records. Returns whether any peer reports this write as replaced.
+    /// Merges the peers' records into node `at`. Returns whether any peer reports that the attempt's write has already
+    /// been overwritten.
     fn read_peers(&mut self, at: usize, attempt: &Attempt) -> bool {
         let hash = self.nodes[at].hash;
         let mut was_replaced = false;
@@ -291,7 +298,8 @@ impl World {
         self.nodes[at].run(&[single_mint(mint)]).pop().unwrap()
     }
 
-    /// Merges a record into a replica. If that removes a duplicate, sends the result to the other replicas.
+    /// Merges a record into a replica. If the merge removes a duplicate write, sends the merged record to the other
+    /// replicas.
     fn apply(&mut self, at: usize, record: &Bytes) -> Option<Context> {
         self.nodes[at].apply(&storage_key(), record, &[]).unwrap();
         let Merged { unseen, deduplicated } = std::mem::take(&mut self.nodes[at].merged);
@@ -334,8 +342,9 @@ impl World {
         }
     }
 
-    /// Checks that every node converges to the live writes and that no read returned a replaced write. With more
-    /// retries than a record can list, such reads are allowed until the replicas have synchronized.
+    /// Checks that every node converges to the writes in `live`, and that no read returned an overwritten value. If
+    /// more requests were retried than a record can list, a read may return an overwritten value until the replicas
+    /// have synchronized.
     fn is_correct(&mut self) -> bool {
         let saw_replaced = self.saw_replaced && self.restarts && self.few_retries;
         self.converge();
@@ -417,8 +426,8 @@ fn injected_bugs_are_detected() {
     assert_eq!(undetected.collect::<Vec<_>>(), [], "these injected bugs were not detected");
 }
 
-/// An isolated node overwrites an acknowledged write, and then its record is corrupted. The acknowledged write is now
-/// the only value left, so deduplication must not remove it.
+/// An isolated node overwrites an acknowledged write, and then that node's record is corrupted, which destroys the new
+/// value. The acknowledged write is now the only value left, so deduplication must not remove it.
 #[test]
 fn corrupt_record_invalidates_its_dedup_entries() {
     let mut world = World::new(0, Bug::None);

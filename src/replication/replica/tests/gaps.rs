@@ -7,8 +7,8 @@ use crate::common::env::Env;
 use crate::replication::replica::Replica;
 use crate::storage::Disk;
 
-/// Checks whether a replica still reports a write as replaced after a crash. Before the restart, `corrupt` may corrupt
-/// the stored record that replaced the write.
+/// Writes a key, overwrites it and crashes the replica. Returns whether the restarted replica still reports the first
+/// write as overwritten. The `corrupt` callback runs before the restart, and may corrupt the key's stored record.
 async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool {
     let disk = Disk::new([1; 32]);
     let storage_key = key("a");
@@ -35,7 +35,8 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
     apply(&before, &storage_key, second).await;
     assert!(before.was_replaced(&storage_key, request.sent_twice()).unwrap());
     write_another(&before).await;
-    // Crash recovery copies the last batch of the log, so write another batch to put the gap before the last one.
+    // Crash recovery copies the last batch of the log. Write one more batch, so that the corruption lies in the middle
+    // of the log and well before that last batch.
     write_another(&before).await;
 
     disk.kill();
@@ -45,7 +46,7 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
 
     let is_deduplicated = after.was_replaced(&storage_key, request).unwrap();
     let is_stored = after.dedup().lock().persisted.entries() > 0;
-    assert_eq!(is_stored, is_deduplicated, "an invalid entry must be deleted, or compaction would make it valid");
+    assert_eq!(is_stored, is_deduplicated, "an entry that the gap invalidated must be deleted, or it would be trusted again once compaction removes the gap");
 
     let later = RequestId { client: 2, sequence: 1 };
     after.was_replaced(&storage_key, later.sent_twice()).unwrap();
@@ -60,8 +61,8 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
     is_deduplicated
 }
 
-/// The version that replaced a write may have existed only on this replica. If a gap destroys that version,
-/// deduplicating the replaced write would delete the key's last remaining value.
+/// A write was overwritten, and the newer version may have existed only on this replica. If a gap destroys the newer
+/// version, treating the older write as a duplicate would delete the key's last remaining value.
 #[tokio::test(start_paused = true)]
 async fn dedup_entries_survive_a_crash_but_not_a_gap() {
     assert!(is_deduplicated_after(|_, _| ()).await);

@@ -1,4 +1,5 @@
-//! Tests of purging dead records and of stripping expired values.
+//! Tests of two kinds of garbage collection: purging, which removes a deleted or expired (dead) record entirely, and
+//! stripping, which removes only the expired values from a record.
 
 use proptest::prelude::*;
 
@@ -72,7 +73,7 @@ fn purge_removes_only_the_given_dead_record() {
     assert!(!replica.purge(&storage_key), "the record is live");
     let digest = record::digest(&replica.delete(&storage_key, None)).unwrap();
     replica.run(&[replica.purge_op(&storage_key, digest + 1)]);
-    assert!(!replica.removed && replica.stored.contains_key(&storage_key), "the digest belongs to another record");
+    assert!(!replica.removed && replica.stored.contains_key(&storage_key), "a purge with the wrong digest must not remove the record");
     assert!(replica.purge(&storage_key) && !replica.stored.contains_key(&storage_key));
 }
 
@@ -153,7 +154,8 @@ fn stripped_record_ignores_its_original_and_older_states() {
     }
 }
 
-/// One replica merges a sibling into a stripped record. The other merges first and strips afterwards.
+/// Two replicas receive the same sibling. The first has already stripped the expired value from its record when the
+/// sibling arrives. The second merges the sibling first and strips afterwards.
 #[test]
 fn replicas_converge_after_stripping_at_different_times() {
     let (mut early, mut late, mut writer) = (TestReplica::new(1), TestReplica::new(2), TestReplica::new(3));
@@ -181,8 +183,9 @@ fn dots_are_not_reused_after_a_purge_and_a_restart() {
     one.delete(&storage_key, None);
     assert!(one.purge(&storage_key));
     one.restart();
-    // A client that read before the delete writes to the other owner. Replicating that write recreates the key on the
-    // first owner, with a context whose counter is below the counters that the first owner has already used.
+    // A client that read the key before the delete now writes to the second owner. Replication recreates the key on the
+    // first owner. The context of the recreated record covers only counter 2 of the first owner, although that owner
+    // has already used higher counters.
     let op = two.mint_op(&storage_key, Some(stale), &[]);
     let record = two.run(&[op]).pop().unwrap().unwrap().unwrap().record;
     one.apply(&storage_key, &record, &[]).unwrap();
@@ -191,8 +194,8 @@ fn dots_are_not_reused_after_a_purge_and_a_restart() {
     assert!(dots[4..].iter().all(|dot| dot.counter > 5), "{dots:?}");
 }
 
-/// A client may put any counter into a context. An implausibly high counter must not raise the floor, which all keys
-/// share.
+/// A client may put any counter into a context. Purging a record raises the floor, from which the dot counters of all
+/// keys start. A record with an implausibly high counter must therefore not be purged.
 #[test]
 fn record_with_an_absurd_count_is_kept() {
     let mut replica = TestReplica::new(1);
@@ -206,9 +209,9 @@ fn record_with_an_absurd_count_is_kept() {
 
 #[derive(Debug, Clone)]
 enum Action {
-    /// A put or delete at an owner. If `seen` is set, the write uses the context of the earlier record that it selects.
-    /// If not, the write uses the context of the owner's current record, or an empty context if the owner has no
-    /// record.
+    /// A put or delete at an owner. If `seen` is set, it selects an earlier record, and the write uses that record's
+    /// context. If `seen` is `None`, the write uses the context of the owner's current record, or an empty context if
+    /// the owner has no record.
     Write {
         at: usize,
         delete: bool,
@@ -218,7 +221,7 @@ enum Action {
         at: usize,
         delete: bool,
     },
-    /// An owner gets the other's record.
+    /// The owner `to` receives the current record of the other owner.
     Send {
         to: usize,
     },
@@ -253,7 +256,7 @@ struct World {
     owners: [TestReplica; 2],
     sent: Vec<Bytes>,
     purges: bool,
-    /// The number of records in `sent` that can no longer arrive.
+    /// The number of records at the start of `sent` that predate the last purge and can therefore no longer arrive.
     expired: usize,
 }
 

@@ -73,8 +73,9 @@ proptest! {
                 if *swaps {
                     std::mem::swap(&mut one, &mut other);
                 }
-                // Planning a batch twice advances its stamps. Advance the clock far enough that the next batch still
-                // gets later stamps.
+                // A batch that turns out to need values is planned twice, which advances the HLC further than planning
+                // it once. Advance the wall clock by more than that difference, so that it does not affect the next
+                // batch.
                 one.wall_ms = 10 * number;
                 let ops = action.iter().filter_map(|(is_a, action)| op(&mut one, &other, &key(if *is_a { "a" } else { "b" }), *action));
                 let ops: Vec<Op> = ops.collect();

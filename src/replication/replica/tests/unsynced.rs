@@ -50,7 +50,7 @@ async fn unsynced_record_is_synced_before_it_is_acknowledged() {
     };
     assert!(apply(true).await > 0, "an unsynced batch was synced");
     assert!(apply(true).await > 0, "a repeated unsynced merge was synced");
-    assert_eq!(apply(false).await, 0, "a power failure would lose an acknowledged write");
+    assert_eq!(apply(false).await, 0, "the acknowledged write is not on disk, so a power failure would lose it");
     assert_eq!(apply(false).await, 0);
     env.stop();
 }

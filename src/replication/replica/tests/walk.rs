@@ -1,4 +1,4 @@
-//! Tests that a walk reads each record once and sleeps after each page.
+//! Tests that a `Walk`, the paged iterator over records, reads each record once and sleeps after each page.
 
 use std::time::Duration;
 

@@ -98,8 +98,8 @@ pub(crate) fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
     })
 }
 
-/// Truncates and then removes the file, so that it cannot be used again even after a power failure. It is sufficient
-/// that one of the two steps succeeds.
+/// Truncates and then removes the file, so that it cannot be used again even after a power failure. Succeeds if at
+/// least one of the two steps succeeds.
 fn invalidate(path: &Path) -> io::Result<()> {
     let truncated = match File::options().write(true).truncate(true).open(path) {
         Ok(file) => file.sync_all(),
