@@ -115,7 +115,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Checks only the server's limit, for a value that can be sent immediately.
+    /// Checks that `bytes` more fit within the server's limit. The connection's limit is ignored, so use this only for
+    /// a value that can be sent immediately.
     pub(super) fn check_server_limit(&self, bytes: usize) -> Result<(), CommandError> {
         if bytes <= UNCOUNTED_MAX || self.fits_server(bytes) {
             return Ok(());

@@ -9,7 +9,7 @@ use crate::resp::slowlog::Excerpt;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Run};
 
-/// A command that has started.
+/// The measurement of a command that has started but not finished.
 pub(super) struct Call {
     command: &'static Command,
     pub(super) started: Instant,

@@ -1,4 +1,5 @@
-//! The `CONFIG` command. It reports the node's equivalents of Redis's settings, and changes only those of `SLOWLOG`.
+//! The `CONFIG` command. `CONFIG GET` reports the node's equivalents of Redis's settings. `CONFIG SET` can change only
+//! the settings of the slow log.
 
 use bytes::Bytes;
 
@@ -62,7 +63,8 @@ pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
     }
 }
 
-/// Validates a new value. Returns `None` if setting it has no effect.
+/// Validates one name and value of `CONFIG SET`. Returns the change to apply, or `None` if the value is accepted but
+/// has no effect.
 fn parse_change(settings: &[(&str, String)], name: &Bytes, value: &Bytes) -> Result<Option<Change>, CommandError> {
     let is_current = settings.iter().any(|(setting, current)| is(name, setting) && is(value, current));
     // `maxmemory 0` disables eviction, and a node never evicts.

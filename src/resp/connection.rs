@@ -3,7 +3,8 @@
 //! Commands run concurrently within the connection's task, unless their [`Claim`] values conflict. The task keeps
 //! reading while it waits to write. Many clients send a whole pipeline before they read a reply, so client and server
 //! would deadlock if the task stopped reading.
-//! If the client does not read, the connection buffers replies, then buffers unparsed input, and finally closes.
+//! If the client does not read its replies, the connection first fills its buffer for replies and then its buffer for
+//! unparsed input. If both stay full, the connection is closed.
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
@@ -39,9 +40,10 @@ use crate::resp::{dispatch, pubsub, rate_limit, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
-/// The size of the unsent replies at which an unauthenticated client's commands are paused until it reads replies.
+/// Once this many bytes of replies are unsent, an unauthenticated client's commands are paused until the client reads
+/// the replies.
 const UNAUTHENTICATED_OUTPUT_MAX: usize = 1024;
-/// The time for which a closed connection still accepts input.
+/// The time for which the server keeps reading and discarding input after it has shut down its side of the connection.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// A reply, with the connection settings that were in effect when its command started.
@@ -61,9 +63,10 @@ enum Stall {
     Busy,
     /// The client must read replies first.
     OutputFull,
-    /// A subscription cannot be confirmed until this node receives the messages that are published on the other nodes.
+    /// A subscribe command must wait until the other nodes have started to forward their published messages to this
+    /// node.
     NeedsCoverage,
-    /// Other tasks must get a turn first.
+    /// The connection has parsed `COMMANDS_PER_TURN` commands and must yield to other tasks.
     TurnUsedUp,
 }
 
@@ -96,7 +99,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     let mut connection = Connection {
         stream: Metered { stream, server: session.server.clone() },
         budget: MemoryBudget::new(&session.server),
-        // The TLS handshake has used part of the time for the login.
+        // The login timeout counts from when the client connected, so it includes the TLS handshake.
         timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
         session,
         transaction: Transaction::default(),
@@ -128,11 +131,11 @@ struct Connection<S> {
     input: Input,
     output: Output,
     in_flight: FuturesOrdered<BoxFuture<'static, CompletedReply>>,
-    /// The claims of the in-flight commands, in the same order.
+    /// For each in-flight command, in the same order, the keys and memory that the command uses.
     claims: VecDeque<Claim>,
     /// The next command, while it waits for a conflicting command or for memory.
     blocked: Option<(&'static Command, Args, Claim)>,
-    /// The number of in-flight commands that have completed.
+    /// The number of commands that have completed and left `in_flight` since the connection was opened.
     completed: u64,
     /// The number of commands received since the connection was last idle.
     pipeline_len: usize,
@@ -173,7 +176,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                             // stream of published messages could keep the client's next command from being read.
                             self.read_available()?;
                         }
-                        // A client that reads, however slowly, is not stuck.
+                        // The client is reading its replies, however slowly, so cancel any timeout that waits for it to
+                        // read.
                         self.timer.take_if(|(timeout, _)| matches!(timeout, Timeout::UnreadReplies | Timeout::Close));
                     }
                 }
@@ -222,7 +226,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Stall::TurnUsedUp
     }
 
-    /// Closes the connection if the client has lost its access, or the grants for its subscriptions.
+    /// Closes the connection if the client is no longer allowed to be connected, or has lost a grant that one of its
+    /// subscriptions needs.
     fn check_access(&mut self) {
         if let Err(error) = self.session.check_access().and_then(|()| pubsub::check_subscriptions(&self.session)) {
             // Discard the subscriber's queued messages, because some may have been published after the client lost its
@@ -253,8 +258,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Queues the next messages of a subscriber, or disconnects a subscriber that has lost messages. No error is sent,
-    /// because client libraries resubscribe after a lost connection, but not after an error.
+    /// Moves a subscriber's pending messages to the output. If the subscriber has missed messages, disconnects it
+    /// instead. No error reply is sent in that case, because client libraries resubscribe after a lost connection, but
+    /// not after an error.
     fn serve_subscriber(&mut self) -> io::Result<()> {
         let Some(subscriber) = &self.session.subscriber else { return Ok(()) };
         if let Some(reason) = subscriber.mailbox.closed() {
@@ -362,7 +368,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Drops the commands that have not started, and closes the connection after the pending replies and `error`.
+    /// Drops the commands that have not started. The connection then sends the pending replies, followed by `error`,
+    /// and closes.
     fn close_with(&mut self, error: CommandError) {
         self.input.clear();
         self.blocked = None;
@@ -499,7 +506,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.claims.push_back(Claim::NONE);
     }
 
-    /// Returns whether the current command gets a reply, according to `CLIENT REPLY`. Counts down skipped replies.
+    /// Returns whether the current command gets a reply, according to `CLIENT REPLY`. In `SKIP` mode, also decrements
+    /// the number of replies that remain to be skipped.
     fn wants_reply(&mut self) -> bool {
         match self.session.state.reply_mode {
             ReplyMode::On => true,
@@ -572,7 +580,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(self.is_drained())
     }
 
-    /// Returns whether nothing remains of the received input: every command is complete and none is partly read.
+    /// Returns whether all received input has been handled: no command is running, waiting to start or partly received.
     fn is_drained(&self) -> bool {
         self.in_flight.is_empty() && self.blocked.is_none() && self.input.is_empty()
     }
@@ -603,8 +611,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         timeout(LINGER, close).await.unwrap_or(Ok(()))
     }
 
-    /// Charges the input and output to the memory budget. Closes the connection if the rest of a command does not fit
-    /// within the node's limit.
+    /// Charges the input and output buffers to the memory budget. Closes the connection if a partly received command
+    /// has grown and the buffers of all connections now exceed the node's limit.
     fn charge_buffers(&mut self, stall: Stall) {
         // The input of an unauthenticated client is not charged. It is small, and it must not use up the memory budget
         // that authenticated clients need.
@@ -639,7 +647,8 @@ async fn transfer<S: AsyncRead + AsyncWrite + Unpin>(
     .await
 }
 
-/// Waits until a subscriber has something to do. For other connections, it waits forever.
+/// Waits until the connection's subscriber needs attention, for example because a message has arrived. Never completes
+/// if the connection has no subscriber.
 async fn subscriber_changed(session: &Session, stall: Stall) {
     match &session.subscriber {
         Some(subscriber) => subscriber.changed(stall == Stall::NeedsCoverage).await,

@@ -20,7 +20,7 @@ pub(super) fn is_created_on_demand(namespace: &Namespace) -> bool {
     namespace.as_str().starts_with(Namespace::REDIS_DATABASE_PREFIX)
 }
 
-/// Parses the number of one of the databases.
+/// Parses a database number, and checks that it is a valid index into `databases`.
 pub(super) fn parse_number(arg: &[u8], databases: &[Namespace]) -> Result<usize, CommandError> {
     let number = usize::try_from(integer(arg)?).ok().filter(|number| *number < databases.len());
     number.ok_or(CommandError::from_static("ERR DB index is out of range"))

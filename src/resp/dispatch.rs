@@ -11,7 +11,8 @@ use crate::resp::table::{Command, Run};
 use crate::resp::update::Put;
 use crate::wire::command::Expiry;
 
-/// Starts a command whose arity has been checked. Commands that need the session are the caller's responsibility.
+/// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run
+/// here; the caller must handle them.
 pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) -> BoxFuture<'static, CommandResult> {
     match command.run {
         Run::Async(run) | Run::Composite(run, _) => run(scope, args),

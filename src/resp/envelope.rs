@@ -1,8 +1,8 @@
 //! The format in which a read-modify-write command travels to an owner of its key.
 //!
 //! Nodes of different versions exchange this format, so it must not change. A command is the postcard encoding of a
-//! [`Header`], followed by each argument as a postcard byte string. Its reply is the RESP encoding of the response in the
-//! client's protocol version, which the listener passes on without parsing it.
+//! [`Header`], followed by each argument as a postcard byte string. The owner encodes the reply as RESP, in the
+//! client's protocol version. The listener passes that reply on to the client without parsing it.
 //!
 //! A transaction is a [`Header`] followed by the list of its commands, and its reply is a [`TransactionReply`]. If
 //! the commands include a script, the header is followed by a [`ScriptedTransaction`], and the reply is a
@@ -63,7 +63,7 @@ pub(super) struct ScriptedTransaction {
     pub(super) commands: Vec<Vec<Blob>>,
 }
 
-/// Whether scripts may publish to the channels with a prefix.
+/// A rule that says whether scripts may publish to the channels whose names start with `prefix`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ChannelRule {
     pub(super) prefix: Blob,
@@ -71,7 +71,8 @@ pub(super) struct ChannelRule {
 }
 
 impl ChannelRule {
-    /// Applies the first rule that matches a channel.
+    /// Returns whether scripts may publish to a channel, according to the first rule that matches it. If no rule
+    /// matches, publishing is denied.
     pub(super) fn allow(rules: &[Self], channel: &[u8]) -> bool {
         rules.iter().find(|rule| channel.starts_with(&rule.prefix)).is_some_and(|rule| rule.is_allowed)
     }
@@ -84,7 +85,7 @@ pub(super) struct ScriptedReply {
     pub(super) report: ScriptReport,
 }
 
-/// The results of a transaction's scripts that are meant for the listener and not for the client.
+/// Information from a transaction's scripts that the listener acts on itself, instead of sending it to the client.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ScriptReport {
     /// The messages to publish.

@@ -1,5 +1,5 @@
 //! The listener's part of `EVAL`, its variants and `SCRIPT`: checking grants, maintaining the script cache, and
-//! choosing the key at whose owner a script runs.
+//! choosing where a script runs. A script runs on an owner of the key that it uses.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -20,8 +20,8 @@ use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
 use crate::wire::script::{ScriptId, ScriptRequest};
 
-/// The maximum number of times that a script is restarted because it first accesses a different key than expected. More
-/// than one restart is needed only if the name of the key depends on the time.
+/// The maximum number of times that a script is restarted because the first key that it accesses is not the expected
+/// key. More than one restart is needed only if the script derives the name of the key from the current time.
 const RESTARTS_MAX: usize = 2;
 
 const HELP: [&str; 11] = [
@@ -46,8 +46,8 @@ pub(super) async fn eval(scope: CommandScope, args: Args) -> CommandResult {
     eval_with_restarts(scope, args, RESTARTS_MAX).await
 }
 
-/// Runs a script that declares no key as part of a transaction. The script cannot use any key, because it does not run
-/// atomically with the other commands.
+/// Runs a script that is part of a transaction and declares no keys. Such a script runs separately from the
+/// transaction's other commands and not atomically with them, so it is not allowed to use any key.
 pub(super) async fn eval_without_keys(scope: CommandScope, args: Args) -> CommandResult {
     eval_with_restarts(scope, args, 0).await
 }
@@ -92,7 +92,8 @@ pub(super) async fn transact(
 ) -> Result<Option<Vec<Reply>>, CommandError> {
     let mut commands = commands.to_vec();
     for args in &mut commands {
-        // A script that is not found stays in the transaction, and fails when the transaction reaches it.
+        // If an `EVALSHA` names an unknown script, the command is left unchanged. It fails when the transaction
+        // executes it.
         resolve(scope, args).await;
     }
     match submit(scope, Some(key), &commands, watch).await? {
@@ -101,7 +102,7 @@ pub(super) async fn transact(
     }
 }
 
-/// Checks that the client may run scripts on a key, or on at least one key if `key` is `None`.
+/// Checks that the client may run scripts on `key`. If `key` is `None`, the `script` grant on any key is sufficient.
 pub(super) fn authorize(scope: &CommandScope, key: Option<&[u8]>) -> Result<(), CommandError> {
     let Identity::Client { name, grants } = &scope.principal()?.identity else { return Ok(()) };
     if !grants.allows_anywhere(Permission::Script) {
@@ -117,7 +118,8 @@ async fn resolve(scope: &CommandScope, args: &mut Args) -> bool {
     let (cache, meters) = (&scope.server.scripts.cache, scope.server.local.redis_meters());
     meters.scripts.increment();
     if !kind.is_by_id {
-        // The script is cached before it is compiled, because the client may have pipelined an `EVALSHA`.
+        // Cache the script now, without waiting for it to compile, because the next command in the client's pipeline
+        // may be an `EVALSHA` for the same script.
         if script::check_header(&args[1]).is_ok() {
             cache.insert(&args[1], Origin::Eval);
         }
@@ -171,8 +173,8 @@ async fn submit(
     encoded.map(|encoded| blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)).transpose()
 }
 
-/// Describes the channels to which the client may publish, so that an owner can decide without knowing the client's
-/// grants or this listener's prefixes.
+/// Returns rules that describe the channels to which the client may publish. The owner that runs the script uses these
+/// rules, because it knows neither the client's grants nor this listener's mapping of prefixes to namespaces.
 fn channel_rules(scope: &CommandScope) -> Result<Vec<ChannelRule>, CommandError> {
     let rule = |prefix: &[u8], is_allowed| ChannelRule { prefix: Blob::copy(prefix), is_allowed };
     let Identity::Client { grants, .. } = &scope.principal()?.identity else { return Ok(vec![rule(b"", true)]) };

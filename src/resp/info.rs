@@ -1,6 +1,6 @@
 //! The commands that monitoring tools send: `INFO`, `SLOWLOG`, `LATENCY` and `ROLE`.
 //!
-//! `INFO` has the fields of Redis that are meaningful for a node, and omits the others.
+//! `INFO` reports those fields of Redis's `INFO` that are meaningful for a DynamoMini node.
 
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
@@ -152,7 +152,8 @@ fn cluster(server: &Server) -> Fields {
         .with("dynamomini_cluster", &view.info().cluster)
 }
 
-/// Lists the databases that have keys. In cluster mode each node reports its share, so that tools can add them up.
+/// Lists the databases that have keys. In cluster mode, each node reports a share of the keys in proportion to its hash
+/// slots, so that tools get the total by adding up the numbers of all nodes.
 async fn keyspace(server: &Server) -> Fields {
     let databases = &server.settings.databases;
     let counts = server.measurements.key_counts(&server.local, databases, &server.env).await;

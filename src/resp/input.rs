@@ -1,4 +1,4 @@
-//! The received bytes of one connection that have not become commands yet.
+//! The bytes that one connection has received but not yet parsed into commands.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,8 +24,8 @@ pub(super) enum ReadMode {
     Paused,
     /// The parser needs more input.
     Parse,
-    /// No command can start until the client reads replies, which the client may do only after it has sent its whole
-    /// pipeline. The input goes to the backlog.
+    /// No command can start until the client reads replies, but the client might not read until it has sent its whole
+    /// pipeline. The connection therefore keeps reading, and stores the input in the backlog.
     Ahead,
     /// The connection is closing. The input is dropped, so that the client can finish sending and read its replies.
     Discard,
@@ -65,7 +65,7 @@ impl Input {
         Ok(None)
     }
 
-    /// Returns whether every received byte belongs to a command that was returned.
+    /// Returns whether all received bytes have been parsed and returned by `next_command`.
     pub(super) fn is_empty(&self) -> bool {
         self.buffer.is_empty() && self.backlog.is_empty() && !self.parser.is_mid_command()
     }
@@ -75,12 +75,13 @@ impl Input {
         self.has_ended
     }
 
-    /// Returns the memory of the backlog.
+    /// Returns the number of bytes allocated for the backlog.
     pub(super) fn backlog_bytes(&self) -> usize {
         self.backlog.len() * BACKLOG_BLOCK
     }
 
-    /// Returns the memory in use. Returns 0 while it is within the small allowance that every connection gets for free.
+    /// Returns the number of bytes to charge to the memory budget. This is the memory in use, or 0 if that memory is at
+    /// most twice `READ_CHUNK`.
     pub(super) fn chargeable_bytes(&self) -> usize {
         let bytes = self.buffer.capacity() + self.parser.buffered_bytes() + self.backlog_bytes();
         if bytes > 2 * READ_CHUNK { bytes } else { 0 }

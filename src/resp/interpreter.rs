@@ -80,7 +80,8 @@ impl Interpreter for CommandInterpreter {
     }
 }
 
-/// The change of a transaction and the encoded replies to its commands, or the error that aborted it.
+/// The outcome of a transaction: either its change to the key and the encoded replies to its commands, or the error
+/// that aborted it.
 type TransactionResult = Result<(KeyChange, Vec<Blob>), CommandError>;
 
 fn transaction_effect<R: Serialize>(result: TransactionResult, reply: impl FnOnce(TransactionReply) -> R) -> Effect {
@@ -169,7 +170,7 @@ mod tests {
         interpret(Inputs { command: &encode(caller, line), current, now_ms: NOW_MS, seed: 0, default_expiry: None })
     }
 
-    /// Returns the entry that a command creates.
+    /// Runs a command on a key that does not exist, and returns the value that the command stores.
     fn created_by(line: &str) -> LiveValue {
         let KeyChange::Put { value, .. } = effect(ADMIN, line, None).change else { panic!("{line} wrote nothing") };
         LiveValue { value, expires_at: None }
@@ -222,7 +223,7 @@ mod tests {
         assert_eq!((0..64).map(|seed| pop(seed).reply).collect::<BTreeSet<_>>().len(), 4);
     }
 
-    /// Runs a transaction, and returns its change with its error, if any.
+    /// Runs a transaction. Returns its change to the key, and its error message if it was aborted.
     fn transaction(caller: Caller, lines: &[&str], current: Option<&LiveValue>) -> (KeyChange, Option<String>) {
         let split = |line: &&str| line.split(' ').map(|argument| argument.to_owned().into()).collect();
         let command = &envelope::encode_transaction(caller, &lines.iter().map(split).collect::<Vec<Args>>()).unwrap();

@@ -1,4 +1,5 @@
-//! Caches the measurements behind `INFO`, which monitoring tools poll and some libraries send on every new connection.
+//! Caches the measurements that `INFO` reports. `INFO` is sent often: monitoring tools poll it, and some client
+//! libraries send it on every new connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +15,15 @@ use crate::node::{KeyCount, Local, Resources};
 
 /// The minimum time for which a measurement is reused.
 const REUSE_MIN: Duration = Duration::from_secs(1);
-/// Key counts are reused for this multiple of the time that counting took, which bounds the cost of polling.
+/// Key counts are reused for this many times as long as it took to count them. This limits the share of time that the
+/// node spends counting keys for clients that poll `INFO`.
 const REUSE_FACTOR: u32 = 20;
 /// If the cached counts have been stale for less than this time, a caller waits only [`SHORT_WAIT`] for new counts
 /// before it falls back to the cached ones.
 const RECENT: Duration = Duration::from_secs(60);
 const SHORT_WAIT: Duration = Duration::from_millis(100);
-/// The time for which a caller waits for new counts if there are no recent ones.
+/// The time for which a caller waits for new counts if there are no cached counts, or if they have been stale for at
+/// least `RECENT`.
 const LONG_WAIT: Duration = Duration::from_secs(2);
 
 type KeyCounts = BTreeMap<Namespace, KeyCount>;
@@ -53,7 +56,8 @@ impl Measurements {
         cached.insert(recent.unwrap_or_else(|| (Instant::now(), local.resources()))).1
     }
 
-    /// Returns the recent key counts of the namespaces. Counting continues in the background if it takes too long.
+    /// Returns the recent key counts of the namespaces. If counting takes too long, returns the previous counts while
+    /// counting continues in the background.
     pub(super) async fn key_counts(&self, local: &Local, namespaces: &[Namespace], env: &Env) -> KeyCounts {
         let mut counted = std::pin::pin!(self.counts.counted.notified());
         // Register before checking the state, so that no notification is missed.

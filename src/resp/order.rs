@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::resp::parse::Args;
 use crate::resp::table::{Command, KeyAccess};
 
-/// The state that a command uses.
+/// The keys or other shared state that a command uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Footprint {
     Nothing,
@@ -22,7 +22,8 @@ enum Footprint {
     Barrier,
 }
 
-/// The state and memory that an in-flight command holds, for deciding whether a later command must wait.
+/// The keys and the memory that an in-flight command uses. The connection compares claims to decide whether a later
+/// command must wait.
 #[derive(Debug)]
 pub(super) struct Claim {
     footprint: Footprint,
@@ -32,7 +33,8 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// The claim of a reply that only waits for its turn to be sent.
+    /// A claim on no keys and no memory. It is used for a reply that is already known and only waits for earlier
+    /// replies to be sent.
     pub(super) const NONE: Self = Self { footprint: Footprint::Nothing, writes: false, bytes: 0 };
 
     pub(super) fn for_command(command: &Command, args: &Args) -> Self {

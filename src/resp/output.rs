@@ -30,9 +30,11 @@ pub(super) struct Output {
     blocks_len: usize,
     /// The part of `blocks_len` that is in shared blocks.
     shared_len: usize,
-    /// The buffer into which replies are encoded. It is reused as long as the socket accepts it in one write.
+    /// The buffer into which replies are encoded. The buffer is reused if the socket accepts all of its contents in one
+    /// write.
     tail: Vec<u8>,
-    /// Whether the stream may still buffer written bytes, as TLS does.
+    /// Whether the stream must be flushed, because it may still hold written bytes in a buffer of its own, as a TLS
+    /// stream does.
     needs_flush: bool,
 }
 

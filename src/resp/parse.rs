@@ -15,8 +15,8 @@ pub(super) type Args = Vec<Bytes>;
 pub(super) enum ParseError {
     #[error("Protocol error: {0}")]
     Malformed(String),
-    /// A web page can make a browser send an HTTP request to a loopback port, and the lines of the request would
-    /// otherwise run as inline commands.
+    /// The input is an HTTP request. A web page can make a browser send such a request to a loopback port. Without this
+    /// error, the lines of the request would run as inline commands.
     #[error("Protocol error: this port serves Redis clients, not HTTP")]
     Http,
 }

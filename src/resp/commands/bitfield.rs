@@ -10,7 +10,7 @@ use crate::resp::commands::strings::string;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
-/// An integer within a string. Arithmetic uses `i128`, in which no sum of two fields overflows.
+/// An integer within a string. Arithmetic uses `i128`, so that adding two 64-bit values cannot overflow.
 #[derive(Debug, Clone, Copy)]
 struct Field {
     is_signed: bool,
@@ -62,7 +62,7 @@ impl Field {
         if self.is_signed { -(1 << (self.width - 1)) } else { 0 }
     }
 
-    /// Reduces a value modulo the size of the field.
+    /// Wraps a value around into the range of the field, as integer overflow does.
     fn wrap(self, value: i128) -> i128 {
         (value - self.min()).rem_euclid(1 << self.width) + self.min()
     }
@@ -73,8 +73,8 @@ impl Field {
         self.wrap((self.offset..self.offset + self.width).fold(0, |value, bit| value << 1 | i128::from(is_set(bit))))
     }
 
-    /// Writes a value into a string that contains the whole field. Returns the stored value, or `None` if the write
-    /// failed.
+    /// Writes a value to the field. `bytes` must be long enough to contain the whole field. Returns the stored value,
+    /// or `None` if the value does not fit and the mode is `Overflow::Fail`.
     fn write(self, bytes: &mut [u8], value: i128, overflow: Overflow) -> Option<i128> {
         let stored = match overflow {
             Overflow::Wrap => self.wrap(value),
@@ -136,7 +136,8 @@ fn parse_operations(mut args: &[Bytes]) -> Result<Vec<(Field, Operation)>, Comma
     }
 }
 
-/// Returns the length of the shortest string that contains all written fields, or `None` if none is written.
+/// Returns the minimum string length that contains every field that the operations write. Returns `None` if all
+/// operations are reads.
 fn written_length(operations: &[(Field, Operation)]) -> Option<usize> {
     let writes = operations.iter().filter(|(_, operation)| !matches!(operation, Operation::Get));
     writes.map(|(field, _)| (field.offset + field.width).div_ceil(8)).max()

@@ -91,13 +91,13 @@ pub(in crate::resp) fn bitpos(args: &[Bytes], _: UpdateContext, current: KeyStat
         _ => return Err(CommandError::SYNTAX),
     };
 
-    // As in Redis, an end before the start of the string is clamped to 0.
+    // As in Redis, a negative end index that points before the start of the string is clamped to 0.
     let length = bytes.len() * 8 / unit;
     let earliest_end = -i64::try_from(length).unwrap_or(i64::MAX);
     let range = index_range(first, last.unwrap_or(-1).max(earliest_end), length);
     let bits = range.start * unit..range.end * unit;
 
-    // Without an explicit end, the string counts as padded with zeros.
+    // If the client searches for a 0 bit and gave no end index, the string is treated as if zeros followed it.
     let padding = (!wanted && last.is_none() && !bits.is_empty()).then_some(bits.end);
     Ok(find_bit(&bytes, bits, wanted).or(padding).map_or(Reply::Integer(-1), Reply::count))
 }

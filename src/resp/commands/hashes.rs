@@ -29,7 +29,7 @@ pub(in crate::resp) fn hmset(args: &[Bytes]) -> Parsed<'_> {
     set(args, "hmset", |_| Reply::OK)
 }
 
-/// Sets fields. `reply` receives the number of fields that are new.
+/// Sets the given fields. `reply` builds the command's reply from the number of fields that did not exist before.
 fn set<'a>(args: &'a [Bytes], command: &str, reply: fn(usize) -> Reply) -> Parsed<'a> {
     let pairs = &args[2..];
     if pairs.len() % 2 == 1 {
@@ -39,7 +39,8 @@ fn set<'a>(args: &'a [Bytes], command: &str, reply: fn(usize) -> Reply) -> Parse
     update(move |_, current| {
         let hash = current.collection(ValueKind::Hash)?;
         let found = hash.find_all(pairs.iter().step_by(2));
-        // A field that is listed twice takes its first position and its last value.
+        // If a field is listed twice, its first occurrence determines its position in the hash, and its last occurrence
+        // determines its value.
         let mut values: BTreeMap<&Bytes, &Bytes> = BTreeMap::new();
         values.extend(pairs.chunks(2).map(|pair| (&pair[0], &pair[1])));
         let added = values.len() - found.len();
@@ -54,7 +55,8 @@ fn set<'a>(args: &'a [Bytes], command: &str, reply: fn(usize) -> Reply) -> Parse
     })
 }
 
-/// Sets one field. `compute` receives the old value, and returns the new value, if any, and the reply.
+/// Updates one field. `compute` receives the field's old value and returns the new value and the reply. If the new
+/// value is `None`, the field is left unchanged.
 fn update_field(
     current: KeyState,
     name: &[u8],

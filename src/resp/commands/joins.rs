@@ -229,8 +229,8 @@ fn parse_pop<'a>(args: &'a [Bytes], ends: [&str; 2]) -> Result<MultiPop<'a>, Com
     Ok(MultiPop { keys, options: rest, end: [End::Left, End::Right][index], count: pop_count })
 }
 
-/// Runs the command on one key after another until it pops something. The keys that were tried earlier are unchanged,
-/// so if the command fails on a key, that key's error can be returned as the outcome of the whole command.
+/// Runs the command on each key in turn, until a key yields an element. If the command fails on a key, that key's error
+/// is the result of the whole command. This is correct because the keys that were tried earlier have not been changed.
 async fn pop_first(scope: &CommandScope, args: &[Bytes], ends: [&str; 2]) -> CommandResult {
     let MultiPop { keys, options, .. } = parse_pop(args, ends)?;
     keys.iter().try_for_each(|key| scope.validate(key, &[Permission::Get]))?;

@@ -20,12 +20,12 @@ use crate::resp::{databases, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
-/// The number of keys in one batch of deletes of `FLUSHDB` or `FLUSHALL`. The keys of a batch are deleted in sequence,
-/// and the batches of one scan page run concurrently.
+/// The number of keys that `FLUSHDB` and `FLUSHALL` delete in one batch. The keys of a batch are deleted in sequence.
+/// Each page of the scan is split into such batches, which run concurrently.
 const FLUSH_BATCH_KEYS: usize = 128;
 /// The number of keys that `DBSIZE` counts before it extrapolates. At this sample size, the error is usually below 1%.
 const DBSIZE_SAMPLE: usize = 20_000;
-/// The minimum number of keys from which `RANDOMKEY` picks, if that many exist.
+/// The minimum number of keys that `RANDOMKEY` tries to collect before it picks one of them.
 const RANDOMKEY_SAMPLE: usize = 64;
 
 pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResult {
@@ -48,8 +48,8 @@ pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResu
                 Err(error) => errors.push(error),
             }
         }
-        // The error must report an uncertain outcome if any key was or may have been deleted, including keys that come
-        // after the failed key in this batch.
+        // If any key was deleted or may have been deleted, the error must report an uncertain outcome. The deletes of a
+        // batch run concurrently, so this includes the keys that come after the failed key.
         if let Some(error) = errors.into_iter().max_by_key(CommandError::is_uncertain) {
             return Err(error.uncertain_if(deleted > 0));
         }
@@ -147,7 +147,8 @@ pub(in crate::resp) async fn keys(scope: CommandScope, args: Args) -> CommandRes
     Ok(Reply::bulk_array(found))
 }
 
-/// Runs `SCAN`. The cursor is the next hash bucket, so it is valid at every node, and pages end at bucket boundaries.
+/// Runs `SCAN`. Every page ends at the end of a bucket, and the cursor is the number of the next bucket. A cursor is
+/// therefore valid on every node.
 pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandResult {
     let cursor = std::str::from_utf8(&args[1]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
     let cursor = cursor.ok_or(CommandError::from_static("ERR invalid cursor"))?;
@@ -219,7 +220,7 @@ pub(in crate::resp) async fn flushdb(scope: CommandScope, args: Args) -> Command
 pub(in crate::resp) async fn flushall(scope: CommandScope, args: Args) -> CommandResult {
     let settings = &scope.server.settings;
     let namespaces = settings.databases.iter().chain(settings.prefixes.iter().map(|(_, namespace)| namespace));
-    // A client needs no grants for the databases that have never been used.
+    // Skip the databases that have never been used, so that the client needs no grants for them.
     let namespaces = namespaces.filter(|namespace| !scope.server.is_unused(namespace)).collect();
     flush(&scope, &args, namespaces).await
 }

@@ -45,7 +45,7 @@ pub(super) enum End {
 }
 
 impl End {
-    /// Returns the boundary at this end of a collection.
+    /// Returns the position before the first member for `Left`, or after the last member for `Right`.
     pub(super) fn position(self, collection: &EncodedValue) -> Position {
         match self {
             Self::Left => Position::default(),
@@ -98,7 +98,7 @@ pub(super) fn parse_sample_args(args: &[Bytes], keyword: &str) -> Result<(Option
     }
 }
 
-/// Returns `count` distinct random members. A negative count allows repeats.
+/// Returns up to `count` distinct random members. If `count` is negative, returns `-count` members, which may repeat.
 pub(super) fn sample(collection: &EncodedValue, rng: StdRng, count: i64) -> Result<Vec<Entry<'_>>, CommandError> {
     let indices = sample_indices(rng, collection.len(), count)?;
     if let [index] = indices[..] {

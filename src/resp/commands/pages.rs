@@ -43,7 +43,8 @@ impl<'a> Pages<'a> {
         Self { namespace: namespace.clone(), ..Self::with_prefix(scope, &[], None) }
     }
 
-    /// Limits [`Self::read_to_bucket_boundary`] to about the work of one page, even if that finds too few keys.
+    /// Makes [`Self::read_to_bucket_boundary`] stop after roughly one page, even if it has found fewer keys than
+    /// requested.
     pub(super) fn single_step(self) -> Self {
         Self { is_single_step: true, ..self }
     }
@@ -52,7 +53,8 @@ impl<'a> Pages<'a> {
     pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, CommandError> {
         let Some(cursor) = self.next.take() else { return Ok(None) };
         if self.scope.server.is_unused(&self.namespace) {
-            // Tools scan every database, which should not create their namespaces.
+            // Some tools scan every database. Such a scan should not create the namespace of a database that was never
+            // used.
             return self.scope.authorize(Permission::Scan, &self.namespace, &self.prefix).map(|()| None);
         }
 
@@ -73,8 +75,9 @@ impl<'a> Pages<'a> {
         Ok(Some(page.items.into_iter().map(|(key, _)| key.0).collect()))
     }
 
-    /// Reads at least `min_keys` keys and continues to the end of a bucket. Returns the keys and the next bucket. Stops
-    /// at an earlier bucket boundary if the scan is slow.
+    /// Reads at least `min_keys` keys, and then continues to the end of the current bucket. If the scan is slow, stops
+    /// at the end of an earlier bucket, with fewer keys. Returns the keys and the number of the next bucket, which is
+    /// `None` if the scan is complete.
     pub(super) async fn read_to_bucket_boundary(
         &mut self,
         min_keys: usize,
@@ -82,13 +85,13 @@ impl<'a> Pages<'a> {
         let local = &self.scope.server.local;
         let timeout = self.scope.server.settings.timeout;
         let mut keys: Vec<Bytes> = Vec::new();
-        // The bucket at whose end to stop, once there are enough keys or time is running out.
+        // The last bucket to read. It is set once enough keys were collected or half of the timeout has passed.
         let mut stop_bucket = None;
 
         // The bucket of the last key collected, or the starting bucket while no key has been collected.
         let mut current = self.next.as_ref().map_or(Bucket(0), |cursor| cursor.bucket);
 
-        // A large bucket is read in growing pages.
+        // The page size grows with the number of keys collected, so that a large bucket needs few requests.
         loop {
             let limit = min_keys.max(PAGE_MIN).max(keys.len()).min(limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };

@@ -1,4 +1,4 @@
-//! Commands on strings, including the numeric ones.
+//! Commands on strings, including those that treat a string as a number, such as `INCR`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,8 +39,9 @@ pub(in crate::resp) fn getrange(args: &[Bytes], _: UpdateContext, current: KeySt
     Ok(Reply::Bulk(bytes.slice(range)))
 }
 
-/// Resolves the byte range of `GETRANGE`. As in Redis, an end before the start of the string is clamped to 0, but two
-/// negative offsets in the wrong order give an empty range.
+/// Resolves the byte range of `GETRANGE`. As in Redis, a negative `last` that points before the start of the string is
+/// clamped to 0. The exception is when both offsets are negative and `first` is greater than `last`, which gives an
+/// empty range.
 pub(super) fn byte_range(first: i64, last: i64, length: usize) -> Range<usize> {
     let ends_before_start = last < 0 && last.saturating_add(i64::try_from(length).unwrap_or(i64::MAX)) < 0;
     if first < 0 && last < 0 && first > last {

@@ -16,8 +16,8 @@ pub(super) const CHECK_INTERVAL: u32 = 100;
 pub struct ScriptLimits {
     /// The maximum running time.
     pub timeout: Duration,
-    /// The maximum size of the script's Lua values in bytes. The buffers of library functions have a separate limit of
-    /// the same size.
+    /// The maximum total size of the script's Lua values in bytes. The temporary buffers of library functions are
+    /// counted separately, against a second limit of the same size.
     pub memory: usize,
 }
 
@@ -27,7 +27,8 @@ impl Default for ScriptLimits {
     }
 }
 
-/// The reason why a script was stopped. A script cannot catch an abort, and its writes are discarded.
+/// The reason why a script was stopped. A script cannot catch an abort, and the writes of an aborted script are
+/// discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::resp) enum Abort {
     Time,
@@ -48,8 +49,8 @@ pub(super) struct Budget {
     unchecked_steps: Cell<usize>,
     /// The memory that is left for buffers outside the Lua heap.
     buffer_bytes_left: Cell<usize>,
-    /// The script's kill flag. The reference is weak because `SCRIPT KILL` treats a script as running for as long as
-    /// its flag exists, and the budget outlives the script.
+    /// The flag that `SCRIPT KILL` sets to stop the script. `SCRIPT KILL` treats a script as running for as long as its
+    /// flag exists. The budget outlives the script, so it holds only a weak reference.
     is_killed: RefCell<Weak<AtomicBool>>,
     abort: Cell<Option<Abort>>,
 }
@@ -67,7 +68,7 @@ impl Budget {
         }
     }
 
-    /// Starts the budget of a script.
+    /// Resets the budget for a new run of a script.
     pub(super) fn reset(&self, limits: ScriptLimits, is_killed: Weak<AtomicBool>) {
         self.deadline.set(Instant::now() + limits.timeout);
         self.steps_left.set(limits.timeout.as_nanos());
@@ -97,7 +98,8 @@ impl Budget {
         }
     }
 
-    /// Marks the script as aborted, and returns the error that unwinds it. The first reason is kept.
+    /// Marks the script as aborted, and returns the error that unwinds it. If the script was already aborted, the
+    /// earlier reason is kept.
     pub(super) fn abort(&self, reason: Abort) -> mlua::Error {
         self.abort.set(self.abort.get().or(Some(reason)));
         mlua::Error::runtime("the script was aborted")

@@ -95,7 +95,8 @@ fn check_one_argument(call: &Call<'_>) -> mlua::Result<()> {
     if call.args.len() == 1 { Ok(()) } else { Err(call.bad_argument(1, "expected 1 argument")) }
 }
 
-/// Sets a numeric option if its argument is present, and returns the option.
+/// Sets a numeric option from the argument at `position`, unless that argument is nil. Returns the option's resulting
+/// value.
 fn count(call: &Call<'_>, position: usize, minimum: usize, option: &mut usize) -> mlua::Result<usize> {
     if !call.value(position).is_nil() {
         let given = usize::try_from(call.integer(position)?).ok().filter(|given| *given >= minimum);
@@ -105,7 +106,7 @@ fn count(call: &Call<'_>, position: usize, minimum: usize, option: &mut usize) -
     Ok(*option)
 }
 
-/// Sets a boolean option if the first argument is present, and returns the option.
+/// Sets a boolean option from the first argument, unless that argument is nil. Returns the option's resulting value.
 fn flag(call: &Call<'_>, option: &mut bool) -> mlua::Result<bool> {
     *option = match call.value(1) {
         Value::Nil => *option,

@@ -108,7 +108,7 @@ impl Packer<'_> {
     }
 }
 
-/// Unpacks up to `limit` values. Also returns the offset of the next value, which is -1 at the end of the input.
+/// Unpacks up to `limit` values. Also returns the offset of the next value, or -1 if the input has been used up.
 fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> mlua::Result<(Value, MultiValue)> {
     /// The number of values that a function can return in Lua 5.1.
     const RESULTS_MAX: usize = 8000;

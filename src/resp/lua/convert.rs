@@ -111,7 +111,8 @@ impl<'a> ReplyBuilder<'a> {
         table.raw_get::<Value>(name)?.as_string().map(|text| self.copy(&text.as_bytes())).transpose()
     }
 
-    /// Converts a table that stands for a single value.
+    /// Converts a table that represents a single reply value, such as `{ok = "OK"}`. Returns `None` for any other
+    /// table.
     fn scalar(&mut self, table: &Table) -> mlua::Result<Option<Reply>> {
         if let Some(text) = self.string_field(table, "err")? {
             return Ok(Some(Reply::Error(CommandError(String::from_utf8_lossy(&text).into_owned().into()))));
@@ -142,7 +143,7 @@ impl<'a> ReplyBuilder<'a> {
         Ok(None)
     }
 
-    /// Converts a map, a set, or an array, which ends at its first nil.
+    /// Converts a table that represents a map, a set or an array. An array ends at its first nil.
     fn aggregate(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
         if let Value::Table(map) = table.raw_get("map")? {
             let pairs = map.pairs::<Value, Value>().map(|entry| {
@@ -166,7 +167,7 @@ impl<'a> ReplyBuilder<'a> {
     }
 }
 
-/// Replaces line breaks, which would end a reply early.
+/// Replaces line breaks with spaces, because a line break would end a single-line reply early.
 fn one_line(text: &[u8]) -> impl Iterator<Item = u8> {
     text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte })
 }

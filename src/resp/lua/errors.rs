@@ -7,7 +7,7 @@ use crate::resp::lua::budget::{Abort, Budget};
 /// The chunk name of every script. Error messages show it without the `@`.
 pub(super) const CHUNK_NAME: &str = "@user_script";
 
-/// The start of an error message whose position is in `sandbox.lua`.
+/// The prefix that Lua puts on the message of an error that was raised in `sandbox.lua`.
 pub(super) const SANDBOX_POSITION: &str = "sandbox:";
 
 /// The message of a failed allocation in Lua.
@@ -18,7 +18,8 @@ const FRAMES_SEARCHED: usize = 16;
 /// An error that is raised from Rust and passes through library functions unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Raised {
-    /// An error reply, which starts with its own code. Scripts see it as a table with the field `err`.
+    /// A Redis error reply, whose text starts with an error code such as `ERR`. Scripts see it as a table with the
+    /// field `err`.
     #[error("{0}")]
     Reply(String),
     /// An ordinary Lua error.
@@ -38,7 +39,7 @@ impl Raised {
         Self::Reply(format!("ERR {text}"))
     }
 
-    /// Describes any value that was raised as an error.
+    /// Converts a Lua value of any type that was raised as an error.
     pub(super) fn from_value(lua: &Lua, value: &Value) -> mlua::Result<Self> {
         Ok(match value {
             Value::Error(error) => match root_cause(error) {
@@ -73,7 +74,8 @@ pub(super) fn is_out_of_memory(error: &Error) -> bool {
     matches!(root_cause(error), Error::MemoryError(_))
 }
 
-/// Fails if the script is not allowed to catch `error` because it has been aborted, for example for exceeding a limit.
+/// Checks whether the script may catch `error`. Fails if the script has been aborted, for example for exceeding a
+/// limit, because an abort must not be caught.
 pub(super) fn check_catchable(budget: &Budget, error: &Value) -> mlua::Result<()> {
     match error {
         Value::String(text) if *text.as_bytes() == *OUT_OF_MEMORY => Err(budget.abort(Abort::Memory)),

@@ -118,7 +118,8 @@ pub(super) fn to_single(number: f64) -> f32 {
     number as f32
 }
 
-/// Returns the number of entries and the highest key of a table whose keys are all positive integers.
+/// If all keys of a table are positive integers, returns the number of entries and the highest key. Returns `None` if
+/// the table has any other key.
 pub(super) fn array_extent(table: &Table, budget: &Budget) -> mlua::Result<Option<(usize, usize)>> {
     let (mut count, mut highest) = (0, 0);
     for entry in table.pairs::<Value, Value>() {

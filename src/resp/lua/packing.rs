@@ -61,7 +61,8 @@ impl<'a> Format<'a> {
         number.map(|number| number as usize).map_err(|_| Error::runtime("integral size overflow"))
     }
 
-    /// Returns the next field, which follows `offset` bytes of data.
+    /// Parses the next field of the format. `offset` is the number of data bytes before the field, which determines the
+    /// field's padding.
     fn next_field(&mut self, offset: usize) -> mlua::Result<Option<Field>> {
         while let Some((&option, rest)) = self.rest.split_first() {
             self.budget.spend(1)?;

@@ -171,8 +171,9 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Matches the set after `%f`, and also returns the rest of the pattern. The positions before the start and after
-    /// the end of the text are treated as zero bytes.
+    /// Matches a frontier pattern, `%f[set]`. `pattern` starts just after the `%f`. Returns `offset` if the frontier
+    /// matches there, together with the rest of the pattern. The positions before the start and after the end of the
+    /// text are treated as zero bytes.
     fn frontier<'p>(&self, offset: usize, pattern: &'p [u8]) -> mlua::Result<(Option<usize>, &'p [u8])> {
         if pattern.first() != Some(&b'[') {
             return Err(Error::runtime("missing '[' after '%f' in pattern"));
@@ -242,7 +243,8 @@ fn set_contains(mut members: &[u8], byte: u8) -> bool {
     }
 }
 
-/// Tests a class such as `%d`. An upper-case name is the complement, and any other character stands for itself.
+/// Returns whether a byte belongs to a class such as `%d`, where `name` is the character after the `%`. An upper-case
+/// letter selects the complement of the class. A character that names no class matches only itself.
 fn named_class_contains(name: u8, byte: u8) -> bool {
     let contains = match name.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

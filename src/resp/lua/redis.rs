@@ -164,7 +164,8 @@ fn command_arguments(call: &Call<'_>) -> Result<Vec<Bytes>, CommandError> {
     if call.args.is_empty() {
         return Err(CommandError::from_static("ERR Please specify at least one argument for this redis lib call"));
     }
-    // The same Lua string can be passed thousands of times, so the memory limit does not bound the copies.
+    // A script can pass the same Lua string thousands of times, and each argument is copied. The Lua memory limit does
+    // not cover those copies, so check their total size here.
     let size: usize = call.args.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
     if size > limits::REDIS_COMMAND_MAX {
         let limit = limits::REDIS_COMMAND_MAX;

@@ -90,7 +90,7 @@ struct Sandbox {
     environment: Table,
     globals: Table,
     run_script: Function,
-    /// The message handler of a script, which records the line of an error in `error_line`.
+    /// The Lua error handler for scripts. It records the line number of an error in `error_line`.
     on_error: Function,
     error_line: Rc<Cell<Option<usize>>>,
     /// Keeps the chunk name alive, because Lua's parser does not protect it from garbage collection (CVE-2025-49844).
@@ -153,7 +153,7 @@ impl Sandbox {
         if let Some(compiled) = self.compiled.get(source) {
             return self.lua.registry_value(compiled);
         }
-        // The line break after a shebang stays, so that line numbers are correct.
+        // Skip a shebang line but keep its line break, so that the line numbers in errors stay correct.
         let shebang =
             if source.starts_with(b"#!") { source.iter().take_while(|byte| **byte != b'\n').count() } else { 0 };
         let chunk = self.lua.load(&source[shebang..]).set_name(CHUNK_NAME).set_mode(ChunkMode::Text);

@@ -10,7 +10,8 @@ use crate::resp::lua::errors::Raised;
 use crate::resp::lua::library::{Call, Library, type_name};
 use crate::resp::lua::pattern::{Capture, Matcher};
 
-/// The characters that make a pattern more than a plain string.
+/// The characters that have a special meaning in a pattern. A pattern without any of them is searched for as a plain
+/// string.
 const SPECIAL: &[u8] = b"^$*+?.([%-";
 
 pub(super) fn define(library: &Library<'_>) -> mlua::Result<()> {

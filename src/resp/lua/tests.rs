@@ -16,7 +16,8 @@ use crate::resp::reply::{CommandError, CommandResult, Reply};
 
 const GENEROUS: ScriptLimits = ScriptLimits { timeout: Duration::from_secs(60), memory: 16 * 1024 * 1024 };
 
-/// Replies with the arguments of a command, except for the commands `fail` and `abort`.
+/// A host that replies to each command with the command's arguments. The command `fail` returns an error instead, and
+/// the command `abort` aborts the script.
 struct Echo;
 
 impl Host for Echo {
@@ -93,7 +94,7 @@ fn dangerous_globals_are_absent() {
 
 #[test]
 fn no_reachable_table_is_writable() {
-    // The script walks everything that it can reach, and tries every way to write.
+    // The script visits every table that it can reach, and tries every way of writing to each table.
     let source = "
         local seen, count = {[KEYS] = true, [ARGV] = true}, 0
         local function visit(t)
