@@ -1,7 +1,8 @@
 //! The pub/sub commands. [`crate::resp::subscriptions`] holds the local subscribers, and [`crate::node::Relay`] carries
 //! messages between the nodes.
 //!
-//! As in Redis, all databases share the channels. For grants, a channel counts as a key of database 0.
+//! As in Redis, all databases share the channels. When grants are checked, a channel name is treated as a key in
+//! database 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,14 +68,15 @@ fn authorize_subscription(session: &Session, topic: Topic, names: &[Bytes]) -> R
     names.iter().try_for_each(|name| authorize(&session.server, &session.state, permission, name))
 }
 
-/// Checks that the connection's current principal may still have all of its subscriptions.
+/// Checks that the connection's current principal has the grants for all of the connection's subscriptions.
 pub(super) fn check_subscriptions(session: &Session) -> Result<(), CommandError> {
     let Some(subscriber) = &session.subscriber else { return Ok(()) };
     Topic::ALL.into_iter().try_for_each(|topic| authorize_subscription(session, topic, &subscriber.names(topic)))
 }
 
-/// Returns the reply to a command that behaves differently while a RESP2 connection is subscribed. RESP2 cannot tell
-/// replies from messages, so it allows only a few commands.
+/// Handles the commands that behave differently while a RESP2 connection is subscribed. Returns the reply, or `None` if
+/// the command should run as usual. Only a few commands are allowed, because a RESP2 client cannot tell replies from
+/// published messages.
 pub(super) fn intercept(session: &Session, name: &str, args: &Args) -> Option<Reply> {
     if session.subscriber.is_none() || session.state.resp3 {
         return None;
@@ -99,9 +101,9 @@ pub(super) fn intercept(session: &Session, name: &str, args: &Args) -> Option<Re
     }
 }
 
-/// Prepares the connection for a subscription, and returns whether the subscription may be confirmed now. If it returns
-/// false, the node does not receive the messages of other nodes yet, and the command must wait for
-/// [`Subscriber::changed`].
+/// Prepares the connection for a subscription, and returns whether the subscription may be confirmed now. A result of
+/// `false` means that this node does not yet receive the messages that are published on other nodes. The command must
+/// then wait for [`Subscriber::changed`].
 pub(super) fn prepare_subscription(session: &mut Session) -> bool {
     let Session { server, state, subscriber, .. } = session;
     subscriber
@@ -225,8 +227,8 @@ const HELP: [&str; 6] = [
     "SHARDNUMSUB [<channel> ...]: counts the subscribers of each shard channel.",
 ];
 
-/// Answers a query for the whole cluster. In cluster mode, it covers only this node, because cluster clients add up the
-/// answers of all nodes.
+/// Answers a query about the subscriptions of the whole cluster. In cluster mode, the answer covers only this node,
+/// because Redis Cluster clients ask every node and add up the answers.
 async fn query(scope: &CommandScope, query: SubscriptionQuery) -> Result<BTreeMap<Bytes, u64>, CommandError> {
     let relay = scope.server.local.pubsub();
     let is_cluster_mode = scope.server.settings.mode == Mode::Cluster;

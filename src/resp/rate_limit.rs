@@ -8,8 +8,8 @@ use crate::resp::reply::CommandError;
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
 
-/// Admits a command with these keys, whose arguments have a size of `bytes`. A command without keys counts as one
-/// request in the selected database.
+/// Charges a command to the rate limits, and fails if a limit is exceeded. `bytes` is the total size of the command's
+/// arguments. A command without keys counts as one request in the selected database.
 pub(super) fn admit<'a>(
     server: &Server,
     state: &ConnectionState,

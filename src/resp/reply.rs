@@ -49,7 +49,8 @@ impl CommandError {
         Self::from_static("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(super) const NOT_AN_INTEGER: Self = Self::from_static("ERR value is not an integer or out of range");
     pub(super) const NOT_A_FLOAT: Self = Self::from_static("ERR value is not a valid float");
-    /// Replaces `UNCERTAIN` for a transaction or script that only reads.
+    /// The error that replaces an `UNCERTAIN` error if the transaction or script only reads, and therefore cannot have
+    /// changed anything.
     pub(super) const READ_UNAVAILABLE: Self = Self::from_static("UNAVAILABLE the owners of the key did not respond");
     pub(super) const NO_SUCH_KEY: Self = Self::from_static("ERR no such key");
     pub(super) const MALFORMED_REPLY: Self =
@@ -149,7 +150,7 @@ impl Reply {
         }
     }
 
-    /// Returns whether this reply is `expected` in the encoding of either protocol version.
+    /// Returns whether this is a `Reply::Encoded` that holds the RESP2 or RESP3 encoding of `expected`.
     pub(super) fn encodes(&self, expected: &Self) -> bool {
         let Self::Encoded(encoded) = self else { return false };
         [false, true].into_iter().any(|resp3| *encoded == expected.encode(resp3))

@@ -3,7 +3,7 @@
 //! Reads and plain writes are ordinary requests to the local node. A command whose write depends on the current value
 //! goes through [`CommandScope::update`], which runs it atomically at an owner of the key.
 //!
-//! If a write fails, either its error starts with `UNCERTAIN`, or no key was changed.
+//! If a write fails with an error that does not start with `UNCERTAIN`, no key was changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl CommandScope {
         self.server.env.wall_ms()
     }
 
-    /// Returns the inputs of a read that runs at the listener.
+    /// Returns the current time and a random seed for a read command that runs at the listener.
     pub(super) fn context(&self) -> UpdateContext {
         // The seed is derived from a request ID, which is unique and starts at a random value. This is much cheaper
         // than creating a random number generator.
@@ -120,10 +120,10 @@ impl CommandScope {
         check_key(key).map_err(CommandError::err)
     }
 
-    /// Creates the namespace of a database on its first use. After an error, no key has been changed.
+    /// Creates the namespace of a database if this is the database's first use. If this fails, no key has been changed.
     ///
-    /// A read creates the namespace too. Another node may already have created it and written to it, and this node can
-    /// find that out only by contacting a majority.
+    /// This is done for reads too. Another node may already have created the namespace and written to it. This node can
+    /// find that out only by contacting a majority, which the attempt to create the namespace does.
     async fn open(&self, principal: &Principal, namespace: &Namespace, needed: Permission) -> Result<(), ServeError> {
         if !self.server.is_unused(namespace) {
             return Ok(());
@@ -143,7 +143,8 @@ impl CommandScope {
             return Ok(state);
         }
 
-        // The connection buffers too much. Drop the value and read it again once it can be sent immediately.
+        // The value does not fit in the connection's memory budget. Drop it, and read it again once it can be sent
+        // immediately.
         drop(state);
         let state = self.after_earlier_commands().await.fetch(key).await?;
         self.budget.check_server_limit(state.size())?;
@@ -217,7 +218,7 @@ impl CommandScope {
         Reply::from_encoded(encoded.ok_or(CommandError::MALFORMED_REPLY)?).map_err(|error| self.explain(key, error))
     }
 
-    /// Reads the state of a key that a transaction will be conditional on.
+    /// Reads a key for `WATCH`. Returns the state that the key must still have when the transaction commits.
     pub(super) async fn watch(&self, key: &Bytes) -> Result<Watch, CommandError> {
         let outcome = self.get(self.namespace(key), vec![Blob(key.clone())]).await?.pop();
         let found =
@@ -249,7 +250,8 @@ impl CommandScope {
         self.authorize(permission, self.namespace(key), key).err().unwrap_or(error)
     }
 
-    /// Sends an envelope to an owner of `key`, and returns the encoded reply, or `None` if the watched key has changed.
+    /// Sends an encoded command or transaction to an owner of `key`. Returns the encoded reply, or `None` if the
+    /// watched key has changed.
     pub(super) async fn execute(
         &self,
         key: &Bytes,
@@ -374,7 +376,7 @@ impl CommandScope {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
         loop {
-            // The TTL is for nodes that are too old to understand an absolute expiry time.
+            // Send a relative TTL too, for nodes of older releases that do not understand an absolute expiry time.
             let ttl = until.flatten().map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms())));
             let items = pending.iter().map(|item| PutItem { ttl, ..item.clone() }).collect();
             let put = PutRequest { namespace: namespace.clone(), items, w: self.state.w, sloppy: None, retry };

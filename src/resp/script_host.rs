@@ -113,7 +113,7 @@ fn message_size(message: &Message) -> usize {
     MESSAGE_OVERHEAD + message.channel.len() + message.payload.len()
 }
 
-/// The host of one script.
+/// Runs the commands that one script issues with `redis.call`.
 struct CommandHost {
     state: Arc<ScriptState>,
     workspace: Workspace,
@@ -123,7 +123,7 @@ struct CommandHost {
     /// The size of the messages of this script and of earlier scripts in the transaction.
     published_bytes: usize,
     messages: Vec<Message>,
-    /// The key that the script tried to use although it is not the workspace's key. That attempt aborted the script.
+    /// The key that caused the script to be aborted, if the script tried to use any key other than the workspace's key.
     other_key: Option<Bytes>,
 }
 

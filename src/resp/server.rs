@@ -222,7 +222,8 @@ impl Server {
         }
     }
 
-    /// Returns the slots whose keys this node lists and counts, or `None` if it covers all keys.
+    /// Returns the hash slots whose keys this node includes in commands such as `SCAN` and `DBSIZE`. Returns `None` if
+    /// it includes all keys.
     pub(super) async fn scanned_slots(&self) -> Option<Range<u16>> {
         match self.settings.mode {
             Mode::Cluster => Some(self.topology.own_slots(&self.local).await),

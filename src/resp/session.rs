@@ -38,8 +38,8 @@ impl Session {
         Arc::make_mut(&mut self.state)
     }
 
-    /// Returns a `MOVED` error if the key's slot belongs to another node and the client's slot map may be outdated.
-    /// That is the case if the map has changed since the client connected or was last redirected.
+    /// Returns a `MOVED` error if the key's slot belongs to another node and the client's slot map may be outdated. The
+    /// client's map may be outdated if the server's map has changed since the client connected or was last redirected.
     pub(super) fn redirection(&mut self, key: &[u8]) -> Option<CommandError> {
         if self.server.settings.mode != Mode::Cluster {
             return None;
@@ -68,7 +68,8 @@ impl Session {
         Ok(())
     }
 
-    /// Applies changed grants. Fails if the client has lost its access, and the connection must be closed.
+    /// Checks the client's access again and applies any changed grants. Fails if the client has lost its access, in
+    /// which case the connection must be closed.
     pub(super) fn check_access(&mut self) -> Result<(), CommandError> {
         let principal = self.access.check(self.state.principal.as_ref())?;
         if principal != self.state.principal {

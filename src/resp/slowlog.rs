@@ -1,4 +1,4 @@
-//! The slowest recent commands of one listener, for `SLOWLOG`.
+//! The log of a listener's most recent slow commands, for `SLOWLOG`.
 //!
 //! A command's duration is the time from its start to its reply, which includes the round trips to other nodes.
 

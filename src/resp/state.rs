@@ -23,7 +23,8 @@ pub(super) struct ConnectionState {
     pub(super) r: Option<Consistency>,
     /// The write consistency level. `None` uses the namespace's W.
     pub(super) w: Option<Consistency>,
-    /// Whether the client watches a key. Its reads are then linearizable, because its transaction depends on them.
+    /// Whether the client has an active `WATCH`. The client's reads are then linearizable, because it may base its
+    /// transaction on the values that it reads.
     pub(super) is_watching: bool,
     /// The client's address.
     pub(super) address: SocketAddr,

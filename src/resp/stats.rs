@@ -23,7 +23,7 @@ pub(super) struct Stats {
     commands: Vec<OnceLock<CommandStats>>,
 }
 
-/// The calls of one command.
+/// The statistics of all calls of one command.
 #[derive(Debug, Default)]
 pub(super) struct CommandStats {
     pub(super) name: &'static str,

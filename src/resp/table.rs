@@ -67,7 +67,8 @@ pub(super) enum Run {
     Put(ParsePut),
     /// Runs atomically at an owner of the key, which is the first argument.
     Update(ParseUpdate),
-    /// Starts at the listener. The handler may send the command, with one key at a time, to an owner as an update.
+    /// Runs the handler at the listener. The handler may send the command to the owners of its keys, one key at a time.
+    /// An owner then runs the update function, as for `Update`.
     Composite(Handler, ParseUpdate),
 }
 

@@ -1,9 +1,9 @@
 //! The slot map that Redis Cluster clients see: the slots are divided evenly among the listeners that are up.
 //!
-//! Slots only spread the load and divide the work of a scan. Every node serves every key, so a client with an outdated
-//! map gets no errors that would make it refresh the map. Its scans would then miss the slots of a node that has come
-//! back up. To prevent this, in cluster mode each open connection gets one `MOVED` redirection after the map changes,
-//! which makes the client fetch the new map.
+//! Slots serve only to spread the load and to divide the work of a scan. Every node serves every key, so a client with
+//! an outdated map never gets an error that would make it refresh the map. If a node has come back up, such a client's
+//! scans would miss that node's slots. To prevent this, in cluster mode each open connection gets one `MOVED`
+//! redirection after the map changes, which makes the client fetch the new map.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -75,8 +75,8 @@ struct Listener {
 }
 
 impl Listener {
-    /// Checks whether the two listeners are reachable by the same clients. This is an equivalence relation, so every
-    /// listener that appears in a slot map computes the same map.
+    /// Checks whether the two listeners are reachable by the same clients. The check is symmetric and transitive, so
+    /// all listeners that appear in one slot map compute that same map.
     fn shares_clients_with(&self, other: &Self) -> bool {
         match (self.redis.is_loopback(), other.redis.is_loopback()) {
             (false, false) => true,
@@ -104,7 +104,8 @@ pub(super) struct Topology {
     /// while the addresses are refreshed, so that concurrent commands wait for one refresh instead of each starting
     /// their own.
     reported: Mutex<BTreeMap<NodeId, (Instant, RedisAddress)>>,
-    /// The slot map that [`Topology::track_changes`] saw last, and the time at which that map replaced another.
+    /// The latest slot map that [`Topology::track_changes`] has computed, and the time at which the map last changed.
+    /// The time is `None` until the first change.
     latest: RwLock<(Vec<Shard>, Option<Instant>)>,
 }
 
@@ -131,8 +132,8 @@ impl Topology {
         // A node that is down may come back with another address.
         reported.retain(|node, _| up.binary_search(node).is_ok());
         let is_fresh = |(requested, address): &(Instant, RedisAddress)| {
-            // A node that reported no listener is always asked again after `ADDRESS_TTL`. It may have just started and
-            // not have opened its listener yet.
+            // A node that reported having no listener is asked again after `ADDRESS_TTL`, regardless of `max_age`. The
+            // node may have just started, and its listener may not be open yet.
             requested.elapsed() < if *address == RedisAddress::Disabled { ADDRESS_TTL } else { max_age }
         };
         let mut requests = Vec::new();
@@ -184,7 +185,7 @@ impl Topology {
         }
     }
 
-    /// Returns the `MOVED` error for a key of another node, if the slot map has changed since `known_at`.
+    /// Returns a `MOVED` error if the key's slot belongs to another node and the slot map has changed since `known_at`.
     pub(super) fn redirection(&self, key: &[u8], known_at: Instant) -> Option<CommandError> {
         let (shards, changed_at) = &*self.latest.read();
         changed_at.filter(|changed_at| *changed_at > known_at)?;
@@ -207,11 +208,12 @@ fn own_quic(view: &ClusterView) -> Option<Address> {
     Address::parse(&own.quic)
 }
 
-/// Divides the slots among `own` and the listeners that its clients can reach, in the order of their names.
+/// Divides the slots among `own` and those other listeners that the clients of `own` can reach. The slots are assigned
+/// in the order of the node names.
 fn divide_slots(own: &Listener, is_member: bool, others: impl Iterator<Item = Listener>) -> Vec<Shard> {
     let mut listeners: Vec<Listener> = others.filter(|other| own.shares_clients_with(other)).collect();
-    // Until this node has joined, the members leave it out of their maps. It leaves itself out too, so that all maps
-    // agree, unless its map would then be empty.
+    // Until this node has joined the cluster, the members leave it out of their slot maps. This node also leaves itself
+    // out, so that all maps agree. The exception is when no other listener is known, because the map must not be empty.
     if is_member || listeners.is_empty() {
         listeners.push(own.clone());
     }

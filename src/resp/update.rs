@@ -32,23 +32,25 @@ pub(super) struct Put {
     pub(super) expiry: Expiry,
     /// The reply if the value is written.
     pub(super) reply: Reply,
-    /// The outcome if the key exists, in which case nothing is written. `None` overwrites the key.
+    /// The outcome if the key already exists, in which case nothing is written. If this is `None`, an existing key is
+    /// overwritten.
     pub(super) if_exists: Option<CommandResult>,
 }
 
 /// Parses the arguments of a command, the first of which is its name. The caller has checked the arity.
 pub(super) type ParseUpdate = fn(&[Bytes]) -> Parsed<'_>;
 
-/// An update, or the error in its arguments.
+/// The result of parsing a command: the update to apply, or an error that describes the invalid arguments.
 pub(super) type Parsed<'a> = Result<Update<'a>, CommandError>;
 
-/// A command with valid arguments. An error leaves the key unchanged.
+/// The second phase of a command, which computes the write and the reply from the key's state. If it returns an error,
+/// the key is left unchanged.
 pub(super) type Update<'a> = Box<dyn FnOnce(UpdateContext, KeyState) -> UpdateResult + 'a>;
 
 /// The write and the reply of an update.
 pub(super) type UpdateResult = Result<(Write, Reply), CommandError>;
 
-/// Wraps the second phase of a command as the result of the first.
+/// Boxes a closure as an `Update` and wraps it in `Ok`, so that a `ParseUpdate` function can return it.
 pub(super) fn update<'a>(apply: impl FnOnce(UpdateContext, KeyState) -> UpdateResult + 'a) -> Parsed<'a> {
     Ok(Box::new(apply))
 }
@@ -86,7 +88,7 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
-    /// Decodes an entry. Fails if a later version wrote the value in a format that this version does not know.
+    /// Decodes a stored value. Fails if a newer release wrote the value in a format that this release does not know.
     pub(super) fn new(entry: Option<LiveValue>) -> Result<Self, CommandError> {
         let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
         Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at })

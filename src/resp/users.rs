@@ -28,7 +28,7 @@ pub struct Users(Arc<UserTable>);
 #[derive(Debug, Default)]
 struct UserTable {
     users: RwLock<BTreeMap<String, User>>,
-    /// The number of replacements.
+    /// The number of times that `Users::replace` has been called.
     version: AtomicU64,
     changed: Notify,
 }

@@ -14,12 +14,13 @@ use crate::wire::rpc::check_value;
 const OTHER_KEY: CommandError =
     CommandError::from_static("ERR the command uses a key other than the one key of its transaction or script");
 
-/// The distance between the seeds of consecutive commands. It is odd, so no seed repeats.
+/// The amount by which the random seed increases from one command to the next. It is odd, so the seed cycles through
+/// all 64-bit values before it repeats.
 const SEED_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A key, with the changes that a sequence of commands has made to it. All of these commands see the same current time.
 ///
-/// A clone shares the value, so it is a cheap way to roll back.
+/// Cloning is cheap because the clone shares the value. To be able to roll back, run commands on a clone.
 #[derive(Debug, Clone)]
 pub(super) struct Workspace {
     /// The only key that commands may use, or `None` if they may use none.

@@ -48,7 +48,8 @@ struct Entry {
     bucket: Bucket,
     key_end: u32,
     value_end: u32,
-    /// False after invalidation. The entry keeps its allocation until eviction, because a write usually follows.
+    /// Set to false when the entry is invalidated. An invalid entry keeps its allocation until it is evicted, because a
+    /// write of the same key usually follows and can reuse the allocation.
     is_valid: bool,
     /// See [`StoredValue`].
     is_checked: bool,
@@ -72,7 +73,8 @@ impl Cache {
         self.bytes_max = bytes_max;
     }
 
-    /// Evicts a bounded part of the excess over the capacity. Returns whether some excess remains.
+    /// If the cache is over its capacity, evicts up to about `SHRINK_STEP` bytes. Returns whether the cache is still
+    /// over its capacity.
     pub(super) fn shrink_step(&mut self) -> bool {
         self.evict(SHRINK_STEP, None);
         self.bytes > self.bytes_max
@@ -94,7 +96,8 @@ impl Cache {
         Some(StoredValue { value: Some(value), is_checked: entry.is_checked, is_header: false })
     }
 
-    /// Inserts or replaces a value. A value that is too large to cache invalidates the previous one.
+    /// Inserts or replaces a value. If the value is too large to cache, the key's previously cached value is
+    /// invalidated instead.
     pub(super) fn put(&mut self, bucket: Bucket, key: &[u8], value: &[u8], is_checked: bool) {
         let length = key.len() + value.len();
         let capacity = length.next_multiple_of(ALLOCATION_STEP);
@@ -123,8 +126,8 @@ impl Cache {
 
         self.bytes += bytes.len() + OVERHEAD;
         table.insert(hash, Entry { bytes, bucket, key_end, value_end, is_valid: true, is_checked, was_read });
-        // Evict up to twice the inserted size. A cache that is over its capacity then shrinks faster than the same
-        // writes make the engine's index grow.
+        // Evict up to twice the inserted size. Writes also make the engine's index grow, and this rate lets a cache
+        // that is over its capacity free memory faster than the index consumes it.
         self.evict(2 * (capacity + OVERHEAD), Some(hash));
     }
 

@@ -57,11 +57,13 @@ pub struct RedisConfig {
     pub connect_timeout: Duration,
     /// The timeout for a response.
     pub response_timeout: Duration,
-    /// The capacity in bytes of the cache of recently written values, which saves the read before an overwrite.
+    /// The capacity in bytes of the cache of recently written values. The cache avoids a read from Redis before an
+    /// overwrite.
     pub cache_bytes: usize,
     /// The prefix of every Redis key that the node uses.
     pub key_prefix: String,
-    /// The path of the position file, which is used to detect a rollback. It is created if it is missing.
+    /// The path of the position file, in which the node records how far its store has advanced in order to detect a
+    /// rollback. The file is created if it is missing.
     pub state_file: PathBuf,
 }
 

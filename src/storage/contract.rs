@@ -170,7 +170,8 @@ async fn unchecked_values_are_not_marked_checked(engine: &Engine) {
         stored.iter().map(|stored| stored.is_checked).collect::<Vec<_>>()
     };
     engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true).await.unwrap();
-    // The `is_checked` flag is kept only in the cache, so an engine without a cache reports `false` here already.
+    // The `is_checked` flag is kept only in the cache, so an engine without a cache reports `false` even for the values
+    // that were just written as checked.
     let before = checked().await;
     engine.write(engine.epoch(), vec![put(42, "b", "y")]).await.unwrap();
     assert_eq!(checked().await, [before[0], false]);
@@ -224,7 +225,8 @@ async fn scans_are_ordered_and_paged(engine: &Engine) {
     assert_eq!(engine.scan(Bucket(12), b"", None, 10, 10).await.unwrap(), ScanPage::default());
 }
 
-/// Stable records are returned exactly once while other records are inserted and deleted around the cursor.
+/// Checks that a scan returns every unchanged record exactly once, while other records are inserted and deleted around
+/// the cursor.
 async fn scans_are_stable_under_concurrent_writes(engine: &Engine) {
     let steady = |n: u32| format!("s{n:04}a");
     let batch = (0..200).map(|n| put(13, steady(n), "steady")).collect();

@@ -25,7 +25,7 @@ pub(in crate::resp) struct Cache(Mutex<Contents>);
 struct Contents {
     entries: BTreeMap<ScriptId, Entry>,
     bytes: usize,
-    /// A counter that orders the uses of entries.
+    /// A logical clock that advances on every access. It provides the `last_used` values for LRU eviction.
     clock: u64,
 }
 

@@ -1,7 +1,8 @@
 //! The syntax of the `EVAL` commands, and the state that a node keeps for scripts.
 //!
-//! A script is a transaction of one command. [`crate::resp::eval`] resolves its source code at the listener and sends it
-//! to an owner of its key, where [`crate::resp::script_host`] runs it in the sandbox of [`crate::resp::lua`].
+//! A script runs as a transaction that contains one command. [`crate::resp::eval`] looks up the script's source code at
+//! the listener and sends it to an owner of the script's key. There, [`crate::resp::script_host`] runs the script in
+//! the sandbox of [`crate::resp::lua`].
 
 mod cache;
 mod running;
@@ -30,7 +31,7 @@ pub(super) struct ScriptState {
     pub(super) limits: ScriptLimits,
     pub(super) cache: Cache,
     pub(super) running: Running,
-    /// Limits the lines from `redis.log`.
+    /// Limits the rate at which `redis.log` writes to the node's log.
     pub(super) log_limiter: LogLimiter,
 }
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The minimum time that a script must have run before it can be killed. This protects other clients' short scripts.
+/// The minimum time that a script must have run before it can be killed. This keeps `SCRIPT KILL` from also stopping
+/// the short scripts that other clients are running.
 const KILLABLE_AFTER: Duration = Duration::from_millis(100);
 
 /// The start time and the kill flag of each running script.
@@ -24,7 +25,7 @@ impl Running {
         is_killed
     }
 
-    /// Kills the slow scripts, and returns their number.
+    /// Kills the scripts that have run for at least `KILLABLE_AFTER`, and returns their number.
     pub(in crate::resp) fn kill_slow(&self) -> usize {
         let scripts = self.0.lock();
         let slow = scripts.iter().filter(|(started, _)| started.elapsed() >= KILLABLE_AFTER);

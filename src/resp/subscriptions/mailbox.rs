@@ -12,12 +12,12 @@ use crate::common::limits;
 use crate::node::DisconnectReason;
 use crate::resp::reply::Reply;
 
-/// The approximate memory of a frame without its strings.
+/// The approximate number of bytes that a frame takes in memory, excluding its strings.
 const FRAME_OVERHEAD: usize = 256;
 /// The memory of a frame's entry in one mailbox, including the spare capacity of the queue.
 const ENTRY_SIZE: usize = 16;
 
-/// The memory of all mailboxes of a node. A message that several mailboxes share counts once.
+/// The total number of bytes in all mailboxes of a node. A message that is in several mailboxes is counted once.
 #[derive(Debug, Clone, Default)]
 pub(super) struct QueuedBytes(Arc<AtomicUsize>);
 
@@ -31,8 +31,9 @@ impl QueuedBytes {
         Charge { total: self.clone(), bytes }
     }
 
-    /// Copies bytes into a new buffer, which counts towards this total until its last reference is dropped. Sharing the
-    /// original buffer instead would keep it alive, and it may be larger and is not counted.
+    /// Copies bytes into a new buffer, which counts towards this total until its last reference is dropped. The bytes
+    /// are copied because they may be a slice of a much larger buffer. Sharing the slice would keep that whole buffer
+    /// alive without counting it.
     pub(super) fn copy(&self, bytes: &[u8]) -> Bytes {
         Bytes::from_owner(ChargedBuffer { bytes: bytes.into(), _charge: self.charge(bytes.len()) })
     }
@@ -61,7 +62,8 @@ impl AsRef<[u8]> for ChargedBuffer {
     }
 }
 
-/// A message, or the confirmation of a subscription change: a push in RESP3, and an array in RESP2.
+/// A published message, or the confirmation of a subscription change. It is sent as a push in RESP3, and as an array in
+/// RESP2.
 #[derive(Debug)]
 pub(in crate::resp) struct Frame {
     pub(in crate::resp) items: Vec<Reply>,
@@ -152,12 +154,12 @@ impl Mailbox {
         self.changed.notify_one();
     }
 
-    /// Returns the reason why the subscriber must be disconnected, if there is one.
+    /// Returns the reason why the subscriber must be disconnected, or `None` if the mailbox is still open.
     pub(in crate::resp) fn closed(&self) -> Option<DisconnectReason> {
         self.queue.lock().closed
     }
 
-    /// Waits until the empty mailbox receives a frame, or the mailbox is closed.
+    /// Waits until a frame is added while the mailbox is empty, or until the mailbox is closed.
     pub(in crate::resp) async fn changed(&self) {
         self.changed.notified().await;
     }

@@ -1,7 +1,7 @@
 //! The subscriptions of this node's connections.
 //!
-//! The `registry` maps channels and patterns to the `mailbox` of each `subscriber`, from which its connection sends the
-//! messages.
+//! Each subscribed connection has a `subscriber`, which holds a `mailbox`: the queue of messages that the connection
+//! has yet to send. The `registry` maps channels and patterns to those mailboxes.
 
 mod mailbox;
 mod registry;

@@ -16,7 +16,7 @@ use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
 use crate::wire::rpc::ServeError;
 
-/// The approximate memory of a subscription without its name.
+/// The approximate number of bytes that a subscription takes in memory, excluding its channel name or pattern.
 const SUBSCRIPTION_OVERHEAD: usize = 256;
 
 /// The kind of name to which a connection subscribes.
@@ -37,7 +37,7 @@ impl Topic {
         }
     }
 
-    /// Returns the first element of the confirmations of subscribing and of unsubscribing.
+    /// Returns the words with which the confirmation replies start: one for subscribing and one for unsubscribing.
     fn confirmations(self) -> (&'static str, &'static str) {
         match self {
             Self::Channel => ("subscribe", "unsubscribe"),
@@ -47,7 +47,8 @@ impl Topic {
     }
 }
 
-/// Returns the number of pattern bytes that matching may compare with each byte of a channel name.
+/// Estimates the cost of matching a pattern, as the number of pattern bytes that may be compared with each byte of a
+/// channel name. The literal prefix of the pattern is not counted.
 fn pattern_cost(pattern: &[u8]) -> usize {
     (pattern.len() - literal_prefix(pattern).len()).max(1)
 }
@@ -75,7 +76,7 @@ struct Tables {
     mailboxes: [BTreeMap<Bytes, BTreeMap<u64, Arc<Mailbox>>>; 3],
     /// The memory of all subscriptions.
     bytes: usize,
-    /// The total cost of the distinct patterns.
+    /// The sum of `pattern_cost` over the distinct patterns.
     pattern_cost: usize,
 }
 
@@ -150,7 +151,7 @@ impl Tables {
     }
 }
 
-/// The numbers of distinct names with a subscriber, and of subscribed connections.
+/// The numbers of distinct channels and patterns that have a subscriber, and the number of subscribed connections.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::resp) struct SubscriptionCounts {
     pub(in crate::resp) channels: usize,
@@ -159,8 +160,9 @@ pub(in crate::resp) struct SubscriptionCounts {
     pub(in crate::resp) subscribers: usize,
 }
 
-/// The subscriptions of a node. Confirmations and messages enter a mailbox under one lock, so a subscriber receives a
-/// channel's messages only between the confirmations of subscribing and unsubscribing.
+/// The subscriptions of a node. The same lock is held while confirmations and messages are added to mailboxes. A
+/// subscriber therefore receives a channel's messages only after the confirmation of its subscribe command, and before
+/// the confirmation of its unsubscribe command.
 #[derive(Debug)]
 pub(in crate::resp) struct Registry {
     tables: Mutex<Tables>,

@@ -38,7 +38,8 @@ impl Subscriber {
         interest.coverage() == Coverage::Sufficient
     }
 
-    /// Waits until the mailbox changes or, if the connection `awaits_coverage`, until a subscription may be confirmed.
+    /// Waits until the mailbox changes. If `awaits_coverage` is set, also returns once this node receives the messages
+    /// of other nodes, which allows a waiting subscription to be confirmed.
     pub(in crate::resp) async fn changed(&self, awaits_coverage: bool) {
         let Some(interest) = self.interest.as_ref().filter(|_| awaits_coverage) else {
             return self.mailbox.changed().await;

@@ -61,7 +61,7 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
                 combined(combine, units.into_iter().map(&mut next_reply).collect::<Result<_, _>>()?)?
             }
         };
-        // Beyond the limit, the remaining commands still run, but their replies are dropped.
+        // Once the replies exceed the size limit, the remaining commands still run, but their replies are dropped.
         size += reply.size();
         if size <= limits::REDIS_REPLY_MAX {
             replies.push(reply);
@@ -89,7 +89,8 @@ fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope
     CommandScope { state, deadline, ..scope.clone() }
 }
 
-/// Checks all keys and channels, and the grants that do not depend on a key's value, before anything is written.
+/// Validates all keys and channels before anything is written, and checks the client's grants for them. A grant that is
+/// needed only for some values of a key is checked later, by the key's owner.
 fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
     for Unit { state, key, may_write, has_script, .. } in &plan.units {
         let scope = scope_for(scope, state);
@@ -130,7 +131,7 @@ async fn commit_unit(
         false => scope.transact(&unit.key, &unit.commands, watch).await,
     };
     outcome.map_err(|error| match error.0.strip_prefix("UNCERTAIN ") {
-        // Reads change nothing, even if their outcome is unknown.
+        // A unit that only reads has changed nothing, so its error need not be `UNCERTAIN`.
         Some(_) if !unit.may_write => CommandError::READ_UNAVAILABLE,
         _ => error,
     })

@@ -1,8 +1,8 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 //!
-//! [`Transaction`] queues the commands of a connection. `EXEC` turns the queue into a [`plan`] with one unit of
-//! commands for each key, and [`commit`] sends each unit to an owner of its key, which runs it as one atomic update.
-//! [`watch`] makes that update conditional.
+//! [`Transaction`] queues the commands of a connection. `EXEC` turns the queue into a [`plan`], which groups the
+//! commands by key. The commands for one key are called a unit. [`commit`] sends each unit to an owner of its key, and
+//! the owner runs the unit as one atomic update. [`watch`] makes that update conditional on the key being unchanged.
 
 mod commit;
 mod plan;
@@ -54,8 +54,8 @@ pub(super) struct Transaction {
     undo: Option<Undo>,
 }
 
-/// The connection state from before an `EXEC` whose commands (such as `SELECT`) changed that state. It is restored if
-/// the transaction does not commit.
+/// A saved copy of the connection state. It is kept when the commands of a transaction, such as `SELECT`, change that
+/// state, and it is restored if the transaction does not commit.
 #[derive(Debug)]
 struct Undo {
     state: Arc<ConnectionState>,
@@ -121,8 +121,8 @@ impl Transaction {
         Action::Reply(result.into())
     }
 
-    /// Records that a command was rejected before it could start, which fails an open transaction. Returns the error
-    /// to reply with.
+    /// Records that a command was rejected before it could start. If a transaction is open, its `EXEC` will then fail.
+    /// Returns the error to reply with.
     pub(super) fn reject(&mut self, name: &[u8], error: CommandError) -> CommandError {
         if is(name, "exec") {
             *self = Self { undo: self.undo.take(), ..Self::default() };
@@ -225,7 +225,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Drops the commands. `EXEC` returns the first error.
+    /// Marks the transaction as failed and drops its commands. If it has already failed, the earlier error is kept for
+    /// `EXEC` to return.
     fn fail(&mut self, error: CommandError) {
         if self.commands.is_ok() {
             self.commands = Err(error);

@@ -28,7 +28,8 @@ const SEVERAL_KEYS: CommandError = CommandError::from_static(
 /// The commands of one key, which run atomically.
 #[derive(Debug)]
 pub(super) struct Unit {
-    /// The state of the connection at the key's first command, which determines the key's namespace.
+    /// The state of the connection when the first command on this key was planned. Its selected database determines the
+    /// key's namespace.
     pub(super) state: Arc<ConnectionState>,
     pub(super) key: Bytes,
     pub(super) commands: Vec<Args>,
@@ -42,7 +43,7 @@ impl Unit {
     }
 }
 
-/// The source of one reply of `EXEC`.
+/// Describes how `EXEC` obtains the reply to one queued command.
 #[derive(Debug)]
 pub(super) enum Step {
     /// The command has already run.
@@ -51,16 +52,17 @@ pub(super) enum Step {
     Deferred(&'static Command, Args, Arc<ConnectionState>),
     /// The reply is the next unused reply of the unit with this index.
     Unit(usize),
-    /// The command was split into one command for each of these units.
+    /// The command has several keys and was split into one command per key. The indices identify the units of those
+    /// keys.
     Split(Combine, Vec<usize>),
 }
 
-/// The way in which the replies for single keys form the reply of a command that was split.
+/// The way to build the reply to a multi-key command, such as `MGET`, from the replies for its individual keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Combine {
-    /// Joins arrays of one element.
+    /// Concatenates the replies, each of which is an array with one element.
     Concatenate,
-    /// Adds replies that are 0 or 1.
+    /// Adds up the replies, each of which is 0 or 1.
     Count,
     /// Replies `OK`.
     Acknowledge,
@@ -72,13 +74,15 @@ pub(super) struct Plan {
     pub(super) units: Vec<Unit>,
     /// One step for each queued command.
     pub(super) steps: Vec<Step>,
-    /// The watched key. It is the key of the only unit.
+    /// The watched key, if any. A transaction with a watched key has exactly one unit, which is for that key.
     pub(super) watched: Option<Watched>,
-    /// The index of each unit except the first, so that a transaction on one key needs no map.
+    /// The position in `units` of each unit, by namespace and key. The first unit is left out, so that a transaction on
+    /// one key never allocates this map.
     indices: BTreeMap<(Namespace, Bytes), usize>,
 }
 
-/// Returns how a command with several keys is split, and its number of arguments for each key.
+/// For a multi-key command that can be split into one command per key, returns how to combine the replies and how many
+/// arguments belong to each key.
 fn splitting(command: &Command) -> Option<(Combine, usize)> {
     match command.name {
         "mget" => Some((Combine::Concatenate, 1)),

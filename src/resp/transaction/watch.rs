@@ -1,4 +1,5 @@
-//! `WATCH` as a linearizable read, whose causal context becomes the condition of the next `EXEC`.
+//! The `WATCH` command. It reads the key linearizably and remembers the causal context. The next `EXEC` uses that
+//! context to check that the key is unchanged.
 
 use std::sync::{Arc, OnceLock};
 
@@ -25,7 +26,8 @@ pub(super) struct Watched {
     pub(super) state: Arc<ConnectionState>,
     pub(super) key: Bytes,
     pub(super) watch: Watch,
-    /// The time after which the condition can no longer be checked, if there is one.
+    /// The time after which `EXEC` can no longer tell whether the key has changed. It is `None` if the watch does not
+    /// expire.
     pub(super) valid_until: Option<Instant>,
 }
 
@@ -69,9 +71,10 @@ impl WatchState {
             Box::pin(async move {
                 let started = Instant::now();
                 let watch = scope.watch(&key).await?;
-                // A key without a record could be created and deleted again before `EXEC`. After its tombstone is
-                // garbage collected, the key looks unchanged. Tombstones are kept for at least the garbage collection
-                // grace period, so a watch on such a key is valid only for a limited time.
+                // If the key has no record, it could be created and deleted again before `EXEC`. Once its tombstone has
+                // been garbage collected, the key would look unchanged. A watch on such a key therefore expires after a
+                // limited time. This is safe because tombstones are kept for at least the garbage collection grace
+                // period.
                 let valid_until =
                     watch.context.request_ids.is_empty().then(|| started + limits::REDIS_WATCH_ABSENT_MAX);
                 cell.get_or_init(|| Watched { state: scope.state, key, watch, valid_until });

@@ -9,7 +9,7 @@ use crate::storage::embedded::index::Index;
 use crate::storage::embedded::log::SharedIndex;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryUsage};
 
-/// An allowance for the memory that a serving node needs in addition to what it uses during recovery.
+/// The estimated extra memory that a node needs to serve requests, beyond the memory that it uses during recovery.
 const SERVING_BYTES: u64 = 32 << 20;
 
 /// Keeps an open store within the memory limit.
@@ -98,9 +98,9 @@ fn log_pressure(pressure: MemoryPressure, usage: MemoryUsage, index_bytes: u64) 
 
 /// Keeps recovery within the memory limit.
 ///
-/// If the index does not fit, the store cannot be opened, but recovery continues with a sample of the buckets to
-/// estimate how much memory the whole index needs. The estimate is good because keys are spread evenly over the
-/// buckets.
+/// If the index does not fit in memory, the store cannot be opened. Recovery then continues anyway, but indexes only a
+/// sample of the buckets, to estimate how much memory the whole index needs. The estimate is good because keys are
+/// spread evenly over the buckets.
 pub(super) struct RecoveryBudget {
     probe: Option<MemoryProbe>,
     next_sample: u64,
@@ -130,7 +130,8 @@ impl RecoveryBudget {
         Self { probe, next_sample: 0, overflow: None }
     }
 
-    /// Checks the index after a frame has been applied.
+    /// Checks the memory usage after a frame has been applied to the index. If memory has run out, keeps the index
+    /// small by dropping buckets from it.
     pub(super) fn check(&mut self, index: &mut Index) {
         let bytes = index.memory_bytes();
         if self.overflow.is_none() && bytes > self.next_sample {

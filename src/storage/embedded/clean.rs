@@ -1,4 +1,5 @@
-//! The log cleaner. It copies the live records of the oldest file to the newest, a few with each batch.
+//! The log cleaner. It copies the live records of the oldest log file to the newest, so that the oldest file can be
+//! released. Each write batch carries a few of these copies.
 //!
 //! A deletion entry exists only to hide older versions of its record. The cleaner always works on the oldest file, so
 //! no earlier file can still hold such a version. The cleaner can therefore drop the deletion entries that it finds.
@@ -21,7 +22,7 @@ const READ_AHEAD: u64 = 4096;
 /// The number of index rows that one step of `collect_remaining` visits while it searches for leftover live records.
 const SEARCH_ROWS: usize = 16_384;
 
-/// A live record to be copied forward. Its value is `None` if it is unreadable.
+/// A live record that is to be copied to the newest log file. Its value is `None` if the value could not be read.
 pub(super) struct Relocated {
     bucket: Bucket,
     key: Key,
@@ -41,7 +42,7 @@ struct CleanBatch {
     relocated: Vec<Relocated>,
     /// The remaining capacity of the frame, in bytes.
     space: u64,
-    /// Whether a record has been left for the next frame.
+    /// Whether a record did not fit in this frame and must wait for the next frame.
     is_full: bool,
 }
 
@@ -56,8 +57,9 @@ impl CleanBatch {
 }
 
 impl Log {
-    /// Scans the next `bytes` of the oldest file and returns its live records, as many as fit in `space`. The caller
-    /// writes them with the next frame. If that write fails, `collect_remaining` finds them again.
+    /// Scans the next `bytes` of the oldest file and returns the live records that it finds, up to a total size of
+    /// `space`. The caller writes those records with the next frame. If that write fails, `collect_remaining` finds
+    /// them again.
     pub(super) fn clean(&mut self, shared: &SharedIndex, bytes: u64, space: u64) -> Vec<Relocated> {
         let mut batch = CleanBatch { relocated: Vec::new(), space, is_full: false };
         let mut scanned = 0;

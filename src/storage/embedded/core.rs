@@ -41,7 +41,7 @@ pub(crate) struct EngineCore {
     pub(super) monitor: HealthMonitor,
     /// The number of times that the store has been opened.
     pub(super) opens: u64,
-    /// A digest of the gaps that recovery found in the log, if there were any.
+    /// A digest of the gaps (ranges of missing frames) that recovery found in the log, or `None` if it found no gaps.
     pub(super) gaps: Option<u64>,
     /// Whether the store was not closed cleanly the last time that it was open.
     pub(super) had_unclean_shutdown: bool,
@@ -59,9 +59,11 @@ pub(crate) struct EngineCore {
     pub(super) backoff_ticks: AtomicU32,
     /// The number of consecutive attempts to recover from a fault.
     pub(super) recovery_attempts: AtomicU32,
-    /// Whether the last round of maintenance reclaimed space, so that there may be more to do even without new writes.
+    /// Whether the last round of maintenance reclaimed space. If it did, the next round may be able to reclaim more,
+    /// even without new writes.
     pub(super) is_reclaiming: AtomicBool,
-    /// Notified when a file has been started or released, so that the spare files are adjusted.
+    /// Notified when a log file has been started or released, so that maintenance adjusts the number of preallocated
+    /// spare files.
     pub(super) files_changed: Arc<Notify>,
     pub(super) shared: SharedIndex,
     pub(super) log: Mutex<Log>,
@@ -85,8 +87,9 @@ impl EngineCore {
         storage_keys.iter().map(|storage_key| in_memory(&index, storage_key).map(T::from)).collect()
     }
 
-    /// Looks up each record in memory. Returns its value if that is cached, its header if `is_enough` accepts a header
-    /// for the key, and `None` if the record must be read from disk.
+    /// Looks up each record in memory. For each key, returns the value if it is cached. If the value is not cached,
+    /// returns the record's header if `is_enough` returns true for the key. An element is `None` if the record must be
+    /// read from disk.
     pub(super) fn get_cached_or_header(
         &self,
         storage_keys: &[StorageKey],
@@ -132,7 +135,8 @@ impl EngineCore {
             page.items.extend(value.value.map(|value| (key, value)));
         }
 
-        // All listed records have been deleted meanwhile. An empty page would not advance the caller's cursor.
+        // If every record of the page was deleted after its key was listed, scan again. Returning an empty page would
+        // not advance the caller's cursor.
         if page.items.is_empty() && page.more { self.scan(range) } else { Ok(page) }
     }
 
@@ -153,8 +157,8 @@ impl EngineCore {
                 return Ok(Some(value).into());
             }
 
-            // The checksum failed. If the index still has the same location, the record is corrupt. Otherwise the
-            // record has moved and its old file has been reused.
+            // The checksum failed. If the index still has the same location, the record is corrupt. If the location has
+            // changed, the record was moved during the read and its old file was reused, so look it up again.
             if self.shared.write().invalidate(bucket, key, &location) {
                 tracing::warn!(%bucket, "found a corrupt record in the log");
                 self.remove_key_file(location.file);
@@ -164,9 +168,10 @@ impl EngineCore {
         }
     }
 
-    /// Removes the key file of a log file that has a corrupt record, so that maintenance rebuilds the key file. The old
-    /// key file still contains the record's header. If it were kept, the next start would load that header and treat
-    /// the record as intact, although the hash trees count the record as unreadable.
+    /// Handles a corrupt record by removing the key file (the saved copy of keys and headers) of the record's log file.
+    /// Maintenance then rebuilds the key file. The old key file still contains the record's header. If it were kept,
+    /// the next start would load that header and treat the record as intact, although the hash trees count the record
+    /// as unreadable.
     fn remove_key_file(&self, number: u32) {
         let mut index = self.shared.write();
         let Some(log_file) = index.files.get_mut(&number).filter(|log_file| log_file.has_key_file) else { return };
@@ -380,7 +385,8 @@ impl EngineCore {
         self.has_lost_records.load(Ordering::Acquire)
     }
 
-    /// Removes the loss marker after the lost records have been repaired.
+    /// Removes the loss marker, the file that shows that records were lost. Call this after those records have been
+    /// repaired.
     pub(super) fn mark_repaired(&self) -> Result<(), StoreError> {
         // The repairs must be durable before the marker is gone.
         self.flush()?;
@@ -391,7 +397,8 @@ impl EngineCore {
         Ok(())
     }
 
-    /// Notices when an operator has removed the loss marker.
+    /// Checks whether an operator has accepted the loss of records by removing the loss marker file, and if so clears
+    /// `has_lost_records`.
     pub(super) fn poll_loss_marker(&self) {
         if !self.has_lost_records() || self.writer().must_mark_loss {
             return;
@@ -444,7 +451,8 @@ impl EngineCore {
         closed.and(unlocked).map_err(|error| unavailable(&error))
     }
 
-    /// Reports a write error that switching files did not resolve, and converts it for the caller.
+    /// Reports a write error to the health monitor and converts it to a `StoreError`. It is called for errors that
+    /// starting a new log file did not resolve.
     pub(super) fn report_write_error(&self, error: &io::Error) -> StoreError {
         if error.kind() == ErrorKind::InvalidInput {
             return StoreError::Misuse(error.to_string());

@@ -157,7 +157,8 @@ impl DiskFile for File {
 
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match self.read_exact_at(buffer, offset) {
-            // If the direct read fails too, for whatever reason, the original error stands.
+            // After a media error, try again without the page cache. If that read also fails, return the original
+            // error.
             #[cfg(target_os = "linux")]
             Err(error) if is_media_error(&error) => read_direct(self, offset, buffer).or(Err(error)),
             result => result,
@@ -185,7 +186,8 @@ impl DiskFile for File {
 fn read_direct(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     use std::os::fd::AsRawFd;
 
-    // The flag must not be set on `file` itself, which other threads use for unaligned I/O.
+    // Open the file a second time. `O_DIRECT` must not be set on `file` itself, because other threads use that
+    // descriptor for unaligned I/O.
     let flags = rustix::fs::OFlags::DIRECT.bits().cast_signed();
     let direct =
         OpenOptions::new().read(true).custom_flags(flags).open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;

@@ -1,4 +1,5 @@
-//! The encoding of log files: file heads and frames. `docs/design/stored-form.md` has the byte layout.
+//! The encoding of log files. A file starts with a file head, which is followed by frames. Each frame holds one batch
+//! of writes. `docs/design/stored-form.md` has the byte layout.
 //!
 //! This module does no I/O. Decoding terminates without a panic on any input.
 
@@ -31,8 +32,8 @@ const FILE_MAGIC: &[u8; 7] = b"DMSTORE";
 const UNSALTED_MARKER: [u8; 4] = *b"DMF2";
 /// Format 2 appends this text to the store identity (`owner`) in a file head.
 pub(crate) const UNSALTED_OWNER_SUFFIX: &str = ", storage format 2";
-/// The length of the fixed fields at the start of a file head. The salt follows them in format 3, and the owner follows
-/// them in format 2.
+/// The length of the fixed fields at the start of a file head. In format 3 these fields are followed by the salt. In
+/// format 2 they are followed by the store identity (`owner`).
 const FILE_HEAD_LEN: usize = 44;
 const SALT_LEN: usize = 16;
 /// `GAPS_MAX` and `OWNER_MAX` keep a file head within one 512-byte sector, which a disk writes atomically.
@@ -46,7 +47,7 @@ const FLAG_SYNCED: u32 = 2;
 /// detect that more frames have gone missing next to a gap that it already knows.
 pub(crate) type Gap = (u64, u64);
 
-/// A random secret, drawn each time a log file is started. It never leaves the node.
+/// A random secret that is generated for each new log file. It never leaves the node.
 pub(crate) type Salt = [u8; SALT_LEN];
 
 /// The way in which a file's frames are told apart from other bytes, such as stale frames or the contents of a value.
@@ -75,7 +76,7 @@ impl Framing {
         }
     }
 
-    /// Binds an encoded frame to this file and to `offset`, by setting its marker and checksum.
+    /// Sets the marker and the checksum of an encoded frame, for storing the frame at `offset` in this file.
     pub(crate) fn seal(self, frame: &mut [u8], offset: u64) {
         let Some(head) = FrameHead::decode(frame) else { return };
         frame[8..12].copy_from_slice(&self.marker());
@@ -83,7 +84,8 @@ impl Framing {
         frame[..8].copy_from_slice(&checksum.to_le_bytes());
     }
 
-    /// Decodes a frame head that carries this file's marker. Only [`Self::verify`] proves that it is genuine.
+    /// Decodes a frame head if the bytes contain this file's marker. The head may still be corrupt or forged until
+    /// [`Self::verify`] has accepted it.
     pub(crate) fn frame_head(self, bytes: &[u8]) -> Option<FrameHead> {
         if array(bytes, 8)? == self.marker() { FrameHead::decode(bytes) } else { None }
     }
@@ -94,8 +96,9 @@ impl Framing {
         head_and_entries.len() >= FRAME_HEAD_LEN && stored == Some(self.checksum(offset, &head_and_entries[8..]))
     }
 
-    /// Returns the marker that identifies a frame head. In format 3 the marker is secret, so a client cannot store a
-    /// value with a fake frame head, which would make recovery compute a checksum over a large range.
+    /// Returns the marker that identifies a frame head. In format 3 the marker is secret, so that a client cannot store
+    /// a value that contains a fake frame head. Such a fake head could make recovery compute a checksum over a large
+    /// range.
     fn marker(self) -> [u8; 4] {
         match self {
             Self::Unsalted => UNSALTED_MARKER,
@@ -139,7 +142,7 @@ pub(crate) enum FileStart {
     Head(FileHead),
     /// A file head with a newer format version.
     NewerFormat(u8),
-    /// The file has never been started.
+    /// The file is preallocated but has never been used as a log file.
     Unused,
     /// Neither copy of the head is valid.
     Corrupt,
@@ -193,7 +196,8 @@ impl FileStart {
         if let Some(head) = [0, BLOCK, BLOCK / 2].into_iter().find_map(copy_at) {
             return Self::Head(head);
         }
-        // In format 2 the second block may hold frames that were written ahead of the head.
+        // Check only the first block. In format 2, frames may have reached the second block before the file head was
+        // written.
         if bytes.iter().take(BLOCK).all(|byte| *byte == 0) {
             return Self::Unused;
         }
@@ -291,7 +295,8 @@ pub(crate) struct Entry<'a> {
     pub(crate) header: HeaderLength,
 }
 
-/// The length of a value's *header*: the prefix that holds everything needed to overwrite the record.
+/// The length of a value's *header*. The header is the prefix of the value that holds all the metadata that is needed
+/// to overwrite the record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HeaderLength(u8);
 
@@ -352,7 +357,8 @@ pub(crate) fn length<'a>(entries: impl Iterator<Item = Entry<'a>>) -> u64 {
     FRAME_HEAD_LEN as u64 + bytes + ALIGNMENT
 }
 
-/// Encodes a frame of at most [`FRAME_MAX`] bytes: head, entries, values. It needs [`Framing::seal`] to be valid.
+/// Encodes a frame of at most [`FRAME_MAX`] bytes, which consists of the head, the entries and the values. The frame is
+/// not valid until it has been passed to [`Framing::seal`].
 pub(crate) fn frame<'a>(
     trailer: &BatchTrailer,
     previous: u64,

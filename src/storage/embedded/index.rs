@@ -29,7 +29,7 @@ pub(crate) struct Location {
     pub(super) checksum: u64,
 }
 
-/// The data that accompanies a frame's head and entries.
+/// The data that is available for a frame, in addition to its head and entries, when the frame is applied to the index.
 #[derive(Clone, Copy)]
 pub(super) enum Payload<'a> {
     /// The frame includes its values. See [`StoredValue`] for `is_checked`.
@@ -38,7 +38,8 @@ pub(super) enum Payload<'a> {
     Headers(&'a [u8]),
 }
 
-/// The length that marks a value as lost: it was unreadable when the cleaner relocated it.
+/// A special value of `Location::length`. It marks a value as lost, which means that the value was unreadable when the
+/// cleaner tried to relocate it.
 const LOST: u32 = u32::MAX;
 
 /// The result of an index lookup.
@@ -184,7 +185,7 @@ impl Index {
         let old = self.update_table(bucket, |table| table.insert(row)).map(|old| Location::decode(&old));
         let is_unchanged = old.is_some_and(|old| (old.length, old.checksum) == (length, location.checksum));
 
-        // A relocated or rewritten value is unchanged, so it does not refresh its cache entry.
+        // If the same value was only relocated or written again, leave its cache entry alone.
         if !is_unchanged {
             match value {
                 Some((value, is_checked)) => self.cache.put(entry.bucket, entry.key, value, is_checked),

@@ -2,9 +2,9 @@
 //! and recovery reads it instead of the whole log file. Key files are only an optimization. Recovery ignores a key file
 //! that is missing, stale or corrupt.
 //!
-//! For each frame, a key file holds the frame's offset (8 bytes), head and entries. If any of the frame's values has a
-//! header, a checksum (8 bytes) and the headers follow. If one of those values was corrupt, the checksum and all the
-//! headers are written as zeros.
+//! For each frame, a key file holds the frame's offset (8 bytes), its head and its entries. If any of the frame's
+//! values has a header, these are followed by a checksum (8 bytes) and the headers. If any value that has a header was
+//! corrupt, zeros are written in place of the checksum and of all the frame's headers.
 
 use std::io;
 
@@ -134,7 +134,8 @@ mod tests {
     use crate::storage::epoch::{BatchTrailer, StoragePosition};
     use crate::storage::position_file::PositionFile;
 
-    /// Future versions trust the headers in these files, so the format must not change by accident.
+    /// Future releases will read the headers in these files without checking them against the log, so the format must
+    /// not change by accident.
     #[test]
     fn key_file_bytes_are_stable() {
         let position = StoragePosition { epoch: Epoch(1), opens: 2, commits: 4 };
