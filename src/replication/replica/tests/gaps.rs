@@ -36,7 +36,7 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
     assert!(before.was_replaced(&storage_key, request.sent_twice()).unwrap());
     write_another(&before).await;
     // Crash recovery copies the last batch of the log. Write one more batch, so that the corruption lies in the middle
-    // of the log and well before that last batch.
+    // of the log and before that last batch.
     write_another(&before).await;
 
     disk.kill();
@@ -46,7 +46,7 @@ async fn is_deduplicated_after(corrupt: impl FnOnce(&Disk, &StorageKey)) -> bool
 
     let is_deduplicated = after.was_replaced(&storage_key, request).unwrap();
     let is_stored = after.dedup().lock().persisted.entries() > 0;
-    assert_eq!(is_stored, is_deduplicated, "an entry that the gap invalidated must be deleted, or it would be trusted again once compaction removes the gap");
+    assert_eq!(is_stored, is_deduplicated, "invalid entries must be deleted before compaction removes the gap");
 
     let later = RequestId { client: 2, sequence: 1 };
     after.was_replaced(&storage_key, later.sent_twice()).unwrap();

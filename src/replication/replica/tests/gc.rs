@@ -73,7 +73,7 @@ fn purge_removes_only_the_given_dead_record() {
     assert!(!replica.purge(&storage_key), "the record is live");
     let digest = record::digest(&replica.delete(&storage_key, None)).unwrap();
     replica.run(&[replica.purge_op(&storage_key, digest + 1)]);
-    assert!(!replica.removed && replica.stored.contains_key(&storage_key), "a purge with the wrong digest must not remove the record");
+    assert!(!replica.removed && replica.stored.contains_key(&storage_key), "purged despite a wrong digest");
     assert!(replica.purge(&storage_key) && !replica.stored.contains_key(&storage_key));
 }
 
