@@ -58,8 +58,8 @@ pub(crate) enum EpochDecision {
     Renew(&'static str),
 }
 
-/// Decides whether the epoch can be kept. `is_complete` is true if the engine's own checks found that no data has been
-/// lost since the store was last opened, which is the session that the position file describes.
+/// Decides whether the epoch can be kept. `position` comes from the store, and `saved` from the position file.
+/// `is_complete` is true if the engine's own checks found that no data has been lost since the store was last opened.
 pub(crate) fn decide(
     position: Option<&StoragePosition>,
     saved: Option<&SavedPosition>,

@@ -55,7 +55,8 @@ pub(crate) struct HealthMonitor {
 struct State {
     average: Duration,
     in_flight: usize,
-    /// The last time that a call finished or that the idle store started a call. Stalls are measured from this time.
+    /// The time at which a call last finished, or at which a call started while no other call was in flight, whichever
+    /// is later. Stalls are measured from this time.
     last_progress: Option<Instant>,
     fault: Option<Fault>,
 }

@@ -24,7 +24,7 @@ const HYSTERESIS_PERCENT: u64 = 2;
 /// Memory that the index has freed counts as available, up to this percentage of the limit. This is needed because the
 /// allocator may keep freed memory resident for reuse, in which case deleting keys does not lower the measured usage.
 const REUSABLE_PERCENT: u64 = 5;
-/// The index may grow by the limit divided by this number between two measurements.
+/// Memory usage is measured again whenever the index has grown by `limit / SAMPLES_PER_LIMIT` bytes.
 const SAMPLES_PER_LIMIT: u64 = 200;
 
 /// One measurement of the process's memory, in bytes.
@@ -90,7 +90,7 @@ impl MemoryUsage {
         self.used >= self.percent_of_limit(RECOVERY_PERCENT)
     }
 
-    /// Returns the limit under which a process that uses `bytes` is not under pressure.
+    /// Returns a memory limit that is high enough for a process that uses `bytes` to be free of memory pressure.
     pub(super) fn recommended_limit(bytes: u64) -> u64 {
         bytes.div_ceil(CACHE_PERCENT).saturating_mul(100)
     }

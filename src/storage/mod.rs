@@ -81,7 +81,8 @@ pub struct StorageKey {
 pub type Slot = StorageKey;
 
 impl StorageKey {
-    /// Returns a deep copy, so that retaining the key does not retain the message buffer that it points into.
+    /// Returns a deep copy. The original key may point into a large message buffer, which would stay allocated for as
+    /// long as the key is kept.
     pub(crate) fn detached(&self) -> Self {
         Self { bucket: self.bucket, key: Bytes::copy_from_slice(&self.key) }
     }
@@ -137,11 +138,11 @@ impl ScanPage {
     }
 }
 
-/// The value that an engine returns in place of a corrupt record. It is empty, and a valid record never is, so the
-/// caller's validation rejects it like any other corrupt record. Overwriting the record repairs it.
+/// The value that an engine returns in place of a corrupt record. This value is empty, whereas a valid record is never
+/// empty, so the caller's validation rejects it like any other corrupt record. Overwriting the record repairs it.
 pub const UNREADABLE: Bytes = Bytes::new();
 
-/// The result of reading one key, with flags that tell the caller how far to trust it.
+/// The result of reading one key, with flags that tell the caller whether the value is validated and complete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct StoredValue {
     /// The value, or `None` if the key does not exist.
@@ -329,8 +330,8 @@ impl Engine {
     /// and does not affect the others.
     ///
     /// # Errors
-    /// [`StoreError::EpochChanged`] if the store turns out to have been flushed or replaced. The keys are never
-    /// reported as missing in that case.
+    /// [`StoreError::EpochChanged`] if the store turns out to have been wiped or replaced. The keys are never reported
+    /// as missing in that case.
     pub async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
         self.read(storage_keys).await
     }

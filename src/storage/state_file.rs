@@ -31,7 +31,7 @@ impl StateFile {
         Self { path: directory.into().map(|directory| directory.join(name)), magic, keeps_previous: true }
     }
 
-    /// Like [`Self::new`], for a file with secrets. The previous version is not kept.
+    /// Like [`Self::new`], but for a file that holds secrets. The previous version is not kept.
     pub(crate) fn secret<'a>(directory: impl Into<Option<&'a Path>>, name: &str, magic: &'static [u8; 8]) -> Self {
         Self { keeps_previous: false, ..Self::new(directory, name, magic) }
     }

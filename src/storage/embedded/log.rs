@@ -1,4 +1,5 @@
-//! The log writer. Frames are appended to one file at a time, and cleaned files are reused.
+//! The log writer. Each batch is appended as one frame to the newest file. An older file is reused once it has been
+//! cleaned, which means that its live records have been copied to a newer file.
 //!
 //! A file is never appended to after a failed write or sync, because the kernel may have marked pages as clean although
 //! they never reached the disk. The file's unsynced frames are still in memory, and the next file starts with a copy of
@@ -89,14 +90,15 @@ pub(super) struct Cleaner {
     pub(super) file: u32,
     /// The offset of the next frame.
     pub(super) offset: u64,
-    /// The head and entries of the frame being cleaned. `entries` is the position within it.
+    /// The head and entries of the frame being cleaned. The `entries` field is the cleaner's position in these bytes.
     pub(super) frame: Vec<u8>,
     pub(super) entries: Option<EntryCursor>,
     /// The number of consecutive failed reads.
     pub(super) failures: u32,
-    /// Live records that the scan of the file's frames left behind, and that have yet to be relocated.
+    /// Live records that the scan of the file's frames did not find, for example because their frame is corrupt. They
+    /// still have to be copied to the newest file.
     pub(super) missed: Vec<(Bucket, Key)>,
-    /// The position of the search through the index for such records.
+    /// The cursor of the index scan that finds the records for `missed`.
     pub(super) search: IndexCursor,
 }
 
@@ -218,8 +220,8 @@ impl Log {
 
     /// Starts a new file with a copy of the unsynced frames and space for another `bytes`.
     pub(super) fn start_file(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<()> {
-        // Create the loss marker first. Once the new file head lists the gaps as known, recovery no longer reports them
-        // as a loss.
+        // Create the loss marker before the new file. The head of the new file lists the ranges of missing frames, and
+        // recovery does not report a loss for a range that is already listed there.
         if self.must_mark_loss {
             self.disk.create(loss::FILE_NAME)?;
             self.must_mark_loss = false;
@@ -231,7 +233,8 @@ impl Log {
         let length: u64 = unsynced.iter().map(|unsynced| unsynced.frame.len() as u64).sum();
         let spare = self.take_spare(shared, FIRST_FRAME_OFFSET + length + bytes, purpose)?;
 
-        // Use up the number even if this attempt fails, because its head may reach the disk.
+        // Consume the file number even if this attempt fails, because a file head with this number may still reach the
+        // disk.
         self.file_number += 1;
         let head = FileHead {
             number: self.file_number,
@@ -273,7 +276,7 @@ impl Log {
 
     /// Turns cleaned files into spare files. Unlike [`Self::start_file`], this normally needs no free space.
     pub(super) fn release(&mut self, shared: &SharedIndex) -> io::Result<()> {
-        // The records that replace those in the cleaned files must be durable first.
+        // The cleaned files may be reused only after the newer copies of their records are durable.
         let is_durable = self.sync_newest(shared);
         let oldest = self.oldest_needed(shared);
         if let Some(current) = self.current.as_mut().filter(|_| is_durable) {
@@ -320,7 +323,7 @@ impl Log {
         let is_usable = |spare: &SpareFile| {
             spare.capacity >= bytes && (purpose == Purpose::Maintenance || self.can_use_spare(&index, spare))
         };
-        // Search from the back, because files that failed are put at the front.
+        // Search from the back, because spare files that could not be initialized are put at the front.
         if let Some(position) = self.spares.iter().rposition(is_usable) {
             return Ok(self.spares.remove(position));
         }

@@ -20,8 +20,9 @@ use crate::storage::embedded::walk::{Chain, Evidence};
 const ZERO_FILL_CHUNK: usize = 128 * 1024;
 
 impl EngineCore {
-    /// Preallocates spare files up to their target and removes the surplus. Appending to a preallocated file changes no
-    /// file system metadata, which keeps syncs fast. Fails if the target cannot be reached.
+    /// Preallocates spare files until their total size reaches `Log::spare_target`, and removes surplus spare files.
+    /// Appending to a preallocated file changes no file system metadata, which keeps syncs fast. Fails if the target
+    /// size cannot be reached.
     pub(super) fn prepare_spares(&self) -> io::Result<()> {
         loop {
             let (surplus, lacks_spares, length) = {
@@ -82,8 +83,8 @@ impl EngineCore {
         }
     }
 
-    /// Truncates sealed files that are less than half full. Every restart leaves such a file, which would otherwise
-    /// keep its full size until it is cleaned.
+    /// Truncates sealed files (all log files except the newest) that are less than half full. Every restart leaves such
+    /// a file, which would keep its full size until it is cleaned if it were not truncated.
     pub(super) fn trim(&self) -> io::Result<()> {
         let sealed: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
         for number in sealed {
@@ -107,8 +108,9 @@ impl EngineCore {
         Ok(())
     }
 
-    /// Returns a file of the log and the end of its last frame. Returns `None` while the log has gaps, because the
-    /// bytes after the corruption may still be salvaged by hand.
+    /// Returns the log file with this number and the offset at which its last frame ends. Returns `None` while the log
+    /// has gaps caused by corruption, because truncating could destroy bytes that an operator may still want to
+    /// salvage.
     fn file_to_trim(&self, log: &Log, number: u32) -> Option<(Arc<dyn DiskFile>, u64)> {
         let index = self.shared.read();
         index.files.get(&number).filter(|_| log.gaps.is_empty()).map(|log_file| (log_file.file.clone(), log_file.end))

@@ -175,7 +175,8 @@ impl Embedded {
         self.run(move |core| core.get_many(&storage_keys)).await
     }
 
-    /// Reads from disk only the records for which the cache and the headers in the index are not enough.
+    /// Reads records for a read-modify-write. A record is read from disk only if it is not cached and its header, which
+    /// the index holds, is not enough for the caller.
     pub(super) async fn get_for_update(
         &self,
         storage_keys: &[StorageKey],
@@ -282,7 +283,8 @@ fn open_directory(
     Ok((core, warnings))
 }
 
-/// Fails if `directory` holds a fjall store whose migration has not finished. Opening it would create an empty log.
+/// Fails if `directory` holds a fjall store whose migration has not finished. Without this check, opening the directory
+/// would create an empty log and ignore the old records.
 #[cfg(any(test, not(feature = "fjall-migration")))]
 fn reject_fjall_store(directory: &Path) -> Result<(), OpenError> {
     let exists = |name: &str| {
@@ -403,7 +405,8 @@ fn run_maintenance(core: &EngineCore) {
 }
 
 fn prepare(core: &EngineCore) {
-    // Save the position first, so that the next start can detect it if the newly started log file goes missing.
+    // Save the position first. If the log file that was just started goes missing, the next startup can then detect the
+    // loss.
     save_position(core);
     if let Err(error) = core.trim() {
         tracing::warn!(%error, "failed to truncate a log file; will retry");

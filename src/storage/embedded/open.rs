@@ -24,7 +24,7 @@ use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::position_file::PositionFileState;
 use crate::storage::{Durability, OpenError, StoreIdentity, Warning, WriteOptions, epoch, position_file};
 
-/// Frame numbers advance by this amount at each start. No session writes that many frames.
+/// The frame number jumps ahead by this amount each time the store is opened. No session writes that many frames.
 const FRAMES_PER_SESSION: u64 = 1 << 32;
 /// The label of the random stream from which salts are drawn.
 pub(crate) const SALT_STREAM: &str = "store.salt";
@@ -167,7 +167,8 @@ impl OpenParams {
     }
 }
 
-/// Returns a digest that stays the same as long as the same frames are missing.
+/// Returns a digest of the ranges of missing frames, or `None` if no frames are missing. The digest stays the same
+/// across restarts as long as those ranges do.
 fn digest(gaps: &[Gap]) -> Option<u64> {
     let gap_checksum = |(before, after): &Gap| checksum([before.to_le_bytes(), after.to_le_bytes()].as_flattened());
     gaps.iter().map(gap_checksum).reduce(u64::wrapping_add)

@@ -15,13 +15,13 @@
 //! | file head of a later format or another owner | | refuse to open |
 //! | no valid file head | another file has one | leave the file alone; loss |
 //! | | no file has one | refuse to open |
-//! | the next frame | known synced | apply it; a corrupt value costs only its record |
+//! | the next frame | known synced | apply it; if a value is corrupt, only that record is lost |
 //! | | not known synced, values intact | apply it, and copy it to the next file |
 //! | | not known synced, a value corrupt | torn write: the log ends before it |
 //! | | it records a clean shutdown | apply it; the log ends after it |
 //! | other bytes | the next frame is not known synced | torn write or unused space: the log ends |
 //! | | known synced, format 3 | resume at the next valid frame, if any; loss |
-//! | | known synced, format 2 | the same, but see below |
+//! | | known synced, format 2 | as for format 3, subject to the next table |
 //! | the end of the log | below the watermark | loss |
 //!
 //! In format 2, bytes inside a value can look like a valid frame. A frame that is found by searching past corrupt bytes
@@ -29,10 +29,10 @@
 //!
 //! | frame found in a format 2 file | decision |
 //! |---|---|
-//! | an earlier start resumed at it | resume |
+//! | an earlier recovery already resumed at this frame | resume |
 //! | its epoch is neither the previous frame's nor the position file's | ignore it |
-//! | the file is sealed, or the position file shows that the log reached it | resume; loss |
-//! | otherwise | the log ends before it; loss |
+//! | the file is sealed, or the position file shows that the log reached this frame number | resume; loss |
+//! | any other frame | the log ends before it; loss |
 
 use std::collections::BTreeMap;
 use std::io;
@@ -77,7 +77,7 @@ pub(crate) struct Recovered {
 pub(crate) enum RecoveryError {
     /// An I/O error on the named file.
     Io(String, io::Error),
-    /// The files belong to the named owner.
+    /// The files belong to another node or cluster. Contains the store identity that was found in them.
     Foreign(String),
     /// The files have a newer format version.
     NewerFormat(u8),
@@ -277,8 +277,9 @@ impl Replay<'_> {
         }
 
         let mut reader = Reader::salvaging(file)?;
-        // A sealed file was synced completely before its successor was started. In the newest file, each frame records
-        // how far the log was synced, so a first pass finds the highest such number.
+        // Find the number of the last frame that is known to have been synced. A sealed file was synced completely
+        // before its successor was started. In the newest file, each frame records the last frame that had been synced
+        // when it was written, so an extra pass over the file finds the highest of these numbers.
         let mut durable = chain.last.unwrap_or(chain.follows.max(chain.evidence.watermark));
         if chain.last.is_none() {
             walk(&mut reader, chain, |_, _, head| {

@@ -8,7 +8,7 @@
 //! | write | must leave free |
 //! |---|---|
 //! | new records | rejected |
-//! | deletes whose tombstones are larger than the records | what the cleaner needs, and half of the headroom |
+//! | deletes whose tombstones are larger than the deleted records | what the cleaner needs, and half of the headroom |
 //! | other deletes | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
 //! | the cleaner | nothing |
 
@@ -86,7 +86,8 @@ impl Log {
         self.spares.iter().map(|spare| spare.capacity).sum()
     }
 
-    /// Returns the bytes of spare files that must exist while new records go to the current file.
+    /// Returns the size of the reserve: the total size of the spare files that must exist while new records are being
+    /// written to the current file.
     pub(super) fn reserve(&self, index: &Index) -> u64 {
         let current = self.current.as_ref().map_or(0, |current| current.capacity);
         self.reserve_for(index, current.min(self.file_length(index)))
@@ -99,7 +100,8 @@ impl Log {
         length + self.reserve_for(index, length)
     }
 
-    /// Checks whether new records can use a spare file and still leave the reserve.
+    /// Checks whether `spare` can be used for new records, which requires that the other spare files still cover the
+    /// reserve.
     pub(super) fn can_use_spare(&self, index: &Index, spare: &SpareFile) -> bool {
         self.spare_bytes() - spare.capacity >= self.reserve_for(index, spare.capacity)
     }
@@ -180,7 +182,7 @@ impl Log {
         move |spare| lengths.contains(&spare.capacity)
     }
 
-    /// Returns the live bytes of the fullest file, which is the most that the cleaner ever needs.
+    /// Returns the live bytes of the fullest file. The cleaner never needs more free space than this to clean a file.
     fn max_live_bytes(&self, index: &Index) -> u64 {
         index.files.values().map(LogFile::live_bytes).fold(self.file_min, u64::max)
     }
@@ -196,7 +198,8 @@ impl Log {
         current + self.spares.iter().map(|spare| spare.capacity.saturating_sub(FIRST_FRAME_OFFSET)).sum::<u64>()
     }
 
-    /// Checks whether a full disk has garbage to reclaim, and enough free space to finish the oldest file.
+    /// Checks whether cleaning can free space on a full disk. There must be enough garbage to reclaim, and enough free
+    /// space to copy the live records of the oldest file.
     fn cleaning_can_help(&self, index: &Index) -> bool {
         // The cleaner writes frames too, and each frame has some overhead. If that overhead counted as reclaimable
         // garbage, the cleaner would run forever.

@@ -100,7 +100,8 @@ impl Table {
         self.len -= 1;
         self.bytes -= span.len();
 
-        // Merged pages are at most half full, so that a few inserts do not split them again.
+        // Merge with the previous page only if this page is empty or the result is at most half full. A fuller page
+        // would be split again after a few inserts.
         if let Some((_, previous)) = pages.next_back()
             && (page.is_empty() || previous.len() + page.len() <= PAGE_MAX / 2)
         {

@@ -25,8 +25,8 @@ pub(super) async fn open(path: &Path, durability: Durability) -> Engine {
     try_open(path, durability).await.unwrap().0
 }
 
-/// Copies the directory of an open store, which gives the state that killing the process would leave. No write may be
-/// in flight.
+/// Copies the directory of an open store. The copy is in the same state as if the process had been killed. No write may
+/// be in flight.
 fn crash_copy(path: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_directory(path, copy.path());

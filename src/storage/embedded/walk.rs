@@ -24,7 +24,8 @@ pub(super) struct Chain<'a> {
     pub(super) evidence: Evidence<'a>,
 }
 
-/// Information about the log that comes from outside the file being read, so a stored value cannot forge it.
+/// Information about the log that comes from outside the file being read. Unlike a frame, it cannot be forged by the
+/// bytes of a stored value.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Evidence<'a> {
     /// The sync watermark.
@@ -45,7 +46,8 @@ pub(super) struct WalkOutcome {
     /// The epoch of the frame `last`, or `None` if that frame is not in this file.
     epoch: Option<Epoch>,
     pub(super) gaps: Vec<Gap>,
-    /// Whether a format 2 file seems to continue after corruption, with frames that cannot be authenticated.
+    /// Whether corrupt bytes in a format 2 file are followed by something that looks like a frame, but that could also
+    /// be part of a stored value.
     pub(super) has_unverified_tail: bool,
 }
 
@@ -80,9 +82,9 @@ pub(super) fn walk(
         outcome.epoch = Some(head.trailer.position.epoch);
         offset += head.length();
 
-        // A frame that records a clean shutdown ends the log, unless it is a copy at the start of a new file. The log
-        // continues after such a copy. The original frame was written before this file was started, so a copy can be
-        // recognized by a `durable` number of at most `chain.follows`.
+        // A frame that records a clean shutdown normally ends the log. The exception is a copy of such a frame at the
+        // start of a new file, which later frames may follow. The original of a copy was written before this file was
+        // started, so a copy is recognized by a `durable` number of at most `chain.follows`.
         if chain.last.is_none() && head.trailer.clean && head.durable > chain.follows {
             break;
         }
@@ -94,7 +96,7 @@ pub(super) fn walk(
     Ok(outcome)
 }
 
-/// Finds the first frame at or after the offset `from` with which the chain can resume.
+/// Searches past corrupt bytes, starting at the offset `from`, for the first frame at which reading can resume.
 fn search(
     reader: &mut Reader<'_>,
     from: u64,

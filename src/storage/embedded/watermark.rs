@@ -1,9 +1,9 @@
 //! The sync watermark: the number of the last frame that is known to be on disk, kept outside the log.
 //!
 //! From the log alone, a corrupt tail cannot be distinguished from a write that a crash interrupted. The watermark
-//! resolves this, because every frame at or below it was once complete. The watermark is overwritten after every sync,
-//! and is never synced itself. An older value is still a valid lower bound, and the page cache preserves the latest
-//! value if only the process crashes.
+//! tells the two apart, because every frame at or below it was once complete. The watermark is overwritten after every
+//! sync of the log, but is never synced itself. That is safe, because an older value is still a valid lower bound. If
+//! only the process crashes, the page cache preserves the latest value.
 
 use std::io;
 use std::io::ErrorKind;

@@ -140,7 +140,8 @@ pub(super) struct Session {
     /// The encoded sentinel.
     sentinel: Arc<str>,
     fencing_token: u64,
-    /// The highest write count in any response.
+    /// The highest write count seen in any response. The write count is a counter in the database that every write
+    /// increments, so a lower value reveals a rollback.
     highest_commits: Arc<AtomicU64>,
     /// The values that this session has written.
     pub(super) cache: Arc<Mutex<WriteCache>>,
@@ -209,7 +210,8 @@ pub(super) struct Link {
 
 /// The state that outlives a session.
 pub(super) struct ReconnectState {
-    /// The sentinel that the last handshake tried to write. The write may have failed.
+    /// The sentinel that the last handshake tried to write. That write may have failed, so the database may hold an
+    /// older sentinel.
     pub(super) sentinel: Sentinel,
     pub(super) highest_commits: Arc<AtomicU64>,
     pub(super) server: ServerInfo,

@@ -13,7 +13,8 @@
 //! | `write`, `write_cache` | the write path |
 //! | `failure` | the classification of errors |
 //!
-//! The connection's driver task runs outside the engine's scope, and ends with the connection.
+//! The background task that the `redis` crate spawns for each connection is not managed by the engine's `Env`. That
+//! task ends when its connection is dropped.
 
 mod failure;
 mod link;
@@ -309,7 +310,8 @@ impl Link {
         }
 
         let mut state = self.state.lock().await;
-        // Ignore information from a restarted server. The next handshake handles the restart.
+        // Ignore the information if the server has restarted since the last handshake. The next handshake handles the
+        // restart.
         if server.run_id() == state.server.run_id() {
             state.server = server;
         }

@@ -12,7 +12,8 @@ use redis::{Cmd, Pipeline, Script, Value};
 use crate::model::types::Bucket;
 use crate::storage::{Mutation, ScanPage, ScanRange, StorageKey, prefix_end};
 
-/// Returns `{1}` if the sentinel is not `ARGV[1]` or the write count is below `ARGV[2]`.
+/// The check that is prepended to a script. It makes the script return `{1}` without doing anything if the sentinel is
+/// not `ARGV[1]` or the write count is below `ARGV[2]`.
 const GUARD: &str = r"
 local meta = redis.call('HMGET', KEYS[1], 'id', 'seq')
 if meta[1] ~= ARGV[1] or tonumber(meta[2] or '0') < tonumber(ARGV[2]) then return {1} end

@@ -23,7 +23,8 @@ pub(super) struct Sentinel {
     pub(super) opens: u64,
     /// A random ID of the engine instance that opened the store.
     pub(super) instance_id: u64,
-    /// Incremented whenever an earlier write of this engine may still be in flight.
+    /// A counter that is incremented with every new session, so that the server rejects any writes of earlier sessions
+    /// that are still in flight.
     pub(super) fencing_token: u64,
 }
 

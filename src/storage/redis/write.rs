@@ -2,8 +2,9 @@
 //! transaction instead.
 //!
 //! Scripts are expensive for the server, because Lua hashes every byte of their arguments. A transaction cannot check
-//! the sentinel as a script does, so it relies on `WATCH`. After each transaction the engine watches the meta hash and
-//! verifies its contents. The server then runs the next transaction only if that hash has not changed since.
+//! the sentinel as a script does, so it relies on `WATCH`. After each transaction the engine watches the meta hash (the
+//! Redis hash that holds the sentinel) and verifies its contents. The server then runs the next transaction only if the
+//! meta hash has not changed in the meantime.
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;

@@ -34,7 +34,8 @@ impl WriteCache {
         }
     }
 
-    /// Caches an acknowledged batch. No later write of its keys may have started. See [`StoredValue`] for `is_checked`.
+    /// Caches the values of an acknowledged batch. The caller must ensure that no later write to the same keys has
+    /// started. See [`StoredValue`] for `is_checked`.
     pub(super) fn insert(&mut self, batch: &[Mutation], is_checked: bool) {
         for mutation in batch {
             match mutation {

@@ -223,7 +223,8 @@ impl DiskFile for FileHandle {
             if offset + bytes.len() > content.cached.len() || state.thin {
                 state.check_space()?;
             }
-            // The file being written is not among `state.files` during this call.
+            // `total_bytes` does not count the file being written, because `with` has temporarily removed it from
+            // `state.files`.
             let end = offset + bytes.len();
             if end > content.cached.len() && state.files.total_bytes() + end > state.capacity {
                 return Err(ErrorKind::StorageFull.into());

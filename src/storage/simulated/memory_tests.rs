@@ -10,7 +10,7 @@ use crate::storage::{Engine, MemoryPressure, MemoryUsage};
 const SYNCED: Durability = Durability::EveryBatch;
 const LIMIT: u64 = 1_000_000;
 
-/// Returns a disk whose engines see the returned number as the process's memory usage.
+/// Returns a disk and a shared counter. Engines on that disk read the counter as the process's memory usage.
 fn disk_with_usage(used: u64) -> (Disk, Arc<AtomicU64>) {
     let (disk, used) = (Disk::new([1; 32]), Arc::new(AtomicU64::new(used)));
     let probe = used.clone();
@@ -36,7 +36,7 @@ async fn cache_shrinks_under_pressure_and_grows_back() {
     }
     assert!((290_000..=300_000).contains(&report().cache_bytes), "{:?}", report());
 
-    // Dropping the cache is not quite enough to get down to 70%.
+    // At this usage, the process would stay slightly above 70% of the limit even with an empty cache.
     used.store(LIMIT + 10_000, Ordering::Relaxed);
     write_keys(&engine, 10).await;
     assert_eq!(report().pressure, MemoryPressure::Normal, "the cache must shrink before anything is rejected");

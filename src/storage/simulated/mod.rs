@@ -40,8 +40,8 @@ const FILE_MIN: u64 = 36 * 1024;
 pub struct DiskFaults {
     /// The minimum and maximum latency of a call. There is none by default.
     pub slow: Option<(Duration, Duration)>,
-    /// The probability that a write or sync fails. Any part of the affected data may have reached the disk, and the
-    /// rest is never retried.
+    /// The probability that a write or sync fails. After a failure, any part of the affected data may have reached the
+    /// disk. The disk never writes the remaining part, even on a later sync.
     pub failing_writes: f64,
     /// The probability that a read fails.
     pub failing_reads: f64,
@@ -191,7 +191,7 @@ impl Disk {
         self.lock().process += 1;
     }
 
-    /// Simulates a power cut, which loses any part of the unsynced data. Returns the number of lost sectors.
+    /// Simulates a power cut, which loses a random part of the unsynced data. Returns the number of lost sectors.
     pub fn power_cut(&self) -> usize {
         let state = &mut *self.lock();
         state.process += 1;
@@ -256,7 +256,8 @@ impl Disk {
     /// Corrupts the entries of the frame that holds a record, so that recovery loses the whole frame.
     pub fn corrupt_key(&self, storage_key: &StorageKey) {
         for located in self.record_locations().into_iter().filter(|located| located.storage_key == *storage_key) {
-            // A frame's entries end where its first value starts, so this works for the first record of a frame.
+            // Flip a bit in the byte before the value. For the first record of a frame, that byte is the last byte of
+            // the frame's entries.
             self.lock().files.change(&located.file, located.offset - 1, 1, |last| last[0] ^= 1);
         }
     }
@@ -271,7 +272,7 @@ impl Disk {
         let Some(identity) = self.lock().owner.clone() else { return Vec::new() };
         let owner = identity.to_string();
         let buckets = identity.buckets;
-        // Nothing is written, so no salt is used.
+        // This recovery writes nothing, so the salts that this generator produces are never used.
         let rng = StdRng::from_seed([0; 32]);
         let options = RecoveryOptions {
             owner,

@@ -58,8 +58,9 @@ fn flip(disk: &Disk, bytes: &[u8]) {
     disk.lock().files.change(&name, at as u64, 1, |byte| byte[0] ^= 1);
 }
 
-/// Builds a format 2 store of one file: five frames that write `key1` to `key5`, followed by `stale` bytes from the
-/// file's previous use. The position file was last written after frame `saved`.
+/// Builds a format 2 store with one file. The file holds five frames that write `key1` to `key5`, followed by the bytes
+/// in `stale`, which represent leftovers from the file's previous use. The position file was last written after frame
+/// number `saved`.
 fn format_2_store(clean: bool, saved: u64, gaps: Vec<Gap>, stale: &[u8]) -> Disk {
     let owner = identity("n1");
     let head =

@@ -23,7 +23,8 @@ fn record(key: u32, length: usize) -> Mutation {
     put(1, key.to_be_bytes(), vec![1; length])
 }
 
-/// Opens a store on a disk of 1 MB and fills it with values of one length. Returns the number of records, too.
+/// Opens a store on a disk of 1 MB and fills it with values of `length` bytes. Returns the disk, the engine and the
+/// number of records written.
 async fn full_store(durability: Durability, length: usize) -> (Disk, Engine, u32) {
     let disk = Disk::new([1; 32]);
     disk.limit_capacity(1_000_000);

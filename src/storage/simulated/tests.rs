@@ -125,7 +125,7 @@ async fn power_cut_after_lying_syncs_renews_epoch() {
         lost += disk.power_cut();
         let reopened = open(&disk, Durability::EveryBatch);
         assert!(get(&reopened, 2, "001").await.is_some(), "a batch that was really synced is missing");
-        assert_ne!(reopened.epoch(), before, "dots could be reused");
+        assert_ne!(reopened.epoch(), before, "the epoch was kept although writes may be lost, so dots could be reused");
     }
     assert!(lost > 0, "nothing was lost");
 }
@@ -152,7 +152,8 @@ async fn restored_or_erased_disk_renews_epoch() {
     assert_ne!(engine.epoch(), before);
 }
 
-/// Writes that were acknowledged during and after sync failures survive a power cut once a later sync has succeeded.
+/// A write that is acknowledged while syncs are failing, or afterwards, must survive a power cut as soon as a later
+/// sync has succeeded.
 #[tokio::test(start_paused = true)]
 async fn writes_survive_failed_syncs() {
     for durability in DURABILITIES {

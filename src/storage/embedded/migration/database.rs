@@ -17,7 +17,7 @@ use crate::storage::epoch::BatchTrailer;
 const METADATA: Bucket = Bucket(0x6661_6374);
 const IDENTITY: &[u8] = b"identity";
 const TRAILER: &[u8] = b"seal";
-/// The value length from which the old store separated values from keys.
+/// The old store kept values of at least this many bytes in separate files, apart from their keys.
 const SEPARATION_THRESHOLD: u32 = 4 * 1024;
 const BUCKET_BYTES: usize = size_of::<u32>();
 
@@ -25,7 +25,7 @@ const BUCKET_BYTES: usize = size_of::<u32>();
 pub(super) struct FjallStore {
     database: Database,
     records: Keyspace,
-    /// Whether the newest journal had at most one torn batch at its end.
+    /// Whether no complete batch was lost from the newest journal. A single torn batch at its end is not a loss.
     pub(super) intact: bool,
 }
 
@@ -110,7 +110,7 @@ impl FjallStore {
         Ok(Self { database, records, intact })
     }
 
-    /// Returns the recorded owner.
+    /// Returns the store identity (node, cluster and partition count) that is recorded in the database.
     pub(super) fn identity(&self) -> Result<Option<String>, ReadError> {
         let owner = self.records.get(metadata_key(IDENTITY))?;
         Ok(owner.map(|owner| String::from_utf8_lossy(&owner).into_owned()))

@@ -62,7 +62,8 @@ pub(super) fn trim(directory: &Path) -> io::Result<Tail> {
     Ok(tail)
 }
 
-/// Counts the journals. With `remove_unused`, first removes the empty ones that an interrupted creation leaves.
+/// Counts the journals. If `remove_unused` is set, first removes empty journals, which are left behind when the
+/// creation of a database is interrupted.
 pub(super) fn count(directory: &Path, remove_unused: bool) -> io::Result<usize> {
     let mut count = 0;
     for path in journals(directory)? {

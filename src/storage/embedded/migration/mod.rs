@@ -5,7 +5,7 @@
 //! the old release refuses to start instead of creating an empty store. An interrupted migration resumes at the next
 //! start:
 //!
-//! | first match | state | action |
+//! | first of these directories that exists | state | action |
 //! |---|---|---|
 //! | `log` | migrated | remove leftovers |
 //! | `db.taken` | the copy is complete | rename `log.new` to `log` |
@@ -109,7 +109,8 @@ impl Migration<'_> {
         let (copied, corrupt_regions) = match copied {
             Ok(copied) => copied,
             Err(error) => {
-                // Free the space, which the old release may need.
+                // Remove the partial copy, because the operator may go back to the old release, which may need the disk
+                // space.
                 self.discard("log.new")?;
                 return Err(self.copy_error(&error));
             }
@@ -237,8 +238,8 @@ impl Migration<'_> {
         self.rename("db.sign", "db")
     }
 
-    /// Returns the guard's identity string, which the old release prints in its error. Existing stores are recognized
-    /// by this text, so it must not change.
+    /// Returns the guard's identity string, which the old release prints in its error. Guard databases that already
+    /// exist on disk are recognized by this text, so it must not change.
     fn guard_owner(&self) -> String {
         format!("{}{UNSALTED_OWNER_SUFFIX}, which needs a later version of this program", self.identity)
     }
