@@ -11,8 +11,9 @@ use crate::wire::replica::Fetched;
 /// A backup or restore request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum BackupRequest {
-    /// Return the lineage, which is the ID by which the node's store identifies its cluster. If the store has no
-    /// lineage yet and the request contains a lineage, the store adopts it.
+    /// Return the node's lineage ID, which identifies the cluster that the node's store belongs to. A restore uses it
+    /// to recognize the cluster that a backup came from. If the store has no lineage ID yet and the request contains an
+    /// ID, the store adopts that ID.
     Lineage(Option<u128>),
     /// Read a page of a namespace, including tombstones and expired values.
     Page(RecordsPageRequest),
@@ -73,8 +74,8 @@ pub enum BackupReply {
         /// The cursor for the next page, or `None` at the end.
         next: Option<ScanCursor>,
     },
-    /// The records of the first requested keys, in request order. The reply holds as many records as fit, and at least
-    /// one.
+    /// The requested records, in request order. If they do not all fit in one reply, the records of the last keys are
+    /// left out. At least one record is always returned.
     Read(Vec<Fetched>),
     /// All records were merged, except for those that were skipped.
     Merged {

@@ -1,5 +1,5 @@
-//! Messages with which clients inspect and change the catalog. Nodes agree on it with the messages in
-//! [`layout`](crate::wire::layout).
+//! Messages with which clients inspect and change the catalog. Nodes agree on the catalog among themselves with the
+//! messages in [`layout`](crate::wire::layout).
 
 use std::sync::Arc;
 
@@ -77,7 +77,7 @@ pub struct NamespaceInfo {
     pub rate_limit: RateLimit,
     /// Whether the settings come from the catalog, and not from the node's configuration.
     pub is_in_catalog: bool,
-    /// The incarnation of the namespace.
+    /// The prefix of the namespace's stored keys. A namespace that is dropped and created again gets a new prefix.
     #[doc(hidden)]
     pub keyspace: Keyspace,
 }

@@ -49,7 +49,8 @@ pub struct NodeCursor {
     /// replaced it. `None` until the node has reported a watermark.
     #[serde(rename = "reach")]
     pub watermark: Option<Watermark>,
-    /// The journal offset at which to continue. It is usable only while the node's journal still contains that offset.
+    /// The offset in the node's journal at which the watch continues. The offset becomes unusable once the node has
+    /// discarded that part of its journal.
     #[serde(rename = "place")]
     pub offset: JournalOffset,
     /// Whether the node must scan its stored records before the watch can continue in the journal. This is set when the
@@ -171,7 +172,8 @@ pub struct ChangesReply {
     /// The point at which the next request continues.
     #[serde(rename = "onward")]
     pub continuation: Continuation,
-    /// Whether tombstones written after the caller's position may already have been dropped.
+    /// Whether the caller may miss deletes, because tombstones that were written after the caller's position may
+    /// already have been garbage-collected.
     pub lacks_deletes: bool,
 }
 

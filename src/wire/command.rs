@@ -76,8 +76,8 @@ pub trait Interpreter: Send + Sync {
     /// times and at several nodes before one effect is committed.
     fn interpret(&self, inputs: Inputs<'_>) -> Effect;
 
-    /// Returns whether a command may take long, as a script does. Such a command must not be interpreted on a thread
-    /// that serves the network.
+    /// Returns whether a command may run for a long time, as a Lua script can. Such a command must not be interpreted
+    /// on a thread that serves the network.
     fn is_expensive(&self, command: &[u8]) -> bool;
 
     /// Serves another node's request to the script cache. Returns the script's source code if the request fetches a
@@ -85,7 +85,8 @@ pub trait Interpreter: Send + Sync {
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;
 }
 
-/// The condition that a key has not been written and has not expired since an earlier linearizable read of that key.
+/// A precondition for a command, used for the Redis `WATCH` command. It holds if the key has neither been written nor
+/// expired since an earlier linearizable read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Watch {
     /// The context that the read returned.

@@ -19,7 +19,8 @@ pub struct Prepare {
     pub key: StorageKeyRef,
     /// The ballot to promise.
     pub ballot: Ballot,
-    /// The IDs of requests that an earlier attempt may have applied. The owner reports which of them it remembers.
+    /// The IDs of client requests that an earlier attempt may already have applied. The owner reports which of these
+    /// requests it remembers having applied.
     pub requests: Vec<RequestId>,
 }
 
@@ -55,18 +56,18 @@ pub struct Accept {
     pub record: Blob,
     /// The ballot of the record that the proposal was built on.
     pub base: Ballot,
-    /// Set if phase 1 was skipped.
+    /// Present if the proposer skipped phase 1 (the `Prepare` message) for this proposal.
     pub unprepared: Option<Unprepared>,
 }
 
 /// The additional information that an owner needs to vote on a proposal without phase 1.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Unprepared {
-    /// The age of the proposal's oldest request.
+    /// The time since the oldest client request in the proposal was first sent, in milliseconds.
     pub age_ms: u64,
-    /// The IDs of applied requests that are listed in the base record (the record that the proposal was built on) but
-    /// do not fit in the proposed record. Accepting the proposal implicitly accepts the base record too, so the owner
-    /// must add these IDs to its deduplication table.
+    /// The request IDs that were left out of the proposed record for lack of space. They belong to requests that were
+    /// already applied, and are listed in the base record (the record that the proposal was built on). Accepting the
+    /// proposal implicitly accepts the base record too, so the owner must add these IDs to its deduplication table.
     pub displaced: Vec<RequestId>,
 }
 
@@ -84,8 +85,8 @@ pub enum Vote {
 pub struct Fenced {
     /// A ballot at least as high as any that the owner has proposed or promised.
     pub highest: Ballot,
-    /// The open promises: the keys and ballots that the owner has promised without yet storing a proposal for them.
-    /// `None` if the owner does not know all of them.
+    /// The keys and ballots for which the owner has made a promise but has not yet stored a proposal. `None` if the
+    /// owner cannot provide a complete list.
     pub open: Option<Vec<(StorageKeyRef, Ballot)>>,
 }
 
@@ -133,8 +134,9 @@ pub struct Write {
     pub request: RequestId,
     /// Whether the request may have been sent more than once, in which case another attempt may also be applied.
     pub retry: bool,
-    /// Whether the client, once it has sent a retry, waits for a retry to succeed and ignores a late success response
-    /// to its first attempt. Clients of protocol 1 do not do this: they report success as soon as any attempt succeeds.
+    /// Whether a client that has sent a retry waits for the result of that retry, and ignores a late success response
+    /// to its first attempt. This is false for clients of protocol 1, which report success as soon as any attempt
+    /// succeeds.
     pub resolves_duplicates: bool,
     /// The value; `None` deletes the key.
     pub value: Option<Blob>,
@@ -144,7 +146,7 @@ pub struct Write {
     pub condition: Option<Condition>,
     /// The causal context from the writer's earlier read.
     pub context: KeyContext,
-    /// Whether the writer sees only the newest sibling of a key.
+    /// Whether the writer is a client that is shown only the newest sibling of a key, such as a Redis client.
     pub sees_newest_only: bool,
 }
 
@@ -155,7 +157,8 @@ pub enum Applied {
     Read(Option<Blob>),
     /// The write was applied.
     Written {
-        /// The ballot of a proposal that includes the write and was chosen, which means that a majority accepted it.
+        /// The ballot of a chosen proposal that includes the write. A proposal is chosen once a majority has accepted
+        /// it.
         ballot: Ballot,
         /// Whether that proposal still holds the written value. It is false if a later write has replaced the value.
         is_current: bool,

@@ -36,7 +36,7 @@ pub struct ExpiringPutRequest {
     pub expires_at: Option<u64>,
 }
 
-/// A write that its client sends again.
+/// A retry of a write that the client has sent before.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RetryRequest {
     /// The write.

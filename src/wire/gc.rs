@@ -12,10 +12,11 @@ use crate::wire::sync::TreeId;
 /// deleted or expired records whose values have been removed.
 pub const PROTOCOL: u8 = 3;
 
-/// A request that the node coordinating a round of garbage collection sends to a member.
+/// A request from the coordinator of a garbage collection round to a member of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum GcRequest {
-    /// Start tracking writes, and report the trees that have tombstones to collect. This ends the previous round.
+    /// Start a new round, which ends the previous one. The member starts tracking writes, and reports the hash trees
+    /// that have tombstones to collect.
     Begin {
         /// The digest of the coordinator's cluster view, which must match the member's.
         view: u64,
@@ -36,7 +37,8 @@ pub enum GcStep {
     Sync(Vec<TreeId>),
     /// Finish all work that is in flight.
     Drain,
-    /// Finish all work that is in flight, flush the store, and propose a watermark for each of these trees.
+    /// Finish all work that is in flight, flush the store, and propose a watermark for each of these trees. A watermark
+    /// is a time: records that were deleted or expired before it may be removed.
     Confirm(Vec<TreeId>),
     /// Store the members' checkpoints, so that a store that is later rolled back can be detected.
     Commit(Vec<(NodeId, Checkpoint)>),
@@ -55,7 +57,8 @@ pub enum GcReply {
     Begun {
         /// Identifies this round on the member. A restart invalidates the token.
         token: u64,
-        /// The member's hash trees that may contain tombstones that will be old enough to collect when the round ends.
+        /// The member's hash trees that may have tombstones to collect. A tombstone counts if it will be old enough by
+        /// the end of the round.
         due: Vec<TreeId>,
     },
     /// The trees for which [`GcStep::Sync`] succeeded.

@@ -1,6 +1,7 @@
 //! Membership messages that are sent over QUIC, and the membership and keyring reports for clients.
 //!
-//! SWIM messages are carried as opaque bytes. Like all messages, these are encoded positionally.
+//! SWIM messages are carried as opaque bytes. Like all messages, the types here are encoded by field position and not
+//! by name, so their fields and variants must not be reordered.
 
 use std::fmt;
 

@@ -11,7 +11,7 @@ use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Pr
 /// A request concerning the layout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LayoutRequest {
-    /// Any caller: return the node's layout and what the current change is waiting for.
+    /// Any caller: return the node's layout, and the conditions that the ownership change in progress is waiting for.
     Show,
     /// Nodes only: announce a decided layout to a node that runs a release without a catalog. The reply is a `Report`.
     #[serde(rename = "Tell")]
@@ -44,11 +44,13 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// The highest possible versions. They stand for a node that needs neither a newer layout nor a newer catalog.
+    /// The highest possible versions. When an update is built for a receiver that is assumed to have these versions, it
+    /// contains neither a layout nor a catalog.
     pub const LATEST: Self = Self { layout: u64::MAX, catalog: u64::MAX };
 }
 
-/// A node's layout and catalog, without the parts that the receiver is assumed to have.
+/// A node's layout and catalog, as sent to another node. Each of the two is omitted if the receiver is assumed to have
+/// it already.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Update {
     /// The sender's versions.
@@ -82,7 +84,7 @@ pub enum Despite {
 /// The reply to a layout request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LayoutReply {
-    /// The layout, and what the current change is waiting for as far as this node knows.
+    /// The layout, and the conditions that the ownership change in progress is waiting for, as far as this node knows.
     Show(Box<Shown>),
     /// The node's progress in applying the layout.
     Report(Report),

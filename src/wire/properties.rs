@@ -54,8 +54,8 @@ labels! {
 /// The background operations that must wait for an in-flight request to finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AwaitedBy {
-    /// Nothing waits for the request. It keeps no copy of a record while in flight, and it may itself wait for other
-    /// requests.
+    /// Nothing waits for the request. Such a request holds no copy of a record while it is in flight. Because nothing
+    /// waits for it, the request can itself wait for other requests without causing a deadlock.
     Nobody,
     /// Garbage collection waits for the request, because the request may keep a copy of a record while in flight.
     GarbageCollection,
@@ -87,8 +87,9 @@ pub struct RequestProperties {
     pub awaited_by: AwaitedBy,
     /// The clients that may send the request.
     pub callers: Callers,
-    /// The cost for admission control, in keys read or written. It is 0 for requests that are bounded elsewhere or that
-    /// an overloaded node must still serve, such as view, status and membership requests.
+    /// The cost for admission control, as the number of keys read or written. The cost is 0 for requests that another
+    /// mechanism already limits. It is also 0 for requests that an overloaded node must still serve, such as view,
+    /// status and membership requests.
     pub cost: usize,
 }
 

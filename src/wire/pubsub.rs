@@ -24,14 +24,14 @@ pub struct Message {
     pub payload: Blob,
 }
 
-/// The position of a follower (a node that reads another node's pub/sub log) in the messages that were published
-/// through that other node.
+/// A position in a node's pub/sub log, which holds the messages that were published through that node. Each follower
+/// (another node that reads the log) keeps its own cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cursor {
     /// The follower has no position yet.
     Unknown,
-    /// The beginning of the log that the node creates when its process starts. The number identifies that start by the
-    /// node's count of starts. The follower has no unread messages from the node's earlier starts.
+    /// The beginning of a log. A node creates a new log each time its process starts, and `Start(n)` refers to the log
+    /// of the node's n-th start. The follower has no unread messages in the node's earlier logs.
     Start(u64),
     /// A position in the log of one process.
     At {
@@ -63,7 +63,7 @@ pub enum PubsubRequest {
         /// The number of receivers of each message in the previous batch.
         receivers: Vec<u64>,
     },
-    /// Stop waiting for the caller's acknowledgements.
+    /// Stop following the log. The node then no longer waits for the caller to acknowledge messages.
     Unfollow,
     /// Count subscriptions.
     Query(SubscriptionQuery),

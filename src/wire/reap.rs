@@ -14,9 +14,9 @@ pub struct ReapRequest {
     /// The digest of the caller's cluster view, which must match the responder's.
     pub view: u64,
     /// `None` in the first phase. In that phase, each owner confirms that it durably holds exactly the given record,
-    /// and every other node confirms that it holds no record of the key. In the second phase, this is the process epoch
-    /// that the owner reported in the first phase. The owner drops the record only if its process epoch has not changed
-    /// since.
+    /// and every other node confirms that it holds no record of the key. In the second phase, this field holds the
+    /// `ProcessEpoch` that the owner reported in the first phase. The owner drops the record only if it has neither
+    /// restarted nor changed its storage epoch since then.
     #[serde(rename = "life")]
     pub process_epoch: Option<ProcessEpoch>,
     /// The records.
@@ -39,7 +39,7 @@ pub struct DeadRecord {
 }
 
 /// Identifies one run of a node's process together with its storage epoch. A node's confirmation from the first phase
-/// is valid only until either of them changes.
+/// becomes invalid when the node restarts or its storage epoch changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessEpoch {
     /// A random ID chosen at process start.

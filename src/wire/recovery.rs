@@ -9,8 +9,8 @@ use crate::model::version::{Dot, Siblings, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::replica::StorageKeyRef;
 
-/// The progress of a node's store. Checkpoints only advance, so a store that is behind a checkpoint observed by a peer
-/// has been rolled back.
+/// The progress of a node's store. A store's checkpoint only advances. If a peer remembers a later checkpoint than the
+/// store's current checkpoint, the store has therefore been rolled back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The number of times a node has started on this store.
@@ -50,14 +50,14 @@ pub struct SeenWrite {
     /// The record's storage key.
     #[serde(rename = "slot")]
     pub storage_key: StorageKeyRef,
-    /// The dots that the record covered.
+    /// The dots of the writes that the record contained or had superseded.
     pub dots: Vec<Dot>,
 }
 
 /// A key with the dots and timestamps of its current or former versions.
 pub type KeyVersions = (Blob, Vec<(Dot, Stamp)>);
 
-/// Asks another owner which versions have been dropped.
+/// Asks another owner which of the given versions it has removed through garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedRequest {
     pub partition: PartitionId,
@@ -68,8 +68,9 @@ pub struct DroppedRequest {
 }
 
 impl DroppedRequest {
-    /// Returns the versions of a record that the other owner may have dropped, which are those with a timestamp no
-    /// later than `frontier`. Returns `None` if the record has no such version.
+    /// Returns the versions of a record that the other owner may have garbage-collected. `frontier` is the latest
+    /// timestamp of any version that the other owner has dropped, so only versions up to that timestamp qualify.
+    /// Returns `None` if the record has no such version.
     pub fn candidates(key: Bytes, state: &Siblings, frontier: Stamp) -> Option<KeyVersions> {
         let versions = state.until(frontier);
         (!versions.is_empty()).then(|| (Blob(key), versions))

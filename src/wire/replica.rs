@@ -43,7 +43,8 @@ pub struct ReserveRequest {
     pub context: Context,
     /// The request IDs of the writer's preceding writes.
     pub after: Vec<RequestId>,
-    /// The request ID of this write. It keeps an earlier attempt of the same write from making the condition fail.
+    /// The request ID of this write. The replica uses it to recognize an earlier attempt of the same write, which must
+    /// not make the condition fail.
     pub request: RequestId,
     /// The ID of the reservation.
     pub token: u64,

@@ -1,8 +1,9 @@
 //! All requests that a node serves, from clients and from peers, and their replies.
 //!
-//! Messages are encoded with postcard, which is positional. Variants and fields may therefore only be appended, and the
-//! golden-byte tests enforce that. Deadlines are carried by the lanes, not by the messages. Payloads that belong to one
-//! subsystem are defined in the sibling module named after it.
+//! Messages are encoded with postcard, which identifies variants and fields by their position and not by name. Variants
+//! and fields may therefore only be appended, and tests that compare the encoded bytes enforce that. A request's
+//! deadline is sent in the transport frame, not in the message. Payloads that belong to one subsystem are defined in
+//! the module of `wire` that is named after that subsystem.
 
 use serde::{Deserialize, Serialize};
 
@@ -130,11 +131,11 @@ pub enum Request {
     /// Peers only: reply once all work that was in progress when this request arrived has finished.
     #[serde(rename = "Settle")]
     Drain,
-    /// Peers only: return the last known checkpoint of the caller's store. If the request contains a new checkpoint,
-    /// record it afterwards.
+    /// Peers only: return the checkpoint that this node remembers for the caller's store. If the request contains a new
+    /// checkpoint, the node remembers the new checkpoint from then on.
     #[serde(rename = "Landmark")]
     Checkpoint(Option<Checkpoint>),
-    /// Peers only: report which of the given versions this node has dropped.
+    /// Peers only: report which of the given versions this node has removed through garbage collection.
     Dropped(DroppedRequest),
     /// Layout consensus between nodes, and layout queries and changes.
     Layout(LayoutRequest),
@@ -159,14 +160,14 @@ pub enum Request {
     Examine(ExamineRequest),
     /// Protocol 2, administrators only: read or restore whole records for a backup.
     Backup(BackupRequest),
-    /// Protocol 2, peers only: [`Request::Replace`] batched across several client requests, each record with the trace
-    /// ID of its request. The reply is [`Reply::Replaced`].
+    /// Protocol 2, peers only: like [`Request::Replace`], but combines the records of several client requests. Each
+    /// record comes with the trace ID of its client request. The reply is [`Reply::Replaced`].
     #[serde(rename = "Together")]
     ReplaceBatch(Vec<(TraceId, ReplicaWrite)>),
     /// Protocol 2: long-poll for changes to the keys with a prefix.
     Changes(ChangesRequest),
-    /// Protocol 2, peers only: return record digests, batched across several client requests, each key with the trace
-    /// ID of its request. The reply is [`Reply::Fetch`].
+    /// Protocol 2, peers only: return record digests. The message combines the keys of several client requests, and
+    /// each key comes with the trace ID of its client request. The reply is [`Reply::Fetch`].
     Digests(Vec<(TraceId, StorageKeyRef)>),
     /// Protocol 3, peers only: phase 1 of a consensus round.
     Prepare(Prepare),
@@ -180,11 +181,11 @@ pub enum Request {
         /// Whether only the digests are wanted.
         digest_only: bool,
     },
-    /// Protocol 3, peers only: run an operation on this node's proposer.
+    /// Protocol 3, peers only: have this node run an operation on a key through consensus, as the key's proposer.
     Submit(Submission),
     /// Protocol 3, peers only: reject all ballots up to this one.
     Fence(Ballot),
-    /// Protocol 3: a [`Request::Put`] or [`Request::Set`] that is sent again.
+    /// Protocol 3: a retry of a [`Request::Put`] or [`Request::Set`].
     Retry(RetryRequest),
     /// Protocol 3, peers only: a step in a round of garbage collection.
     Gc(GcRequest),
@@ -258,8 +259,8 @@ pub enum Reply {
     /// The reply to a layout request.
     Layout(LayoutReply),
     Tasks(Box<TasksReport>),
-    /// One outcome for each record, in order. A successful outcome holds the versions that the replica already had and
-    /// that the record does not supersede, or `None` if the record supersedes all of them.
+    /// One outcome for each record, in order. A successful outcome identifies the replica's existing versions that the
+    /// new record does not supersede. It is `None` if the new record supersedes all existing versions.
     Replaced(Vec<Result<Option<Context>, ServeError>>),
     /// Whether the write was replaced.
     WasReplaced(bool),

@@ -81,7 +81,8 @@ pub struct ChangeStatus {
     pub stage: Stage,
     /// A short description of the change for each affected member.
     pub what: Vec<String>,
-    /// The number of partitions that the node still has to fetch, counted once per replication factor.
+    /// The number of partitions that the node still has to fetch. If namespaces have different replication factors, a
+    /// partition is counted once for each replication factor.
     pub copies_left: u64,
 }
 

@@ -60,8 +60,8 @@ pub struct RecordsRequest {
     pub after: Option<Blob>,
     /// The inclusive upper bound of the namespaced keys.
     pub until: Option<Blob>,
-    /// The caller's records in these leaves and this range, as pairs of the key's hash in the tree and the record's
-    /// digest.
+    /// The records that the caller holds in these leaves and this key range. Each record is given as a pair: the hash
+    /// of its key and its digest.
     #[serde(rename = "held")]
     pub digests: Vec<(u64, u64)>,
 }
@@ -107,7 +107,7 @@ pub struct TreeAge {
     pub peers: u32,
     /// The number of other owners with which the tree has been compared since the repair started.
     pub done: u32,
-    /// Milliseconds since the tree was last compared with the owner that has gone longest without a comparison. `None`
+    /// The longest time, in milliseconds, for which the tree has not been compared with one of the other owners. `None`
     /// if the tree has not been compared with every other owner yet.
     pub age_ms: Option<u64>,
     /// The number of other owners with which the tree cannot converge, because one side rejected records.
@@ -119,7 +119,8 @@ pub struct TreeAge {
 pub struct SyncStatus {
     /// The number of partitions that the node owns under any replication factor.
     pub partitions: u64,
-    /// The number of those partitions whose trees are built. The rest are still being read.
+    /// The number of owned partitions whose hash trees have been built. The records of the remaining partitions are
+    /// still being read from the store.
     pub known: u64,
     /// The status for each other owner.
     pub peers: Vec<PeerSync>,
@@ -131,9 +132,9 @@ pub struct PeerSync {
     pub name: NodeName,
     /// The number of trees that both nodes own.
     pub trees: u64,
-    /// The number of those trees that, since this node started, were found to be in sync or were repaired.
+    /// The number of shared trees that have been found to be in sync, or have been repaired, since this node started.
     pub verified: u64,
-    /// Milliseconds since the last comparison of the tree that has gone longest without being compared. `None` if some
+    /// The longest time, in milliseconds, for which any shared tree has not been compared with the peer. `None` if some
     /// tree has not been compared yet.
     pub oldest_ms: Option<u64>,
     /// Records received from the peer.

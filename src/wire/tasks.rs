@@ -54,8 +54,8 @@ pub struct Task {
     pub what: String,
     /// The layout version in which the task's ownership change started, or 0 if the task is not part of a change.
     pub change: u64,
-    /// The number of completed partitions, counted once per replication factor. For a rebalance, only the partitions
-    /// that this node fetches are counted.
+    /// The number of completed partitions. If namespaces have different replication factors, a partition is counted
+    /// once for each replication factor. For a rebalance, only the partitions that this node fetches are counted.
     pub done: u64,
     /// The total number of partitions, counted like `done`.
     pub total: u64,

@@ -230,8 +230,8 @@ async fn only_admin_can_change_log_filter() {
     let error = app.log_filters(&cluster.name(0), Some("trace".to_owned())).await.unwrap_err();
     assert!(error.to_string().contains("administrator certificate"), "{error}");
     let admin = cluster.client().await;
-    // In-process nodes have no reloadable log filter. The request fails with that error only after it has passed the
-    // permission check.
+    // The log filter of an in-process node cannot be changed, so the request fails even for an administrator. Getting
+    // this particular error shows that the request passed the permission check.
     let error = admin.log_filters(&cluster.name(0), None).await.unwrap_err();
     assert!(error.to_string().contains("cannot be changed"), "{error}");
     let long = "a".repeat(limits::LOG_FILTER_MAX + 1);

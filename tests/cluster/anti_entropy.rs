@@ -47,7 +47,8 @@ pub(crate) async fn fill(client: &Client) {
     })
     .await;
     for_each_key(deleted, async |number| {
-        // Use the context, so that the delete covers the value whichever node coordinated it.
+        // Pass the causal context from a read, so that the delete replaces the value regardless of which node
+        // coordinated the put.
         let found = client.get(key(number)).await.unwrap();
         client.delete(key(number), PutOptions::after(&found.context)).await.unwrap();
     })
@@ -95,8 +96,9 @@ pub(crate) async fn converged(client: &Client, cluster: &Cluster, label: &str) {
     eprintln!("{label}: no hint left and all caught up after {:.1} s", start.elapsed().as_secs_f64());
 }
 
-/// Starts a repair on each node that has no entry in `since`, and records the start time there. Returns whether every
-/// node has built all of its hash trees and finished the comparisons of that repair.
+/// Checks the progress of a repair on every node. `since` maps each node to the start time of its repair, and a repair
+/// is started on any node that has no entry yet. Returns whether every node has built all of its hash trees and
+/// finished its repair.
 async fn all_compared(client: &Client, cluster: &Cluster, since: &mut BTreeMap<usize, u64>) -> bool {
     let mut all_done = true;
     for node in 0..cluster.size() {
@@ -238,5 +240,5 @@ async fn repair_waits_and_reports_progress() {
     assert_eq!(report["nodes"][0]["partitions"].as_array().unwrap().len(), 1);
     assert_eq!(report["nodes"][0]["partitions"][0]["partition"], 3);
     let output = run(&["--partition", "999999"]).await;
-    assert_eq!(output.status.code(), Some(1), "a partition that does not exist");
+    assert_eq!(output.status.code(), Some(1), "repairing a partition that does not exist must fail");
 }

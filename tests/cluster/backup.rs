@@ -1,5 +1,6 @@
-//! Backup and restore of whole clusters: under load, into a different size and engine, and into the original cluster
-//! after further writes. Also export and import, including RDB files exchanged with Redis.
+//! Backup and restore of whole clusters. The tests take a backup under load, restore it into a cluster of a different
+//! size and engine, and restore it into the original cluster after further writes. They also cover export and import,
+//! including the exchange of RDB files with Redis.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -136,7 +137,7 @@ async fn backup_under_load_restores_without_overwriting_newer_data() {
     assert_eq!(cli(&source, &["backup", "verify", location]).await["whole"], true);
     let expected = contents(&client).await;
 
-    // Restore into an unrelated cluster that has the same node names and its own values.
+    // Restore into an unrelated cluster that has the same node names and already holds some data.
     let other = Cluster::start(&[&["--nodes", "4", "--storage", engine], &PARTITIONS[..]].concat()).await;
     let other_client = other.client().await;
     other_client.set("k1", "its own").await.unwrap();
@@ -324,7 +325,8 @@ async fn import_and_backup_explain_and_outlast_an_outage() {
         job.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config()).env("DYNAMOMINI_CLIENT_TIMEOUT_MS", "1000");
         (job.stderr(fs::File::create(&log).unwrap()).spawn().unwrap(), log)
     });
-    // Each job warns about the unreachable nodes long after its request timeout, and must still be running then.
+    // Each job warns about the unreachable nodes only long after its request timeout has passed. A job that is still
+    // running when it prints the warning has therefore not given up on the timeout.
     for (job, log) in &mut jobs {
         let names_nodes = async || fs::read_to_string(&log).unwrap().contains("n2, n3");
         eventually("the job names the nodes that it waits for", names_nodes).await;

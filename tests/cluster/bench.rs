@@ -27,7 +27,7 @@ async fn load_run_and_check_succeed() {
     assert_eq!((code, check["passes"].as_array().unwrap().len()), (Some(0), 3), "{check}");
     assert!(check["passes"].as_array().unwrap().iter().all(|pass| pass["right"] == 300), "{check}");
 
-    // Sequential writes replace the loaded values with values that the check still accepts.
+    // Overwrite the loaded values, one write at a time. `bench check` must accept the new values too.
     let (code, report) = bench(&cluster, "bench --mix put --in-flight 1 --count 200 --warmup 0s").await;
     assert_eq!((code, &report["all"]["operations"]), (Some(0), &Value::from(200)), "{report}");
     let (code, check) = bench(&cluster, "bench check").await;

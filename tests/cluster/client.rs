@@ -83,7 +83,7 @@ async fn put_context_does_not_cover_unseen_writes() {
             assert!(found.contains("mine again".as_bytes()), "{key}: {found:?}");
         }
     }
-    // A single writer needs no reads between its writes.
+    // A single writer creates no siblings if it passes the context of each put to the next put, even without reading.
     let mut context = CausalContext::default();
     for (number, client) in clients.iter().cycle().take(9).enumerate() {
         context = client.put("alone", format!("{number}"), PutOptions::after(&context)).await.unwrap().context;

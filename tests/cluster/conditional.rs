@@ -111,7 +111,8 @@ async fn conditional_write_needs_majority_of_owners() {
     let error = client.put("l", "first", options).await.unwrap_err();
     assert!(error.is_retryable() && !error.may_have_applied(), "{error:?}");
     cluster.start_node(1).await;
-    // The third owner receives the missed write as a hint, and must then take it into account.
+    // The third owner was down during the first put, and receives it through hinted handoff. The `if_absent` condition
+    // must then fail through every node, including that owner.
     cluster.start_node(2).await;
     cluster.wait_until_connected().await;
     for index in 0..3 {

@@ -164,7 +164,7 @@ async fn fallback_nodes_accept_writes_and_hand_them_off() {
         repairs += counter(&status, "read_repairs");
     }
     assert!(delivered >= 20, "expected 10 hints for each of 2 owners, but only {delivered} were delivered");
-    assert_eq!(repairs, 0, "no read can have triggered a repair");
+    assert_eq!(repairs, 0, "the test has read no key, so there must be no read repairs");
     // With R = 1, an owner reads from its own storage.
     let one = GetOptions { r: Some(Consistency::One), ..GetOptions::default() };
     for node in &down {

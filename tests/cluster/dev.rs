@@ -58,7 +58,7 @@ async fn starts_usable_cluster() {
 async fn text_output_shows_ready_and_next_steps() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
-    // The directory's name becomes part of the Redis URL.
+    // The directory's name contains URL metacharacters, because the name becomes part of the Redis URL.
     let storage = if has_redis() { "redis" } else { "memory" };
     let mut command = program(&["dev", "--nodes", "1", "--storage", storage, "--dir"]);
     let mut dev = command.arg(dir.path().join("c%41#?")).stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
@@ -66,7 +66,8 @@ async fn text_output_shows_ready_and_next_steps() {
     eventually("dev is ready", async || printed().lines().any(|line| line.starts_with("ready"))).await;
     eventually("the instructions are complete", async || printed().contains("restarts it with its data")).await;
     let text = printed();
-    // The commands use the path that the program was started with, so that a shell can find it.
+    // The suggested commands must contain the path that the program was started with, because the program may not be on
+    // the `PATH`.
     let commands = ["set", "get", "node"].map(|subcommand| format!("{PROGRAM} {subcommand} --config"));
     for part in commands.iter().map(String::as_str).chain(["kill -9", "Ctrl-C stops"]) {
         assert!(text.contains(part), "{part}: {text}");
@@ -106,7 +107,8 @@ async fn dead_node_is_reported_and_not_restarted() {
     cluster.launch(1);
     cluster.wait_until_connected().await;
     assert!(cluster.terminate().await.success(), "dev must ignore a node that it did not start");
-    // That node is still running, so another start would give its data directory to two processes.
+    // The node that the test launched is still running. `dev` must refuse to start again, because two processes would
+    // then use the same data directory.
     let again = run(&["dev", "--dir", cluster.dir().to_str().unwrap()]).await;
     assert_eq!(again.status.code(), Some(1), "{}", stderr(&again));
     assert!(
@@ -141,7 +143,7 @@ async fn children_exit_when_dev_is_killed() {
 async fn failed_add_is_rolled_back() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let dir = cluster.dir().display().to_string();
-    // Block the path of the new node's log file.
+    // Create a directory at the path of the new node's log file, so that starting the node fails.
     std::fs::create_dir_all(cluster.dir().join("n2/node.log")).unwrap();
     let result = run(&["dev", "add", "--dir", &dir, "--no-wait"]).await;
     assert_eq!(result.status.code(), Some(1));
@@ -158,8 +160,9 @@ async fn failed_add_is_rolled_back() {
 async fn survives_nohup_and_binary_replacement() {
     let dir = tempfile::tempdir().unwrap();
     let (binary, out) = (dir.path().join("dynamomini"), dir.path().join("out"));
-    // Copy the binary with `cp`. If this process wrote the copy, a child that another test spawns at the same time
-    // would inherit the open file descriptor, and a file that is open for writing cannot be executed.
+    // Copy the binary with `cp` instead of from this process. A file cannot be executed while any process has it open
+    // for writing. If this process opened the copy, a child that another test spawns at that moment would inherit the
+    // file descriptor and keep the file open.
     assert!(std::process::Command::new("cp").arg(crate::processes::PROGRAM).arg(&binary).status().unwrap().success());
     let mut command = std::process::Command::new("nohup");
     command.arg(&binary).args(["dev", "--nodes", "1", "--storage", "memory", "--dir"]).arg(dir.path().join("c"));

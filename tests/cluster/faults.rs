@@ -229,7 +229,8 @@ async fn excess_operations_are_queued() {
     let gets = (0..count).map(|number| client.get_with(format!("k{number}"), options()));
     let found = futures_util::future::join_all(gets).await;
     assert!(found.iter().all(Result::is_ok));
-    // Some requests may have completed before the last ones started.
+    // Up to 500 operations exceed the limit. Fewer may have had to wait, because some operations may have completed
+    // before the last ones started.
     assert!(client.metrics().waits >= 100, "{:?}", client.metrics().waits);
 }
 
@@ -267,7 +268,7 @@ async fn resolver_merges_siblings_in_gets_batches_and_scans() {
     assert_eq!(scanned[0].as_ref().unwrap().1.single(), Some(&merged));
     let last = client.with_resolver(LastWriteWins).get("cart").await.unwrap();
     assert!(last.single().is_some());
-    // The context covers all siblings, so the union replaces them.
+    // The context covers all siblings, so writing the merged value replaces them all.
     union.put("cart", merged.clone(), PutOptions::after(&found.context)).await.unwrap();
     assert_eq!(client.get("cart").await.unwrap().single(), Some(&merged));
 }

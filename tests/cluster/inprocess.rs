@@ -93,7 +93,7 @@ struct Member {
     faults: Arc<SocketFaults>,
 }
 
-/// Fault switches for a node's socket. Each start of the node gets a new set.
+/// Flags that inject faults into a node's socket. The flags are created anew each time the node starts.
 #[derive(Debug, Default)]
 struct SocketFaults {
     /// Outgoing packets are dropped.

@@ -41,7 +41,7 @@ async fn set_replaces_and_get_fails_on_siblings() {
     }
     assert_eq!(cli(&cluster, &["get", "k"], ""), "two");
 
-    // `put` creates a sibling, and prints the context for scripts.
+    // `put` creates a sibling, and prints the causal context so that a shell script can pass it to a later write.
     let put = cli(&cluster, &["put", "k", "three"], "");
     assert!(put.contains(", dot ") && put.contains("\ncontext "), "{put}");
     let got = try_cli(&cluster, &["get", "k"], "");

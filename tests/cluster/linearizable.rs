@@ -26,7 +26,8 @@ const REDIS_CLIENTS: usize = 10;
 /// The minimum percentage of operations that must have a definite outcome despite the faults. It applies to reads and
 /// to writes separately.
 const DEFINITE_PERCENT: usize = 50;
-/// On a slow machine, a run is extended by up to `EXTENSION_MAX` until this many writes have a definite outcome.
+/// On a slow machine, a run continues past its normal duration until this many writes have a definite outcome. It
+/// continues for at most `EXTENSION_MAX`.
 const DEFINITE_WRITES: usize = 400;
 const EXTENSION_MAX: Duration = Duration::from_secs(90);
 
@@ -109,9 +110,9 @@ enum Fault {
     Kill,
     /// A minority of the nodes is cut off in both directions.
     Partition,
-    /// Packets from a minority of the nodes to the others are lost.
+    /// Packets from a minority of the nodes to the majority are lost.
     CutOutbound,
-    /// Packets from the others to a minority of the nodes are lost.
+    /// Packets from the majority of the nodes to a minority are lost.
     CutInbound,
     /// The Redis server that a node stores its data in is paused.
     PauseStorage,
@@ -147,8 +148,8 @@ impl Injector<'_> {
         let count = self.rng.random_range(1..=all.len() / 2);
         let victims: Vec<usize> = all.sample(&mut self.rng, count).copied().collect();
         let others: Vec<usize> = all.into_iter().filter(|node| !victims.contains(node)).collect();
-        // Some of these durations are shorter than the timeouts for replicas and for idle connections, and some are
-        // longer.
+        // The range is chosen so that some faults end before the replica timeout and the idle connection timeout
+        // expire, and other faults last longer.
         let duration = Duration::from_millis(self.rng.random_range(600..2_500));
         let names: Vec<&str> = victims.iter().map(|node| self.cluster.field(*node, "id")).collect();
         self.log.push(format!("{:9.3}  {fault:?} at {names:?} for {duration:?}", self.start.elapsed().as_secs_f64()));

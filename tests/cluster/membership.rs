@@ -188,7 +188,8 @@ impl Drop for Guard {
     }
 }
 
-/// Starts a node whose configuration has only a seed address. Returns its process and log file.
+/// Starts an additional node whose configuration has a seed address but no member list. Returns its process and log
+/// file.
 fn start_with_seeds(cluster: &Cluster, name: &str, settings: &[&str]) -> (Guard, PathBuf) {
     // The same name may be started twice, each time in its own directory.
     let extra_nodes = cluster.dir().join("beside");
@@ -289,7 +290,7 @@ async fn different_clusters_never_merge() -> Result<(), ClientError> {
     let status = node.0.wait().unwrap();
     let logged = std::fs::read_to_string(log).unwrap();
     assert!(!status.success() && logged.contains("belongs to cluster dev, not other"), "{logged}");
-    // With its own member list the node starts, but cannot join.
+    // If the node is configured with its own member list, it starts, but the seed does not let it join.
     let alone = ["--cluster-name", "other", "--member", "name=n7,quic=127.0.0.1:1"];
     let settings = [alone.as_slice(), &["--listen-quic", "127.0.0.1:0"]].concat();
     let (_node, log) = start_with_seeds(&cluster, "n7", &settings);

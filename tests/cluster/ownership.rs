@@ -15,7 +15,8 @@ const KEYS: usize = 300;
 /// Few partitions keep each change short on a busy machine.
 const SETTINGS: [&str; 3] = ["--", "--set", "cluster.partitions=64"];
 
-/// The verified background load. It lasts 20 s, which is longer than the changes take on an idle machine.
+/// The background load, whose results are verified. It lasts 20 s, which is longer than the ownership changes take on
+/// an idle machine.
 const LOAD: Load = Load { requests: 600, per_second: 30, keys: 60 };
 
 fn value_of(key: usize) -> String {
@@ -259,7 +260,7 @@ async fn change_can_be_paused_resumed_and_cancelled() {
     let (status, rejected) = try_cli(&cluster, "cluster join n4").await;
     assert_eq!(status, Some(2), "the command needs confirmation and has no terminal: {rejected}");
 
-    // Pin the client, because the paused node would not respond.
+    // Send all requests to n1, because another node is about to be stopped and would not respond.
     let pinned = cluster.pinned(0).await;
     // Stop a member's process with SIGSTOP, so that the change cannot progress before the test has paused its task.
     let paused_pid = cluster.pid(2, "pid");

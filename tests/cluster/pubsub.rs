@@ -19,8 +19,8 @@ fn message(payload: &str) -> Reply {
     Reply::Array(["message", "news", payload].map(Reply::bulk).into())
 }
 
-/// Subscribes, and waits until the messages of a publisher arrive. A node that has just connected to a peer disconnects
-/// its subscribers, so the first attempts may fail.
+/// Subscribes on `node`, and waits until the subscriber receives a message from `publisher`. The first attempts may
+/// fail, because a node disconnects its subscribers when it has just connected to a peer.
 async fn subscribe(cluster: &Cluster, node: usize, publisher: &mut Connection) -> Connection {
     let mut subscribed = None;
     eventually("a subscriber receives messages", async || {
@@ -42,8 +42,8 @@ async fn subscribers_are_served_or_disconnected() {
     let mut publisher = connect(&cluster, 1).await;
     let mut subscriber = subscribe(&cluster, 0, &mut publisher).await;
 
-    // The last message is too large to be sent on a lane, so it tests the path that sends a message from its shared
-    // buffer.
+    // The last message is too large for a lane (a QUIC stream that many requests share). It tests the separate code
+    // path for large messages, which sends them from their shared buffer.
     let payloads: Vec<String> = (0..2_000).map(|number| number.to_string()).chain(["x".repeat(1 << 20)]).collect();
     let commands: Vec<String> = payloads.iter().map(|payload| format!("PUBLISH news {payload}")).collect();
     assert!(!publisher.pipeline(&commands).await.iter().any(Reply::is_error));
@@ -58,7 +58,8 @@ async fn subscribers_are_served_or_disconnected() {
     send_signal(paused, Signal::CONT);
     assert!(matches!(closed, Ok(Err(_))), "the subscriber was not disconnected: {closed:?}");
 
-    // The client is still sending when the node rejects the value.
+    // The value exceeds the size limit. The node rejects it while the client is still sending, and the client must
+    // still receive the error.
     let reply = publisher.call(&format!("SET large {}", "x".repeat(9 << 20))).await;
     assert!(reply.to_string().ends_with("the limit is 8388608"), "{reply}");
 }

@@ -11,7 +11,8 @@ use crate::inprocess::{Cluster, Setup, Storage};
 use crate::processes::{counter, eventually};
 
 const KEYS: usize = 60;
-/// Long enough that no record is collected before the copy is made.
+/// The time for which tombstones are kept. It is long enough that no record is garbage-collected before the test has
+/// copied the data directory.
 const GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 fn key(number: usize) -> String {

@@ -64,7 +64,8 @@ async fn cluster_client_sees_each_key_once() {
     check_script(SCRIPT, &output(script_command(&cluster, "python3", SCRIPT)).await);
 }
 
-/// Each round pauses one node, and then kills and restarts the next. `CONTENTION_ROUNDS` sets the number of rounds.
+/// Each round pauses and resumes one node, and then kills and restarts another node. `CONTENTION_ROUNDS` sets the
+/// number of rounds.
 #[tokio::test]
 async fn lock_and_rate_limiters_stay_correct_under_faults() {
     const SCRIPT: &str = "contention.py";

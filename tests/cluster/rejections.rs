@@ -171,8 +171,8 @@ async fn foreign_ca_is_rejected() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let other = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     let foreign = other.builder().node(cluster.field(0, "quic"));
-    // This client also has a seed in its own cluster, so it connects. To see the rejection, the next client is given
-    // only the address of our node.
+    // This client knows both our node and a node of its own cluster, so it connects successfully. The next client is
+    // given only the address of our node, so that the rejection becomes visible.
     foreign.connect().await.unwrap().close().await;
     let files = other.admin_tls_files();
     let material = dynamomini::net::TlsMaterial::load(&files).unwrap();

@@ -43,8 +43,8 @@ async fn wait_for_log(cluster: &Cluster, node: usize, message: &str, times: usiz
     eventually(&description, async || log(cluster, node).matches(message).count() >= times).await;
 }
 
-/// Renews the certificate of n2, and then tries to load invalid ones. Returns the expiry time of the renewed
-/// certificate.
+/// Renews the certificate of n2, and then makes n2 try to load invalid certificates. Returns the expiry time of the
+/// renewed certificate.
 async fn replace_certificate(cluster: &Cluster) -> Option<u64> {
     let (pid, cert) = (cluster.pid(1, "pid"), file(cluster, "n2.crt"));
     let observer = cluster.pinned(0).await;
@@ -107,7 +107,7 @@ async fn certificates_are_renewed_without_errors() {
         renewed
     };
     let ((), renewed) = tokio::join!(load, change);
-    // A restarted node only has new connections, which must present the renewed certificate.
+    // Restart n3 so that it has to open new connections. On those connections, n2 must present the renewed certificate.
     cluster.kill(2).await;
     cluster.launch(2);
     cluster.wait_until_connected().await;

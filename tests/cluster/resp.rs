@@ -385,7 +385,8 @@ async fn http_requests_run_no_commands() {
         assert_eq!(observer.call("exists body /method").unwrap().text(), ":0", "{head}");
     }
 
-    // Arguments that only resemble a request line are data.
+    // A valid command must not be mistaken for an HTTP request just because its arguments resemble an HTTP request
+    // line.
     for command in ["SET protocol HTTP/1.1", "SET /a \"HTTP/1.1\"", "*3\r\n$3\r\nSET\r\n$1\r\n/\r\n$8\r\nHTTP/1.1"] {
         assert_eq!(observer.call(command).unwrap().text(), "+OK", "{command}");
     }

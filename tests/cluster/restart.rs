@@ -210,7 +210,7 @@ async fn node_recovers_after_redis_crash() {
     let has_exited =
         async || cluster.events().iter().any(|event| event["process"] == "redis-server" && event["id"] == "n2");
     eventually("dev reports the exit", has_exited).await;
-    // The node cannot store anything, but the other two form a quorum.
+    // With its Redis server dead, n2 cannot store anything, but the other two nodes form a quorum.
     for number in 200..300 {
         let put = client.put(key(number), value(number), PutOptions::default()).await;
         put.unwrap_or_else(|error| panic!("without the redis of n2: {error}"));

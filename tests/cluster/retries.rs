@@ -100,7 +100,8 @@ async fn failover_from_muted_node_creates_no_sibling() {
     for number in 0..30 {
         contexts.push(client.put(format!("k{number}"), "first", PutOptions::default()).await.unwrap().context);
     }
-    // The node still assigns dots, but neither the client nor its peers receive them.
+    // The muted node still receives the puts and assigns dots to them, but its messages reach neither the client nor
+    // its peers.
     cluster.mute(1, true);
     for (number, context) in contexts.iter().enumerate() {
         let written = client.put(format!("k{number}"), "second", PutOptions::after(context)).await;

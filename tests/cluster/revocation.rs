@@ -1,4 +1,4 @@
-//! Loss of access with real processes: `certs revoke`, CRLs, the users file, and the audit log.
+//! Revoking access on real processes: `certs revoke`, CRLs, the Redis users file, and the audit log.
 
 use std::path::PathBuf;
 use std::process::Output;
@@ -101,7 +101,7 @@ async fn mistakes_are_rejected(fixture: &Fixture, web: &TlsFiles) {
         ("admin.crt", "runs with the certificate to revoke"),
         ("admin.key", "contains no certificate"),
         ("foreign.crt", "was not issued by a CA in tls.ca"),
-        // n3 is down.
+        // n3 is down, so revoking n2 would leave only n1.
         ("n2.crt", "which is not a majority"),
     ] {
         fixture.assert_fails(&["revoke", &fixture.file(file)], message).await;
@@ -144,7 +144,8 @@ async fn client_is_revoked(fixture: &Fixture, web: &TlsFiles) {
     assert_closed(&mut resumed, message).await;
 }
 
-/// Starts n3, which has missed the revocation of `web`, with a CRL and a users file, and then changes both.
+/// Starts n3 with a CRL file and a Redis users file, and then changes both files. n3 was down when the client `web` was
+/// revoked, and must still reject that client.
 async fn files_are_reloaded(fixture: &mut Fixture, web: &TlsFiles) {
     let (listed, user) = (fixture.issue("listed").await, fixture.issue("user").await);
     let (crl_path, users_path) = (fixture.file("ca.crl"), fixture.file("redis.users"));

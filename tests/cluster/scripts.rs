@@ -7,7 +7,8 @@ use crate::resp_client::{Connection, Reply};
 
 #[tokio::test]
 async fn slow_script_blocks_only_its_key_and_can_be_killed() {
-    // With one network thread, a script that ran on that thread would block the whole node.
+    // The node has only one network thread. If the script ran on that thread, it would block the whole node and this
+    // test would fail.
     let settings =
         ["--set=runtime.threads=1", "--set=redis.script_timeout_ms=60000", "--set=timeouts.request_ms=90000"];
     let cluster = Cluster::start(&[&["--nodes", "1", "--storage", "memory", "--"][..], &settings].concat()).await;

@@ -7,7 +7,7 @@ use crate::ownership::{cli, fill, task, try_cli, verify_data};
 use crate::processes::{Cluster, eventually, has_redis, send_signal};
 use crate::steady::{self, Load};
 
-/// The verified background load.
+/// The background load, whose results are verified.
 const LOAD: Load = Load { requests: 500, per_second: 25, keys: 60 };
 
 #[tokio::test]

@@ -63,7 +63,8 @@ async fn node_waits_while_redis_loads() {
     }
     let mut cluster = Cluster::start(&["--nodes", "1", "--storage", "redis"]).await;
     let redis = |line: &str| redis_command(&cluster, 0, line).unwrap();
-    // While Redis loads its data, it responds to clients only once per two megabytes read, so the file must be large.
+    // While Redis loads its data, it responds to clients only after every two megabytes that it reads. The data file
+    // must therefore be large, or the node would never receive a `LOADING` error.
     redis("CONFIG SET rdbcompression no");
     for filler in 0..8 {
         redis(&format!("SETRANGE filler:{filler} 2500000 x"));

@@ -125,7 +125,8 @@ async fn tombstones_are_kept_until_down_node_returns() {
     cluster.wait_until_connected().await;
     wait_until_collected(&cluster, &client).await;
     assert_no_resurrection(&cluster, &client).await;
-    // Stop the node again. After the collection, it has nothing left to resurrect.
+    // Restart the node once more. Its old values were removed together with the tombstones, so no deleted key may
+    // reappear.
     cluster.stop(VICTIM).await;
     tokio::time::sleep(GRACE_PERIOD).await;
     cluster.start_node(VICTIM).await;
@@ -221,8 +222,8 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     delete(&client).await;
     wait_until_collected(&cluster, &client).await;
 
-    // A running node remembers which writes were recently replaced. Restart the nodes to clear that memory, so that the
-    // deleted keys look like lost keys.
+    // A running node remembers which writes were recently overwritten or deleted. Restart the nodes to clear that
+    // memory, so that the deleted keys look like lost keys.
     for index in 0..3 {
         cluster.stop(index).await;
         cluster.start_node(index).await;
@@ -234,7 +235,7 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     assert_eq!(backup(&["restore"]).await["left_out"], deleted());
     assert_eq!(count_restored(&client).await, 0);
     assert_eq!(backup(&["restore", "--include-deleted"]).await["left_out"], 0);
-    // If the original put of a key was retried, the nodes remember even after a restart that the delete replaced that
-    // put. Such a key may stay deleted, so the test does not require every key to be restored.
+    // A key may stay deleted if its original put was retried, because the nodes remember across restarts that a retried
+    // put was deleted. The test therefore does not require every key to be restored.
     assert!(count_restored(&client).await > 0);
 }

@@ -1,5 +1,5 @@
-//! The target or a source of a data transfer is killed midway, under a verified load. The change must complete without
-//! losing data, and in the end only the owners may hold data.
+//! A node that sends or receives a data transfer is killed midway, while a background load verifies its own reads and
+//! writes. The ownership change must complete without losing data, and in the end only the owners may hold data.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -68,8 +68,8 @@ async fn wait_until_midway(client: &Client) -> Task {
     midway
 }
 
-/// Joins a fourth node and kills `victim` during the transfer. Returns the copy task at the time of the kill and at the
-/// end.
+/// Joins a fourth node and kills `victim` during the transfer. Returns two snapshots of the copy task: one from just
+/// before the kill, and one from after the transfer has finished.
 async fn join_and_kill(cluster: &mut Cluster, client: &Client, victim: usize) -> (Task, Task) {
     let quic = cluster.field(TARGET, "quic").to_owned();
     let join = Change::Join { name: cluster.name(TARGET), quic, zone: "default".parse().unwrap(), weight: 100 };

@@ -1,4 +1,4 @@
-//! Authentication and authorization between clients and nodes, and seed addresses without a node.
+//! Authentication and authorization between clients and nodes, and the handling of seed addresses that do not respond.
 
 use std::net::UdpSocket;
 use std::time::Duration;

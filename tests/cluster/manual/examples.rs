@@ -31,9 +31,9 @@ enum Compare {
     /// All lines, in any order. The numbers that precede siblings are ignored, because the order of siblings depends on
     /// which nodes coordinated the writes.
     Unordered,
-    /// The first words of the last line. Progress messages and notes may precede that line.
+    /// The given number of words at the start of the last line. Progress messages and notes may precede that line.
     LastLine(usize),
-    /// The first words of every line.
+    /// The given number of words at the start of every line.
     Columns(usize),
     /// Only the first line of the output shown in the manual. That line may appear anywhere in the actual output.
     Headline,
@@ -77,7 +77,7 @@ impl Compare {
     }
 }
 
-/// Returns the sorted lines of a text, without the numbers of an indented list.
+/// Returns the sorted lines of a text. The item number is removed from each line of an indented, numbered list.
 fn unordered(text: &str) -> Vec<&str> {
     let mut lines: Vec<&str> = text
         .lines()
@@ -87,7 +87,7 @@ fn unordered(text: &str) -> Vec<&str> {
     lines
 }
 
-/// A working directory like that of a person who follows the manual, with a running `dynamomini dev`.
+/// A temporary working directory with a running `dynamomini dev`, as a reader who follows the manual would have.
 struct Workspace {
     /// `dev`, followed by the commands that were started with `&`.
     background: Vec<Child>,
