@@ -95,8 +95,8 @@ pub(super) struct Cleaner {
     pub(super) entries: Option<EntryCursor>,
     /// The number of consecutive failed reads.
     pub(super) failures: u32,
-    /// Live records that the scan of the file's frames did not find, for example because their frame is corrupt. They
-    /// still have to be copied to the newest file.
+    /// Live records that are still in the file after the scan of its frames, because their frame is corrupt or because
+    /// writing their copies failed. They have yet to be copied to the newest file.
     pub(super) missed: Vec<(Bucket, Key)>,
     /// The cursor of the index scan that finds the records for `missed`.
     pub(super) search: IndexCursor,
