@@ -89,7 +89,7 @@ fn is_promised(path: &str) -> bool {
 
 /// Rewrites a line to use the released names of renamed and moved items.
 fn with_released_names(line: &str) -> String {
-    // These compile only as long as the old names are aliases of the new ones.
+    // The following assignments compile only as long as each old type name is an alias of the new name.
     #[expect(deprecated, reason = "the deprecated aliases are under test")]
     const _: () = {
         use dynamomini::ring::{Counts, PartitionCounts};
@@ -168,7 +168,7 @@ fn shapes(json: &Path) -> BTreeSet<String> {
     for (id, item) in rustdoc_json["index"].as_object().unwrap() {
         let path = rustdoc_json["paths"][id]["path"].as_array();
         let path = path.into_iter().flatten().skip(1).filter_map(Value::as_str).collect::<Vec<&str>>().join("::");
-        // This is the path of the declaration, which may be in a private module.
+        // `path` is where the type is declared, which may be in a private module rather than at its public path.
         let path: Vec<&str> = released_path(&path).split("::").collect();
         let short = path.last().copied().unwrap_or_default();
         let is_reexported = |promised: &&str| {

@@ -76,8 +76,8 @@ fn values(found: &Found) -> Values {
     values
 }
 
-/// Compares values, with a tolerance for expiry times. An earlier release computed the expiry time from the TTL again
-/// on each attempt of a write, so the replicas' expiry times may differ.
+/// Compares values, with a tolerance for expiry times. An earlier release recomputed the expiry time from the TTL
+/// whenever it retried a write, so the replicas' expiry times may differ.
 fn values_match(one: &Values, other: &Values) -> bool {
     const TOLERANCE_MS: u64 = 60_000;
     let expiries_match = |one: &Option<u64>, other: &Option<u64>| match (one, other) {
@@ -209,7 +209,7 @@ async fn store_is_readable(release: &Release, storage: &str) {
     if release.serves_redis {
         write_redis_values(&cluster).await;
     }
-    // The killed node leaves an unclean log, and the other nodes store hints for it.
+    // Killing a node leaves its log without a clean shutdown, and makes the other nodes store hints for that node.
     cluster.kill(2).await;
     stored.fill(&client, KEYS..KEYS + 30).await;
     stored.record_contents(&client).await;

@@ -1,4 +1,5 @@
-//! The lists of what each release offers. Every line states one fact that users can rely on.
+//! Reads, writes and checks the files that list what each release offers, such as its flags and settings. Every line of
+//! a list states one fact that users can rely on.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ pub(crate) fn record(name: &str, lines: impl IntoIterator<Item = impl AsRef<str>
     std::fs::write(RELEASES.last().unwrap().file(name), text).unwrap();
 }
 
-/// Returns the union of the lines of the list `name` over all releases.
+/// Reads the list file called `name` of every release, and returns the union of their lines.
 pub(crate) fn read(name: &str) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for release in RELEASES {
@@ -27,8 +28,8 @@ pub(crate) fn read(name: &str) -> BTreeSet<String> {
     lines
 }
 
-/// Asserts that `offered` contains every line of the list `name` of every release. When recording, writes `offered` as
-/// the newest release's list instead.
+/// Asserts that `offered` contains every line that any release has in its list file called `name`. If
+/// `DYNAMOMINI_RECORD` is set, writes `offered` to that file of the newest release instead.
 pub(crate) fn assert_compatible(name: &str, offered: &BTreeSet<String>) {
     if recording() {
         return record(name, offered);

@@ -12,8 +12,8 @@ use crate::lists;
 use crate::processes::{Cluster, PROGRAM, eventually, program, send_signal};
 use crate::released::run;
 
-/// The commands to run, in order. `DIR` is the cluster's directory, `TASK` is its latest task, and the text after `<<`
-/// is the standard input.
+/// The commands to run, in order. `DIR` stands for the cluster's directory and `TASK` for the ID of the cluster's
+/// latest task. The text after `<<` is the command's standard input.
 const COMMANDS: &[&str] = &[
     "put k v --json",
     "put k w --json --node n2",
@@ -237,8 +237,8 @@ async fn released_outputs_are_still_produced() {
     for event in cluster.events() {
         collect_keys(&event, &format!("dev --json: {}", event["event"].as_str().unwrap()), &mut found);
     }
-    // A node reports only the request kinds that it has served. These two kinds are triggered by timers and may not
-    // have occurred yet, so ignore them.
+    // A node reports only the request kinds that it has served. Requests of the kinds `dropped` and `upkeep` are
+    // triggered by timers and may not have occurred yet, so ignore these two kinds.
     found.retain(|line| !["requests.dropped", "requests.upkeep"].iter().any(|kind| line.contains(kind)));
     lists::assert_compatible("outputs.txt", &found);
 }

@@ -68,7 +68,8 @@ impl Release {
     }
 }
 
-/// Runs a client subcommand of a released or the current program, which must succeed. Returns its standard output.
+/// Runs a client subcommand of `program`, which is either a released binary or the current binary. Asserts that the
+/// subcommand succeeds, and returns its standard output.
 pub(crate) async fn run(program: &str, client_config: &str, arguments: &[&str]) -> String {
     let mut client = command(program, arguments);
     client.env("DYNAMOMINI_CLIENT_CONFIG", client_config);

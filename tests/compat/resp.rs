@@ -8,8 +8,8 @@ use tokio::net::TcpStream;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Sends inline commands, one per line, and returns the responses and their elements separated by spaces. Values
-/// must not contain line breaks. An error response is returned as an error.
+/// Sends inline commands, one per line, and returns all responses as one space-separated string, with arrays flattened.
+/// Values must not contain line breaks. An error response is returned as an error.
 pub(crate) async fn call(address: &str, command: &str) -> io::Result<String> {
     tokio::time::timeout(TIMEOUT, exchange(address, command)).await?
 }

@@ -17,13 +17,14 @@ type Variant = (&'static str, &'static str, usize);
 /// The deserializer that generates the values.
 struct Source {
     state: u64,
-    /// The variants that accepted samples contain.
+    /// The variants that occur in the samples collected so far.
     covered: BTreeSet<Variant>,
     /// The variants of the sample in progress.
     current: BTreeSet<Variant>,
 }
 
-/// Returns samples that cover every enum variant in a type. Each sample adds at least one variant.
+/// Returns samples that together cover every enum variant in a type. Each sample contains at least one variant that no
+/// earlier sample contains.
 pub(crate) fn samples<T: for<'de> Deserialize<'de>>() -> Vec<T> {
     let mut source = Source { state: 1, covered: BTreeSet::new(), current: BTreeSet::new() };
     let (mut samples, mut misses) = (Vec::new(), 0);
@@ -195,7 +196,8 @@ impl<'de> de::Deserializer<'de> for &mut Source {
     ) -> Result<V::Value, Self::Error> {
         let first = variants.first().copied().unwrap_or_default();
         let variant = |number| (name, first, number);
-        // Prefer an unseen variant only half of the time, because seen variants may contain unseen ones.
+        // Prefer a variant that is not yet covered only half of the time. A covered variant must still be chosen
+        // sometimes, because its fields may contain enums with uncovered variants.
         let unseen = (0..variants.len()).find(|number| !self.covered.contains(&variant(*number)));
         let any = usize::try_from(self.below(variants.len() as u64)).expect("the index fits usize");
         let number = unseen.filter(|_| self.below(2) == 0).unwrap_or(any);

@@ -62,7 +62,8 @@ async fn crash(cluster: &mut Cluster, node: usize) {
     launch(cluster, node, PROGRAM).await;
 }
 
-/// Follows docs/upgrading.md: if the release cannot open the store, the node starts empty and its peers refill it.
+/// Downgrades a node to `release` as docs/upgrading.md describes. If the release cannot open the node's store, the node
+/// starts empty and its peers refill it.
 async fn roll_back(cluster: &mut Cluster, node: usize, release: &Release) {
     cluster.stop(node).await;
     if !release.opens_current_store {
@@ -178,7 +179,8 @@ async fn nodes_report_their_protocols(release: &Release) {
     assert_catalog_is_rejected(&cluster, &[0, 1], 2).await;
 }
 
-/// Checks that the catalog cannot be changed through any of the nodes, and that the error names an older member.
+/// Checks that the catalog cannot be changed through any of `nodes`, and that the error names the node `old`, which
+/// still runs an older release.
 async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usize) {
     let certificate = cluster.dir().join("certs/n3.crt").display().to_string();
     let commands = [["namespace", "create", "early"], ["certs", "revoke", certificate.as_str()]];

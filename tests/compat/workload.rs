@@ -93,7 +93,8 @@ impl Counter {
     }
 }
 
-/// Returns the value of the native counter. A write with an unknown outcome can leave a sibling, which is merged.
+/// Returns the value of the counter at `NATIVE_KEY`. A write with an unknown outcome can leave a sibling, so the result
+/// is the union of the tokens in all siblings.
 fn merge_siblings(found: &Found) -> String {
     let values = found.siblings.iter().map(|sibling| std::str::from_utf8(&sibling.value).unwrap());
     values.flat_map(|value| value.split_inclusive(',')).collect::<BTreeSet<&str>>().into_iter().collect()

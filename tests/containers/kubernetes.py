@@ -45,7 +45,8 @@ POD_KEYS = """containers volumes securityContext terminationGracePeriodSeconds
 CONTAINER_KEYS = """command args env ports livenessProbe readinessProbe resources volumeMounts
     name image securityContext lifecycle"""
 
-# Stores secrets as directories, and records the other requests for the test to carry out.
+# Shell functions that replace kubectl and dynamomini in the manual's commands. The fake kubectl stores each secret as
+# a directory, and records all other kubectl commands in a file so that the test can carry them out.
 KUBECTL = f"""
 kubectl() {{
     case $1 in
@@ -61,7 +62,7 @@ pods = {}
 
 
 def follow_manual(fragment):
-    """Runs the block of the manual that contains `fragment`, and returns its kubectl commands other than secrets."""
+    """Runs the manual's code block that contains `fragment`. Returns its kubectl commands that manage no secret."""
     (block,) = [block for block in MANUAL if fragment in block]
     (WORK / "requests").write_text("")
     subprocess.run(["bash", "-ec", KUBECTL + block], cwd=WORK, check=True)
@@ -213,7 +214,7 @@ def rolling_restart(admin):
         pod = start(name)
         eventually(f"{name} is ready while DNS still has its old address", lambda: is_ready(pod))
         update_dns()
-        # This stands in for minReadySeconds.
+        # This wait emulates the StatefulSet's minReadySeconds.
         eventually(f"all nodes reach {name}", lambda: is_healthy(admin, len(pods)))
 
 

@@ -54,7 +54,7 @@ def eventually(description, condition):
 
 
 def check_keys(mapping, known):
-    """Fails on a key that the test neither emulates nor knowingly ignores."""
+    """Fails if `mapping` has a key that is not in `known`, the settings that the test emulates or chooses to ignore."""
     unknown = set(mapping) - set(known.split())
     assert not unknown, f"the test does not know {sorted(unknown)}"
 
@@ -143,7 +143,7 @@ class Container:
         (self.root / "etc/hosts").symlink_to("dns/hosts")
         (self.root / "etc/host.conf").write_text("multi on\n")
         (self.root / "etc/nsswitch.conf").write_text("hosts: files\n")
-        # The limit appears where cgroup v2 and v1 show it. Nothing enforces it.
+        # Write the memory limit to the files in which cgroup v2 and v1 report it. Nothing enforces the limit.
         for file in ["memory.max", "memory/memory.limit_in_bytes"]:
             (self.root / "sys/fs/cgroup" / file).write_text(f"{memory_limit or 'max'}\n")
 
@@ -203,14 +203,14 @@ class Container:
 
 
 def check_memory_limit(node, admin_port):
-    """Checks that the node has found its container's limit, unless the host has even less memory."""
+    """Checks that the node reports its container's memory limit, or the host's memory size if that is smaller."""
     limit = min(node.memory_limit, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     pattern = re.compile(rf"^dynamomini_memory_limit_bytes {limit}(\.0)?$", re.MULTILINE)
     eventually(f"{node.name} knows its memory limit", lambda: pattern.search(node.get(admin_port, "/metrics")[1]))
 
 
 def is_healthy(cli, nodes):
-    """Returns whether `doctor` reaches this many nodes and finds no problem other than those of the test machine."""
+    """Returns whether `doctor` reaches `nodes` nodes and finds only problems that the test machine itself causes."""
     report = json.loads(cli.run(["dynamomini", "doctor", "--json"]).stdout or "{}")
     findings = {finding["finding"] for finding in report.get("findings", [])}
     return len(report.get("nodes", [])) == nodes and findings <= {"disk_fills", "few_open_files"}

@@ -1,4 +1,4 @@
-//! Exhaustive checks of small scenarios, and of planted bugs that show that the checks can fail.
+//! Exhaustive checks of small scenarios. Some tests plant a bug in the protocol to show that the checker can detect it.
 
 use std::hash::{DefaultHasher, Hasher};
 
@@ -19,7 +19,8 @@ fn report(checker: &impl Checker<Scenario>) {
     eprintln!("{}: {unique} unique states, {generated} generated", thread.name().unwrap_or_default());
 }
 
-/// Explores every state of the scenario, and checks that it reaches the listed `sometimes` properties.
+/// Explores every state of the scenario and asserts that it is linearizable. Also asserts that each stateright
+/// `sometimes` property in `reachable` holds in at least one state.
 fn assert_linearizable(scenario: Scenario, reachable: &[&'static str]) {
     let checker = scenario.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
     report(&checker);
@@ -61,8 +62,8 @@ fn retry() -> Scenario {
     Scenario::new(&[(Increment(1), A, Fast, 2), (Increment(2), B, Fast, 1)])
 }
 
-/// Two later writes push the first write's ID out of the proposal's list of request IDs. A retry of the first write can
-/// then be detected only because the owners remember that ID.
+/// A write is retried after two later writes. A proposal lists only the newest request IDs, so the first write's ID is
+/// no longer listed. The retry can then be recognized only because the owners remember that ID.
 fn late_retry() -> Scenario {
     let clients = [(Increment(1), A, Fast, 2), (Increment(2), B, Fast, 1), (Increment(3), A, Fast, 1)];
     Scenario { start_in_order: true, readers: 0, ..Scenario::new(&clients) }
@@ -81,7 +82,7 @@ fn late_duplicate() -> Scenario {
 }
 
 /// One write builds on the proposal of another write. Meanwhile, a concurrent read may propose the key's initial empty
-/// value, and that value may be chosen instead of the proposal.
+/// value, and the empty value may be chosen instead of the proposal that the write builds on.
 fn competing_read() -> Scenario {
     let clients = [(Increment(1), A, Fast, 2), (Increment(2), B, Full, 1), (NoOp, C, Full, 1)];
     Scenario { start_in_order: true, readers: 0, merges: false, ..Scenario::new(&clients) }
@@ -134,7 +135,8 @@ fn random_walks_through_large_scenario() {
         (NoOp, C, Full, 2),
     ];
     let scenario = Scenario { readers: 2, restarts: 2, disk_loss: true, unreduced: true, ..Scenario::new(&clients) };
-    // The simulation checker of stateright 0.31 cannot reconstruct a path if `next_state` rejects some actions.
+    // The walks are implemented here because the simulation checker of stateright 0.31 cannot reconstruct a path if
+    // `next_state` rejects some actions.
     let mut steps = 0u64;
     for walk in 0..100_000u64 {
         let (mut state, mut path) = (scenario.init_states().remove(0), Vec::new());

@@ -1,9 +1,10 @@
-//! The register's value, and the linearizability check.
+//! The value of the modeled key, and the linearizability check.
 //!
-//! The value is the log of all writes applied to it. The result of an increment or a read is a function of that log. A
-//! history is therefore linearizable if two conditions hold. First, all logs that clients observe are prefixes of a
-//! single log that has no duplicates. Second, a read never observes a shorter log than an operation that completed
-//! before the read began. A write that never completes can enter the log at any later time, but only once.
+//! The key's value is represented as the log of all writes that were applied to the key. The result of an increment or
+//! a read is a function of that log. A history is therefore linearizable if two conditions hold. First, all logs that
+//! clients observe are prefixes of a single log that has no duplicates. Second, the log that a read observes is at
+//! least as long as the log observed by any operation that completed before the read began. A write that never
+//! completes can enter the log at any later time, but only once.
 
 use std::fmt;
 
@@ -78,7 +79,7 @@ impl fmt::Debug for Log {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Violation {
-    /// Two results fit no single order of writes, or an acknowledged write is missing.
+    /// No single order of writes explains the results of two operations, or an acknowledged write is missing.
     LostWrite,
     AppliedTwice,
     StaleRead,
@@ -112,7 +113,7 @@ impl History {
         self.observe(log);
     }
 
-    /// Records that the write `id` was acknowledged by a round that chose `log`.
+    /// Records that the write `id` was acknowledged after a consensus round chose `log` as the key's value.
     pub(crate) fn acknowledge(&mut self, id: RequestId, log: Log) {
         if !log.newest_first().any(|applied| applied == id) {
             self.violation = Some(Violation::LostWrite);

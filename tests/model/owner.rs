@@ -13,8 +13,9 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    /// Returns the request IDs that the proposal lists, newest first. The rest of the log exists only for the
-    /// linearizability check, and the protocol never reads it.
+    /// Returns the request IDs that the proposal carries, newest first. These are the newest `scenario.listed_ids`
+    /// entries of the log. The older entries exist only for the linearizability check, and the protocol never reads
+    /// them.
     pub(crate) fn ids(self, scenario: &Scenario) -> impl Iterator<Item = RequestId> {
         self.log.newest_first().take(scenario.listed_ids)
     }
@@ -32,7 +33,7 @@ pub(crate) enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Recovery {
     pub(crate) stage: Stage,
-    /// The owners with which the current stage is complete.
+    /// The peers that the owner has already contacted in the current stage.
     pub(crate) done: Set,
     pub(crate) lost_disk: bool,
 }
@@ -41,13 +42,14 @@ pub(crate) struct Recovery {
 pub(crate) struct Owner {
     /// The latest accepted proposal. It survives a restart.
     pub(crate) accepted: Proposal,
-    /// An upper bound on every ballot that the owner has promised, proposed or fenced. It survives a restart.
+    /// An upper bound on every ballot that the owner has promised, proposed or used as its `fence`. The bound survives
+    /// a restart.
     pub(crate) ceiling: Ballot,
     pub(crate) promised: Ballot,
     /// The owner rejects all ballots up to this one.
     pub(crate) fence: Ballot,
-    /// The owner does not confirm proposals up to this ballot, which means that it does not vouch for them as the key's
-    /// current value. It may have forgotten that it promised a higher ballot.
+    /// The owner does not confirm proposals up to this ballot, because it may have forgotten that it promised a higher
+    /// ballot. To confirm a proposal means to vouch for it as the key's current value.
     pub(crate) doubt: Ballot,
     /// The requests that the owner remembers as applied.
     pub(crate) applied: Set,
@@ -85,7 +87,8 @@ impl Owner {
             && (self.accepted.ballot <= base || self.accepted.ballot == ballot)
     }
 
-    /// Checks whether the owner can propose or accept a fast round for the request `id`.
+    /// Checks whether the owner can propose or accept a fast round, which skips the prepare phase, for the request
+    /// `id`.
     pub(crate) fn allows_fast(&self, scenario: &Scenario, ballot: Ballot, base: Ballot, id: RequestId) -> bool {
         let duplicate = self.applied.contains(id) && !scenario.has(Bug::NoDeduplication);
         let forgotten = self.forgotten.contains(id) && !scenario.has(Bug::FastRoundIgnoresMemoryLoss);
@@ -104,9 +107,9 @@ impl Owner {
 
     pub(crate) fn store_fast(&mut self, scenario: &Scenario, proposal: Proposal, base: Proposal) {
         self.store(scenario, proposal);
-        // The base is the proposal that this proposal builds on. Accepting this proposal can also count as the second
-        // vote for the base, although this owner never stored the base. Deduplication needs a majority to remember the
-        // IDs of every chosen proposal, so remember the base's IDs too.
+        // `base` is the earlier proposal that `proposal` builds on. Accepting `proposal` can also count as the second
+        // vote for `base`, although this owner never stored `base`. Deduplication requires that a majority remembers
+        // the request IDs of every chosen proposal, so remember the IDs in `base` too.
         if !scenario.has(Bug::FastRoundOmitsBaseIds) {
             self.applied = self.applied.union(base.ids(scenario).collect());
         }

@@ -57,7 +57,7 @@ impl Request {
     }
 }
 
-/// An undelivered request of a round that has ended.
+/// A request that is still in the network although its proposer has ended the round that sent it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct LateRequest {
     from: usize,
@@ -78,10 +78,11 @@ struct Promises {
 enum Purpose {
     /// The proposal applies the client's operation.
     Apply,
-    /// The proposal repeats the base, which is the latest proposal that the prepare found. Once the repeated proposal
-    /// is chosen, it provides the result of a read or of a duplicate request.
+    /// The proposal repeats the value of the base, which is the latest proposal that the prepare phase found. Once that
+    /// value is chosen, it is used to answer a read or a duplicate request.
     Answer,
-    /// The proposal repeats the base so that the next round can build on it.
+    /// The proposal repeats the value of a base that no majority has confirmed, so that the next round can build on
+    /// that value.
     Confirm,
 }
 
@@ -114,9 +115,9 @@ struct Task {
     /// The owners that have handled the current request.
     handled: Set,
     granted: Set,
-    /// The result of the latest attempt that an owner may have accepted.
+    /// The log of this client's latest write proposal, if an owner may have accepted that proposal.
     attempt: Option<Log>,
-    /// For a no-op, the longest log that any operation had observed when the no-op began.
+    /// For `Operation::NoOp`, the longest log that any operation had observed when this operation began.
     floor: Log,
 }
 
@@ -131,7 +132,8 @@ impl Task {
     }
 }
 
-/// The first of the two matching replies that a read needs. Other replies do not affect the result.
+/// A read in progress. A read needs matching replies from two owners, and this struct holds the first of them. Replies
+/// that do not match have no effect on the result, so they are not modeled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Read {
     owner: usize,
@@ -254,7 +256,8 @@ impl State {
         task.handled = task.handled.with(to);
         if !request.handle(scenario, &mut self.owners[to]) {
             // A rejection has the same effect as a lost request, so the step is not explored. The exception is a fast
-            // round that no owner has accepted, because rejections let its proposer withdraw and retry.
+            // round that no owner has accepted: if both other owners reject it, the proposer can withdraw its own
+            // promise and retry.
             return (matches!(request, Request::Fast { .. }) && task.granted.len() == 0).then_some(());
         }
         task.granted = task.granted.with(to);
@@ -371,7 +374,7 @@ impl State {
         Some(())
     }
 
-    /// Ends the operations that `owner` is proposing, and returns the IDs of all requests that have begun.
+    /// Aborts the operations for which `owner` is the proposer, and returns the IDs of all requests that have begun.
     fn crash(&mut self, scenario: &Scenario, owner: usize) -> Set {
         for (client, config) in scenario.clients.iter().enumerate() {
             if config.proposer == owner && self.tasks[client].phase != Phase::NotStarted {
@@ -383,7 +386,8 @@ impl State {
 
     fn lose_disk(&mut self, scenario: &Scenario, owner: usize) {
         let forgotten = self.crash(scenario, owner);
-        // The model assumes that the owner can bound the ballots of its own requests that are still in flight.
+        // The model assumes that the owner knows an upper bound on the ballots of its own requests that are still in
+        // flight.
         let own = self.late.iter().filter(|late| late.from == owner).map(|late| late.request.ballot());
         let recovery = Some(Recovery { stage: Stage::ReadBallots, done: Set::default(), lost_disk: true });
         self.owners[owner] = Owner { doubt: own.max().unwrap_or(0), forgotten, recovery, ..Owner::default() };
@@ -434,7 +438,8 @@ impl State {
                 Request::Accept { base, .. } => owner.accepted.ballot > base,
                 Request::Fast { base, .. } => owner.accepted.ballot > base.ballot,
             };
-            // Only disk loss lowers the accepted ballot, and only a fault can lower the fence.
+            // Drop the requests that their receiver can never grant. This relies on two facts: only disk loss lowers
+            // the accepted ballot, and only a restart or disk loss can lower the fence.
             !(obsolete && !self.disk_loss_left || stable && late.request.ballot() <= owner.fence)
         });
         self.late.sort_unstable();

@@ -8,7 +8,7 @@ pub(crate) enum Operation {
     Increment(RequestId),
     /// A write without a result. Two clients with the same ID stand for one request that is sent to two proposers.
     BlindWrite(RequestId),
-    /// A read that did not get matching replies from two owners, and therefore runs a full round.
+    /// A read that did not get matching replies from two owners, and therefore runs both Paxos phases.
     NoOp,
 }
 
@@ -21,7 +21,8 @@ impl Operation {
     }
 }
 
-/// The kinds of round that a client's proposer may start with.
+/// The kinds of round that a client's proposer may start with. A full round runs both Paxos phases, and a fast round
+/// skips the prepare phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FirstRound {
     Fast,
@@ -53,11 +54,11 @@ pub(crate) enum Bug {
     /// The receiver of a fast round remembers the request IDs in the new proposal, but not the IDs in the earlier
     /// proposal that it builds on.
     FastRoundOmitsBaseIds,
-    /// An owner takes part in a fast round although, since the request began, it has forgotten which request IDs it
-    /// applied.
+    /// An owner takes part in a fast round for a request that began before the owner restarted or lost its disk. The
+    /// owner cannot know whether it has already applied that request.
     FastRoundIgnoresMemoryLoss,
-    /// When another owner asks an owner to raise its fence (the highest ballot that it rejects), the owner does not
-    /// persist the new fence, and so forgets it in a restart.
+    /// An owner does not persist its fence (the highest ballot that it rejects) when a peer asks it to raise the fence.
+    /// A restart therefore loses the raised fence.
     VolatileFence,
 }
 
@@ -66,7 +67,8 @@ pub(crate) struct Scenario {
     pub(crate) clients: Vec<Client>,
     /// Whether the clients start in the listed order. Their operations still overlap.
     pub(crate) start_in_order: bool,
-    /// The number of concurrent one-round-trip readers, at most two. Each reads any number of times.
+    /// The number of concurrent clients that read in a single round trip, at most two. Each client reads any number of
+    /// times.
     pub(crate) readers: usize,
     /// The number of request IDs that a proposal lists, including the ID of the proposal's own request.
     pub(crate) listed_ids: usize,
@@ -74,8 +76,9 @@ pub(crate) struct Scenario {
     pub(crate) merges: bool,
     pub(crate) restarts: u8,
     pub(crate) disk_loss: bool,
-    /// Enables behavior that multiplies the state space: prepares that arrive after their round or lose their reply,
-    /// quorums of three promises, gaps between ballots, and ceilings above the highest promise.
+    /// Enables behavior that multiplies the state space: prepare requests that arrive after their round has ended or
+    /// whose reply is lost, promises from all three owners instead of two, gaps between ballots, and a persisted ballot
+    /// bound (`Owner::ceiling`) that exceeds the highest promise.
     pub(crate) unreduced: bool,
     pub(crate) bug: Option<Bug>,
 }

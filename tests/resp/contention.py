@@ -33,7 +33,8 @@ PORTS = [int(port) for port in sys.argv[1:]]
 LOCK_SECONDS = 86_400
 LIMIT = limits.parse("10/day")
 STRATEGIES = {"fixed": limits.strategies.FixedWindowRateLimiter, "moving": limits.strategies.MovingWindowRateLimiter}
-# After each line of input, the script waits for this many more lock acquisitions and exhausted rate limit windows.
+# After each line of input, the script waits until each progress counter has grown by this amount. "lock" counts
+# lock acquisitions, and "fixed" and "moving" count the rate limit windows whose limit was reached.
 STEP = {"lock": 5, "fixed": 2, "moving": 2}
 
 stopped = threading.Event()
@@ -43,12 +44,13 @@ progress = collections.Counter()
 hits = collections.Counter()
 # A worker takes this local lock while it holds the Redis lock. Failing to take it means the Redis lock has two holders.
 critical_section = threading.Lock()
-# The tokens whose acquisition or release failed. The command may still take effect, so any worker may release them.
+# The lock tokens for which an acquire or release command returned an error. Such a token may still hold the lock,
+# so any worker may release the lock on its behalf.
 abandoned = set()
 
 
 def was_not_applied(error):
-    """Returns whether the error guarantees that the command had no effect. Raises an error that is not transient."""
+    """Returns whether the error guarantees that the command had no effect. Re-raises it if it is not transient."""
     if isinstance(error, redis.exceptions.TryAgainError) or str(error).startswith("UNAVAILABLE"):
         return True
     if isinstance(error, (redis.ConnectionError, redis.TimeoutError)) or str(error).startswith("UNCERTAIN"):

@@ -19,7 +19,8 @@ django.conf.settings.configure(CACHES={"default": {"BACKEND": "django_redis.cach
 from django.core.cache import cache  # noqa: E402
 
 cache.set("visits", 0)
-# If its script is rejected, `incr` falls back to GET and SET, and loses concurrent increments.
+# If the node rejects the Lua script that `incr` sends, `incr` falls back to GET and SET, and loses concurrent
+# increments.
 with ThreadPoolExecutor(4) as pool:
     list(pool.map(cache.incr, ["visits"] * 100))
 assert cache.get("visits") == 100

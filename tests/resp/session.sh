@@ -14,7 +14,7 @@ expect hgetall "$(cli hgetall user | tr '\n' ' ')" 'name Ada age 36 '
 expect cluster "$(cli -c incr visits)" 1
 expect pipe "$(seq 100 | sed 's/.*/set pipe:& &/' | cli --pipe | tail -1)" 'errors: 0, replies: 100'
 expect scan "$(cli --scan --pattern 'pipe:*' | wc -l)" 100
-# `redis-cli --stat` shows a field that INFO lacks as the smallest integer.
+# If INFO lacks a field, `redis-cli --stat` prints the smallest 64-bit integer (-9223...) for that field.
 stat=$(stdbuf -oL redis-cli -p "$port" --stat -i 0.1 | head -3 || true)
 [[ $stat =~ [0-9]M\ +[0-9]+\ +0\  && $stat != *-9223* ]] || expect stat "$stat" 'memory and client counts'
 for options in '-P 1' '-P 16' '--cluster'; do

@@ -20,7 +20,7 @@ use crate::network::Conditions;
 use crate::replicas::{converged, difference, records};
 use crate::world::{Simulation, seeds, simulate};
 
-/// Enough time for one round of comparisons, even of trees that have not changed.
+/// Enough time for anti-entropy to compare all hash trees once, including the trees that have not changed.
 const FULL_ROUND: Duration = Duration::from_secs(340);
 
 /// Returns the number of records that anti-entropy has transferred, and whether all trees were verified as equal.
@@ -123,7 +123,8 @@ fn missed_writes_are_repaired_without_hints() {
         let client = cluster.client(1).await;
         cluster.isolate(3, true);
         write(&client, &mut rng, 150).await;
-        // An acknowledged write may create its hint later, when the request to its last replica times out.
+        // A hint can appear after its write was acknowledged, when the request to the last replica times out. Keep
+        // deleting hints until five consecutive passes find none.
         let mut quiet_for = 0;
         while quiet_for < 5 {
             quiet_for = if lose_hints(&cluster).await { 0 } else { quiet_for + 1 };
@@ -163,7 +164,8 @@ async fn corrupt(engine: &Engine, storage_key: &StorageKey, record: &Bytes) {
     engine.write(engine.epoch(), vec![put]).await.unwrap();
 }
 
-/// Two of three replicas have a corrupt record. A scan with R = 1 must still return it, and trigger its repair.
+/// Two of three replicas have a corrupt record. A scan with R = 1 must still return the key, and must trigger the
+/// repair of the corrupt copies.
 #[test]
 fn scan_returns_record_that_is_corrupt_on_some_replicas() {
     simulate(6, 0.1, |simulation| async move {
@@ -225,7 +227,7 @@ fn scrub_finds_and_repairs_corruption() {
         write(&client, &mut rng, 100).await;
         converged(&cluster).await;
         let engine = cluster.engines().remove(&1).unwrap();
-        // The first partition is scrubbed last.
+        // Skip the first partition, because the scrub reaches it last.
         let scrubbed_first = cluster.info.partitions.buckets().skip(1).take(3);
         let corrupted = records(&engine, scrubbed_first).await;
         assert!(!corrupted.is_empty(), "the partitions contain no records");
@@ -307,7 +309,7 @@ fn hints_are_reported_and_delivered_in_batches() {
         let (_, applies) = status.requests.iter().find(|(kind, _)| kind == "upkeep").unwrap();
         assert!(applies.count() < 60, "{} messages for {total} hints", applies.count());
         assert_quiescent(&client, &cluster).await;
-        // After a restart, the hints are recounted while the target is still down.
+        // A restarted node must recount its stored hints, even while their target node is still down.
         cluster.isolate(3, true);
         tokio::time::sleep(Duration::from_secs(10)).await;
         client.put("another", "value", PutOptions::default()).await.unwrap();
@@ -323,7 +325,8 @@ fn hints_are_reported_and_delivered_in_batches() {
     });
 }
 
-/// Encodes a record whose context has so many actors that merging it with another such record exceeds the limit.
+/// Encodes a record with 300 actors in its context. Merging two such records exceeds the limit on the number of actors
+/// per context.
 fn unmergeable_record(cluster: &Cluster, storage_key: &StorageKey, first_node: u64) -> Bytes {
     let mut context = Context::new();
     for node in first_node..first_node + 300 {

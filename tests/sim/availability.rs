@@ -129,7 +129,7 @@ fn session_reads_succeed_while_one_node_is_isolated() {
                 assert!(start.elapsed() < MAX_LATENCY, "a read took {:?}", start.elapsed());
                 isolated_reads += usize::from(found.siblings.iter().any(|sibling| sibling.value == "cut off"));
             }
-            // No single node has both this write and everything that the session has read.
+            // After this write, no single node has both the written value and everything that the session has read.
             session.put("key", "its own", PutOptions::default()).await.unwrap();
             let found = session.get_with("key", read_one()).await.unwrap();
             assert!(found.siblings.iter().any(|sibling| sibling.value == "its own"), "{found:?}");

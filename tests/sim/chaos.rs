@@ -78,7 +78,8 @@ struct FaultInjector {
     rng: StdRng,
     kinds: Vec<Fault>,
     durability: Durability,
-    /// The only node that may lose acknowledged writes. Durability is guaranteed only if fewer than W nodes lose them.
+    /// The only node that may lose acknowledged writes. A write is guaranteed to survive only if fewer than W nodes
+    /// lose it.
     lossy_node: usize,
     /// The disk contents of `lossy_node` at the start of the round.
     snapshot: DiskSnapshot,
@@ -320,8 +321,8 @@ async fn scenario(simulation: Simulation) -> u64 {
         tokio::join!(work, faults);
         if injector.corrupted {
             // Corruption is only repaired once it is detected, and a node scrubs only once a day. A read does not
-            // detect corruption while the value is cached. So first scan the storage, which evicts corrupt values from
-            // the cache, and then read all keys.
+            // detect corruption while the value is cached. Therefore, first call `difference`, whose scan of the
+            // storage evicts corrupt values from the cache, and then read all keys.
             difference(&cluster).await;
             read_all(&verifier).await;
         }

@@ -48,7 +48,8 @@ fn acknowledged_writes_survive(history: &History, final_state: &FinalState, _: u
     lost.map(|(_, value)| format!("{value:?} was lost")).collect()
 }
 
-/// A value that an acknowledged write replaced must appear neither in the final state nor in that client's later reads.
+/// Once a client's write is acknowledged, the values that it replaced must appear neither in the final state nor in
+/// that client's later reads.
 fn replaced_values_stay_gone(history: &History, final_state: &FinalState, _: u64) -> Vec<String> {
     let acknowledged = history.writes.iter().filter(|write| write.outcome == Outcome::Acknowledged);
     let replaced = acknowledged.flat_map(|write| write.seen.iter().map(move |value| (&write.key, value)));
@@ -192,7 +193,7 @@ mod tests {
         for values in [&[("b", None)][..], &[("b", None), ("c", None)], &[("b", None), ("c", Some(NOW_MS + 1))]] {
             assert_eq!(find_violations(&history(), &state_with(values), NOW_MS), Vec::<String>::new());
         }
-        // If the write that replaces a value has an unknown outcome, the value may or may not survive.
+        // A delete of "b" has an unknown outcome, so "b" may or may not survive.
         let mut history = history();
         history.writes.push(write(None, &["b"], Outcome::Unknown));
         assert_eq!(find_violations(&history, &state_with(&[]), NOW_MS), Vec::<String>::new());

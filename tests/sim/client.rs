@@ -71,7 +71,7 @@ fn unresponsive_node_causes_no_errors_or_long_delays() {
     }
 }
 
-/// Starts a get with read quorum `r` every 5 ms (open loop). Returns the sorted latencies.
+/// Starts a get with read quorum `r` every 5 ms, without waiting for earlier gets. Returns the sorted latencies.
 async fn reads(client: &Client, r: Consistency, requests: u32) -> Vec<Duration> {
     let start = Instant::now();
     let read = |number: u32| async move {
@@ -160,7 +160,7 @@ fn compare_hedging(seed: u64, slowdown: Slowdown, r: u8) -> [Duration; 2] {
     );
     let extra = metrics.hedges + metrics.failovers;
     assert_eq!((unhedged_metrics.hedges, unhedged_metrics.failovers), (0, 0));
-    assert!(extra <= 450, "hedges exceed the budget of 10% plus the burst: {extra}");
+    assert!(extra <= 450, "hedges and failovers exceed 10% of the requests plus the burst allowance: {extra}");
     assert!(slowdown != Slowdown::Constant || extra < 100, "{extra}");
     [p99, without[1]]
 }

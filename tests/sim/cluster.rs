@@ -73,7 +73,8 @@ pub(crate) struct Setup {
     pub(crate) quorum_of_one: bool,
     /// Selects last-write-wins conflict resolution.
     pub(crate) last_write_wins: bool,
-    /// Overrides the replication factor of the default namespace, and adds a second namespace with three replicas.
+    /// Overrides the replication factor of the default namespace. Setting it also adds a second namespace with three
+    /// replicas.
     pub(crate) copies: Option<u8>,
 }
 
@@ -189,7 +190,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a node on its disk. A node with memory storage starts empty, as if it had lost its disk.
+    /// Starts a node. A node with a simulated disk keeps its data. A node with memory storage starts empty, as if it
+    /// had lost its disk.
     pub(crate) async fn start_node(&mut self, number: usize) {
         self.start_node_on(number, None).await;
     }
@@ -230,14 +232,14 @@ impl Cluster {
         self.run_node(number, snapshot, false).await;
     }
 
-    /// Starts a new node that requests ownership automatically.
+    /// Starts a new node that automatically asks to become an owner of partitions.
     pub(crate) async fn start_joining(&mut self, number: usize) {
         self.surviving.remove(&number);
         self.run_node(number, None, true).await;
     }
 
-    /// Starts a process with the name and certificate of node `original` on another host. Tests refer to it as
-    /// `number`.
+    /// Starts a second process, on another host, with the name and certificate of node `original`. Tests refer to the
+    /// new process as node `number`.
     pub(crate) async fn start_duplicate(&mut self, original: usize, number: usize) {
         self.run_as(original, number, None, false).await;
     }
@@ -247,7 +249,7 @@ impl Cluster {
         tokio::time::timeout(timeout, self.running[&number].node.yielded()).await.is_ok()
     }
 
-    /// Restarts a crashed node with its surviving state.
+    /// Restarts a crashed node with the state that `Setup::survives_crash` preserves.
     pub(crate) async fn restart_node(&mut self, number: usize) {
         self.run_node(number, None, false).await;
     }
@@ -280,7 +282,7 @@ impl Cluster {
             (None, Some(surviving)) => surviving,
             (None, None) => self.open(number, &identity, &world).await,
         };
-        // An engine on a simulated disk is reopened after a crash.
+        // Only a memory engine is kept across a crash. An engine on a simulated disk is reopened from the disk instead.
         if let Some(surviving) = self.surviving.get_mut(&number).filter(|_| self.setup.durability.is_none()) {
             surviving.engine = Some(engine.clone());
         }

@@ -19,7 +19,7 @@ use crate::world::{Simulation, simulate};
 
 /// The one-way latency between nodes.
 const LATENCY: Duration = Duration::from_millis(4);
-/// The number of staggered commands. They span five round trips.
+/// The number of commands that `staggered` starts, one millisecond apart. Their start times span five round trips.
 const STAGGERED: u64 = 40;
 /// The time within which a retried command must succeed.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,7 +70,7 @@ async fn fill(cluster: &Cluster, count: u64, value: &str) {
     assert!(replies.iter().all(|reply| *reply == Reply::ok()), "{replies:?}");
 }
 
-/// Runs `action` for each of the staggered keys, one millisecond apart. Completes when all actions have completed.
+/// Runs `action` for each key number below `STAGGERED`, starting one millisecond apart. Waits for all actions.
 async fn staggered<T>(action: impl AsyncFn(u64) -> T) -> Vec<T> {
     join_all((0..STAGGERED).map(async |key| {
         sleep(millis(key)).await;
@@ -92,7 +92,8 @@ fn block(cluster: &Cluster, from: &[usize], to: &[usize], blocked: bool) {
     }
 }
 
-/// Client libraries resend a whole pipeline if its first reply is `TRYAGAIN`.
+/// Client libraries resend a whole pipeline if its first reply is `TRYAGAIN`. A write later in the pipeline must still
+/// be applied only once.
 #[test]
 fn resent_pipeline_applies_write_once() {
     simulate(1, 0.0, |simulation| async move {
@@ -141,7 +142,7 @@ fn paused_increment_does_not_resurrect_deleted_key() {
         };
         tokio::join!(increments, deletes);
 
-        // The key is 1 if the increment took effect after the deletion.
+        // Each key must now be absent, or hold 1 if the increment took effect after the deletion.
         let values = staggered(async |key| repaired_value(cluster, key).await).await;
         let resurrected = values.iter().filter(|value| ![Reply::Nil, Reply::bulk("1")].contains(value));
         assert_eq!(resurrected.map(Reply::to_string).collect::<Vec<_>>(), [""; 0], "deleted keys were resurrected");
@@ -210,7 +211,7 @@ async fn race_conditional_puts(simulation: Simulation, last_write_wins: bool, if
     let seconds = async {
         sleep(millis(STAGGERED)).await;
         block(cluster, &[1], &[2, 3], true);
-        // The first client cannot retry until the owners have exchanged their versions.
+        // Cut the first client (host 101) off, so that it cannot retry until the owners have exchanged their versions.
         block(cluster, &[101], &[1], true);
         sleep(millis(1_200)).await;
         let results = staggered(async |key| put(&second, key, "second").await).await;
@@ -239,7 +240,8 @@ fn only_one_conditional_put_succeeds() {
     }
 }
 
-/// One owner misses the `DEL` of a lock and another goes down, so the remaining majority includes the stale owner.
+/// One owner misses the `DEL` of a lock key, and then a second owner goes down. The remaining majority therefore
+/// includes the owner that still has the deleted value.
 #[test]
 fn stale_owner_does_not_deny_free_lock() {
     simulate(1, 0.0, |simulation| async move {
@@ -290,7 +292,8 @@ fn set_survives_concurrent_read_modify_write() {
     }
 }
 
-/// The responses to a write's coordinator are lost. Another client reads the value and then overwrites it.
+/// The replicas' responses to the coordinator of a write are lost, so the coordinator retries. Meanwhile, another
+/// client reads the value and then overwrites it.
 #[test]
 fn retried_mset_is_applied_once() {
     for command in ["SET", "MSET"] {
@@ -325,7 +328,8 @@ fn retried_mset_is_applied_once() {
     }
 }
 
-/// Two of five nodes are cut off. For some keys, both are fallback nodes that have never held the key.
+/// Two of five nodes are cut off from the other three. For some keys, the two nodes are not owners but only fallback
+/// nodes that have never held the key. They must not report those keys as missing.
 #[test]
 fn empty_fallback_nodes_do_not_prove_absence() {
     const KEYS: u64 = 100;

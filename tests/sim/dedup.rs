@@ -16,15 +16,15 @@ use crate::replicas::converged;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
-/// The tolerance for expiry times. A node measures a request's delay relative to the fastest request on the same
-/// connection. It cannot know how long that fastest request took, so a value may expire slightly late. The tolerance is
-/// shorter than the client's delay before a retry.
+/// The tolerance for expiry times. To compute an expiry time, a node estimates how long the request was in transit, by
+/// comparing it with the fastest request on the same connection. The transit time of that fastest request is unknown,
+/// so a value may expire slightly late. The tolerance is shorter than the client's delay before a retry.
 const SLACK: Duration = Duration::from_millis(10);
 
 /// The size of a scenario.
 #[derive(Debug, Clone, Copy)]
 struct Size {
-    /// The number of keys per case. With several keys, some have the faulty node as their first owner.
+    /// The number of keys per case. Using several keys makes the faulty node the first owner of some of them.
     keys: usize,
     /// The number of times that each key is overwritten.
     later_writes: usize,
@@ -39,8 +39,8 @@ struct Size {
 /// A delay that just exceeds [`TTL`].
 const SHORT_DELAY: Duration = TTL.saturating_add(Duration::from_millis(300));
 
-/// The default size. A version lists the request IDs of the writes that it replaced, up to a limit, and `later_writes`
-/// exceeds that limit.
+/// The default size. A version lists only a limited number of request IDs of the writes that it replaced.
+/// `later_writes` exceeds that limit, so the first write's ID drops off the list.
 const DEFAULT_SIZE: Size =
     Size { keys: 12, later_writes: 20, warm_up_writes: 50, early_checks: 10, delay: SHORT_DELAY };
 
@@ -113,8 +113,8 @@ async fn values(client: &Client, key: &str) -> Option<Vec<String>> {
     Some(found.siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned()).collect())
 }
 
-/// Delays duplicates of writes until their values have long been replaced. Returns the number of keys whose writes were
-/// all acknowledged.
+/// Delays the duplicates of some writes until long after the written values were replaced, and checks that the
+/// duplicates have no effect. Returns the number of keys whose writes were all acknowledged.
 async fn run_scenario(cluster: &Cluster, delay_point: DelayPoint, size: Size) -> usize {
     let first = match delay_point {
         DelayPoint::Forwarded => cluster.pinned(1, 4).await,
@@ -196,13 +196,13 @@ fn forwarded_duplicate_has_no_effect() {
     test_delay_point(DelayPoint::Forwarded);
 }
 
-/// The response to the first attempt is slow, so the client retries on an isolated node, which stores the duplicate and
-/// then stays down for a long time. Another client replaces the value, and the remaining nodes restart. The duplicate
-/// must have no effect, and its request ID must be dropped afterwards.
+/// The response to a write's first attempt is slow, so the client retries on an isolated node. That node stores the
+/// duplicate and then stays down for a long time. Another client replaces the value, and the remaining nodes restart.
+/// When the node returns, its duplicate must have no effect, and the nodes must then forget the write's request ID.
 #[test]
 fn duplicate_on_disk_of_down_node_has_no_effect() {
     const REQUEST_IDS_METRIC: &str = "dynamomini_repeated_write_names";
-    // Longer than request IDs are kept while all nodes are up.
+    // This is longer than a node remembers request IDs while all nodes are up.
     const LONG: Duration = Duration::from_secs(25 * 60);
 
     simulate(1, 0.0, |simulation| async move {
@@ -254,9 +254,9 @@ fn duplicate_on_disk_of_down_node_has_no_effect() {
     });
 }
 
-/// The client tries all three owners, but only the first receives the request. That owner responds slowly, and then
-/// becomes unreachable for the client. The client must therefore send its retry marker, which tells the cluster that
-/// the write may have duplicates, to the fourth node.
+/// The client sends a write to all three owners, but only the first owner receives it. That owner responds slowly, and
+/// then becomes unreachable for the client. After retrying a write, a client sends a retry marker, which tells the
+/// cluster that the write may have duplicates. Here the client must send the marker to the fourth node.
 #[test]
 fn retry_marker_fails_over_to_another_node() {
     simulate(1, 0.0, |simulation| async move {
@@ -283,7 +283,11 @@ fn retry_marker_fails_over_to_another_node() {
         let write = client.set_with(key, "value", SetOptions::default().timeout(Duration::from_secs(15)));
         let change = async {
             tokio::time::sleep(Duration::from_millis(500)).await;
-            assert_eq!(request_ids().await, before, "a duplicate got through");
+            assert_eq!(
+                request_ids().await,
+                before,
+                "one of the client's retries reached a node despite the blocked links"
+            );
             block_requests_to(1);
         };
         join(write, change).await.0.unwrap();
@@ -291,8 +295,9 @@ fn retry_marker_fails_over_to_another_node() {
     });
 }
 
-/// Acknowledging a retried write guarantees that its duplicates will never reappear. The nodes can enforce that only if
-/// they have received the client's retry marker, a message that says that the write may have duplicates.
+/// Once a retried write is acknowledged, its duplicates must never resurrect the value after it is replaced. The nodes
+/// can guarantee this only if they have received the client's retry marker, a message that says that the write may have
+/// duplicates.
 #[test]
 fn write_is_not_acknowledged_without_retry_marker() {
     simulate(1, 0.0, |simulation| async move {
@@ -391,7 +396,8 @@ fn retransmission_does_not_extend_ttl() {
     lose_first_request(false);
 }
 
-/// Every packet from this client was delayed, so the node has no baseline to measure the delay against.
+/// Every packet from this client was delayed, including the handshake. The node therefore has no fast request with
+/// which to compare the write when it estimates the write's delay.
 #[test]
 fn retransmission_after_slow_handshake_does_not_extend_ttl() {
     lose_first_request(true);

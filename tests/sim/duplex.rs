@@ -64,7 +64,7 @@ impl Handler for Slow {
     }
 }
 
-/// Forwards a request after a delay, which is long if the body is `slow`.
+/// Forwards a request over the link after a delay. The delay is 20 times longer if the request body is `slow`.
 #[derive(Clone)]
 struct Relay(Link);
 
@@ -96,7 +96,8 @@ fn simultaneous_connects_settle_on_one_connection() {
                 sleep(DRAIN_TIME).await;
                 for node in &nodes {
                     assert_eq!(node.endpoint.open_connections(), 1, "n{first} connected {head_start:?} earlier");
-                    // There is only one handshake, unless the initial packets crossed.
+                    // The nodes perform only one handshake, unless both started to connect before the first packet had
+                    // arrived.
                     assert!(
                         head_start < LATENCY || node.endpoint.counters().handshakes_ok.get() == 1,
                         "{head_start:?}"

@@ -1,5 +1,5 @@
-//! Garbage collection in simulated clusters: its pace, its reports, the cost of deleted and expired keys, and a chaos
-//! test.
+//! Garbage collection of tombstones in simulated clusters: how fast it runs, what it reports, how much deleted and
+//! expired keys cost, and whether it is safe under random faults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,7 @@ async fn report(client: &Client, number: usize) -> GcReport {
     }
 }
 
-/// The keys total 36 MB, so a collector that remembered each removed key in a bounded table would stall.
+/// The keys total 36 MB. This would stall a collector that had to remember each removed key in a table of limited size.
 #[test]
 fn single_node_collects_many_keys_within_15_minutes() {
     simulate(1, 0.0, |simulation| async move {
@@ -96,7 +96,8 @@ fn lost_record_is_not_reported_as_collected() {
         client.put("live", "value", all).await.unwrap();
         sleep(Duration::from_secs(5)).await;
 
-        // These keys cover every partition, so their collection moves all frontiers past the live key.
+        // These keys cover every partition. Removing their tombstones therefore advances the frontier of every
+        // partition past the timestamp of the key "live".
         set_expiring(&mut cluster.listeners.connection(1), (0..500).map(|number| number.to_string()), "v").await;
         sleep(REAP_AFTER).await;
         wait_until_collected(&cluster).await;
@@ -144,8 +145,8 @@ fn expired_values_are_freed_within_seconds_without_repair_traffic() {
         sleep(Duration::from_secs(5)).await;
         assert!(stored_bytes(&cluster).await.iter().all(|bytes| *bytes < 20_000));
 
-        // The clock of n3 falls an hour behind, so n3 must keep the values that are written next for another hour. The
-        // other nodes sampled the clock of n3 before the jump, so they still free their copies of these values.
+        // The clock of n3 falls an hour behind, so the next values will not expire on n3 for another hour. The other
+        // nodes last measured the clock of n3 before the jump, so they still free their copies of these values on time.
         cluster.skew(3, -3_600_000);
         set_expiring(&mut redis, (0..20).map(|number| format!("late{number}")), &"v".repeat(10_000)).await;
         sleep(Duration::from_secs(5)).await;
@@ -192,7 +193,7 @@ fn blocked_tombstones_are_reported_until_the_member_returns() {
         sleep(15 * MINUTE).await;
         assert_eq!(report(&client, 1).await, GcReport { tombstones: 25, blocked: Some("n3 is down".to_owned()) });
         assert_eq!(cluster.metric(2, "dynamomini_tombstones").await.to_string(), "25");
-        // The first sample has the reason `member_down`.
+        // This metric has one sample per reason. `metric` returns the first sample, whose reason is `member_down`.
         assert_eq!(cluster.metric(2, "dynamomini_tombstones_blocked").await.to_string(), "25");
 
         cluster.restart_node(3).await;
@@ -242,7 +243,8 @@ fn scan_hides_a_stale_value_behind_an_omitted_tombstone() {
         assert_eq!(redis.call("DEL deleted").await, Reply::Integer(1));
         sleep(Duration::from_secs(1)).await;
 
-        // The stale replica is local to one coordinator and remote to the others.
+        // Restore the deleted value on n1 only. The loop then covers a stale replica on the coordinator itself (n1) and
+        // on a remote node (when n2 or n3 coordinates).
         engine.write(engine.epoch(), vec![Mutation::Put { slot: key, value }]).await.unwrap();
         for number in 1..=3 {
             let keys = cluster.listeners.connection(number).call("KEYS *").await;
@@ -251,7 +253,8 @@ fn scan_hides_a_stale_value_behind_an_omitted_tombstone() {
     });
 }
 
-/// The keys of a chaos test. A key that is written with `put` is written once and deleted at most once.
+/// The expected state of the keys in the chaos test. Each key gets one value, which is later deleted or replaced by an
+/// expiring value at most once.
 #[derive(Default)]
 struct Keys {
     /// The keys whose value was acknowledged, with the context that deletes the value.
@@ -306,7 +309,7 @@ impl Keys {
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// The other nodes store hints for the victim.
+    /// The victim is isolated from the other nodes, which store hints for it.
     Partition,
     Pause,
     Restart,
@@ -329,10 +332,11 @@ async fn await_layout(cluster: &Cluster, members: usize) {
     }
 }
 
-/// Injects faults at random points of the garbage collection rounds. Returns the number of replicas purged.
+/// Injects faults at random points of the garbage collection rounds. Returns the number of tombstones removed, summed
+/// over all running nodes.
 ///
-/// A run has only one ownership change and one disk rollback. With more of them, there might be no owner left that
-/// knows that a tombstone was removed.
+/// A run has only one ownership change and one disk rollback. Further ones could replace or roll back every owner that
+/// knows of a tombstone's removal.
 async fn chaos(simulation: Simulation) -> u64 {
     let mut rng = simulation.rng("gc chaos");
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };

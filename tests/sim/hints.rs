@@ -127,8 +127,8 @@ fn status_reports_marks_until_they_are_delivered() {
     }
 }
 
-/// The nodes on the far side of the network partition. Clients use only the `NEAR` nodes. For some keys, all owners are
-/// on the far side.
+/// The nodes that the network partition makes unreachable. Clients use only the `NEAR` nodes. For some keys, all owners
+/// are `FAR` nodes.
 const FAR: [usize; 3] = [4, 5, 6];
 const NEAR: [usize; 3] = [1, 2, 3];
 const OVERFLOW_KEYS: u64 = 30;
@@ -162,8 +162,8 @@ async fn crash_and_restart(cluster: &mut Cluster, rng: &mut StdRng, number: usiz
     cluster.restart_node(number).await;
 }
 
-/// Completes an ownership change, so that nodes must distinguish data that they hold as a fallback from data that they
-/// used to own.
+/// Completes an ownership change. Afterwards, a node that holds records of a partition that it does not own must
+/// distinguish two cases: it stored them as a fallback node, or it used to own the partition.
 async fn change_owners(cluster: &Cluster) {
     cluster.change_layout(1, Change::Weight { name: "n1".parse().unwrap(), weight: 150 }).await.unwrap();
     let is_complete = |number: &usize| {
@@ -192,7 +192,8 @@ async fn converged_by_layout(cluster: &Cluster) {
 async fn overflow_scenario(simulation: Simulation) {
     let mut rng = simulation.rng("hints");
     let hints_max = Some(rng.random_range(0..4));
-    // With memory storage, the records and the layout both survive a crash.
+    // The runs with memory storage set `survives_crash`, which preserves both the records and the layout. Only those
+    // runs change ownership.
     let on_disk = rng.random_bool(0.5);
     let durability = on_disk.then_some(Durability::EveryBatch);
     let setup = Setup { nodes: 6, durability, survives_crash: !on_disk, hints_max, ..Setup::default() };
@@ -220,7 +221,8 @@ async fn overflow_scenario(simulation: Simulation) {
         marked += status.hints_for.iter().map(|hints| hints.marked).sum::<u64>();
     }
     assert!(marked > 0, "no partition was marked");
-    // One node reconnects before the others, and delivering nodes are killed meanwhile.
+    // Reconnect one `FAR` node first and the other two later. After each step, kill `NEAR` nodes while they deliver
+    // their data.
     for reconnected in [&FAR[..1], &FAR[1..]] {
         cluster.partition(&NEAR, reconnected, false);
         for _ in 0..2 {

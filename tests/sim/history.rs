@@ -33,8 +33,8 @@ pub(crate) struct Write {
     pub(crate) expires: bool,
     /// The values that the write's context covers, and that it therefore replaces.
     pub(crate) seen: BTreeSet<String>,
-    /// Values that this client has written since it last read the key. This write may or may not replace them. If an
-    /// earlier write ended up with siblings, the session's context may not cover that write.
+    /// Values that this client has written since it last read the key. This write may or may not replace them, because
+    /// the session's context may not cover an earlier write that became one of several siblings.
     pub(crate) unread_writes: BTreeSet<String>,
     /// Whether the write replaces all siblings, regardless of its context.
     pub(crate) replaces_all: bool,
@@ -158,7 +158,7 @@ impl Worker {
     }
 
     async fn read(&mut self, key: String) {
-        // A failed read reveals nothing.
+        // A failed read returns no values to check, so it is not recorded.
         let Ok(found) = self.session.get(key.clone()).await else { return };
         let siblings = values(&found);
         let seen = self.seen.entry(key.clone()).or_default();
@@ -203,8 +203,8 @@ impl Worker {
         self.finish_session_write(write, result.map(drop));
     }
 
-    /// Writes a key so often that a version can no longer list all the writes that it replaced. Then deletes the key
-    /// with a probability of one half.
+    /// Writes a key repeatedly. A version lists only a limited number of the writes that it replaced, and the number of
+    /// writes here exceeds that limit. Then deletes the key with a probability of one half.
     async fn rewrite(&mut self, key: String, stopped: &RefCell<bool>) {
         for _ in 0..self.rng.random_range(9..20) {
             if *stopped.borrow() {

@@ -20,7 +20,8 @@ const PIPE_BYTES: usize = 64 * 1024;
 
 /// Returns the settings with which every listener starts.
 pub(crate) fn settings() -> Settings {
-    // Simulated time stands still during a script, so the time limit counts instructions: a million per millisecond.
+    // Simulated time stands still during a script, so the time limit is enforced by counting instructions. One million
+    // instructions count as one millisecond.
     let scripts = ScriptLimits { timeout: Duration::from_millis(1), memory: 1 << 20 };
     Settings { timeout: COMMAND_TIMEOUT, scripts, ..Settings::default() }
 }

@@ -91,7 +91,8 @@ fn even_split_heals_automatically() {
 fn connected_seeds_need_no_extra_handshakes() {
     simulate(7, 0.0, |simulation| async move {
         let mut cluster = Cluster::start(simulation, Conditions::default(), 3).await;
-        // A node that joins later has two seeds.
+        // Unlike the founding members, a node that joins later is configured with two seed addresses, those of n1 and
+        // n2.
         cluster.start_node(4).await;
         wait_for_state(&cluster, None, MemberState::Alive, 4).await;
         tokio::time::sleep(Duration::from_secs(60)).await;

@@ -46,7 +46,8 @@ pub(crate) struct Conditions {
     pub(crate) reordering: f64,
     /// Drops all packets.
     pub(crate) blocked: bool,
-    /// The rate of a policer, in bytes per second. Excess packets are dropped rather than queued.
+    /// The link's rate limit, in bytes per second. A policer enforces it by dropping excess packets rather than queuing
+    /// them.
     pub(crate) rate_limit: Option<f64>,
 }
 
@@ -112,7 +113,7 @@ struct State {
     default: Conditions,
     links: BTreeMap<(IpAddr, IpAddr), Conditions>,
     stats: BTreeMap<(IpAddr, IpAddr), LinkStats>,
-    /// The arrival time of the last in-order packet of each pair.
+    /// For each pair of sender and receiver, the arrival time of the last packet that was not reordered.
     last_arrival: BTreeMap<(IpAddr, IpAddr), Instant>,
     in_flight: BTreeMap<(Instant, u64), Packet>,
     sequence: u64,
@@ -382,7 +383,8 @@ impl SimSocket {
 
     fn poll_packet(&self, cx: &mut Context<'_>) -> Poll<Packet> {
         let mut state = self.network.lock();
-        // A closed socket stays pending, because its reader is about to be dropped.
+        // Reading from a closed socket returns `Pending` forever instead of an error, because the reading task is about
+        // to be dropped.
         let paused = state.paused.contains_key(&self.address.ip());
         let Some(inbox) = state.inboxes.get_mut(&self.address) else { return Poll::Pending };
         if !paused && let Some(packet) = inbox.packets.pop_front() {
@@ -446,7 +448,8 @@ impl Datagrams for SimSocket {
         Poll::Ready(Ok((length, packet.from)))
     }
 
-    /// Simulates the probe for a closed port, which fails if the network drops either the probe or the response.
+    /// Simulates a probe that checks whether a port is closed. Returns `false` if the port is open, or if the network
+    /// drops either the probe or the response.
     fn is_closed(&self, address: SocketAddr, timeout: Duration) -> BoxFuture<'static, bool> {
         let (network, local_ip) = (self.network.clone(), self.address.ip());
         Box::pin(async move {

@@ -1,4 +1,5 @@
-//! Load shedding: an overloaded node completes the requests that it admits in time, and rejects the rest immediately.
+//! Load shedding: an overloaded node completes the admitted requests before their deadlines, and rejects all other
+//! requests immediately.
 
 use std::time::Duration;
 
@@ -75,7 +76,7 @@ fn overloaded_node_keeps_throughput_and_sheds_excess() {
         // The capacity is 16 requests every 40 ms.
         assert!(served >= 1_000, "{served} of 1200");
         assert!(metrics.overloads > 1_000, "{}", metrics.overloads);
-        // Requests that are running or queued, plus a few that are being rejected.
+        // The bound allows for 16 running requests, 64 queued requests, and a few requests that are being rejected.
         assert!(peak <= 16 + 64 + 20, "{peak}");
         // The node recovers as soon as the load ends.
         assert!(client.get("key").await.unwrap().exists());

@@ -185,7 +185,7 @@ fn record_and_context_sizes_are_bounded() {
             sizes.push((context, stored.sum::<usize>()));
             client.close().await;
         }
-        // Counters from 128 upwards take an additional byte.
+        // Allow a little growth, because a version counter takes an additional byte once it reaches 128.
         let (early, late) = (sizes[3], sizes[29]);
         assert!(late.0 <= early.0 + 16 && late.1 <= early.1 + 16, "the sizes grow: {sizes:?}");
     });
@@ -238,7 +238,8 @@ fn session_recovers_from_lost_version() {
     }
 }
 
-/// A fallback node must not answer in place of the only owner that has the version.
+/// A session needs a version that only one owner has. While that owner is unreachable, the session's read must fail
+/// rather than accept a response from a fallback node.
 #[test]
 fn pinned_session_waits_for_unreachable_owner() {
     simulate(1, 0.0, |simulation| async move {
@@ -257,7 +258,8 @@ fn pinned_session_waits_for_unreachable_owner() {
         writer.set(key.clone(), "old").await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
 
-        // The holder writes a version that is not replicated, and the session reads it while n1 reaches no other node.
+        // The owner `holder` stores a version that reaches no other node. The session then reads that version through
+        // n1, which can reach only `holder`.
         let others: Vec<usize> = (2..=5).filter(|node| *node != holder).collect();
         cluster.partition(&[holder], &[1], true);
         cluster.partition(&[holder, 1], &others, true);

@@ -64,7 +64,7 @@ impl ActiveKeyExchange for ActiveExchange {
     fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
         let peer = <[u8; 32]>::try_from(peer).map_err(|_| PeerMisbehaved::InvalidKeyShare)?;
         let shared = x25519(self.secret, peer);
-        // RFC 8446 section 7.4.2: a share that forces the secret to zero must be rejected.
+        // RFC 8446 section 7.4.2: the peer's key share must be rejected if it makes the shared secret all zeros.
         if shared == [0; 32] {
             return Err(PeerMisbehaved::InvalidKeyShare.into());
         }

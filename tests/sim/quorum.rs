@@ -66,7 +66,8 @@ fn check_error(error: &ClientError) {
     assert!(error.is_retryable(), "network faults must only cause retryable errors: {error}");
 }
 
-/// Injects a random sequence of partitions and crashes. At most one node, which is fewer than W, loses its data.
+/// Injects a random sequence of partitions and crashes. At most one node loses its data, so every write that W = 2
+/// nodes acknowledged must survive.
 async fn faults(cluster: &mut Cluster, mut rng: StdRng) {
     let mut has_lost_disk = false;
     for _ in 0..4 {
@@ -135,7 +136,7 @@ async fn verify(client: &Client, models: &[Model]) {
         for value in &values {
             assert!(models.iter().any(|model| model.attempted.contains(value)), "{value} was never written");
         }
-        // A value that one client wrote may have been read and replaced by the other.
+        // Accept a missing value if the other client has read it, because that client may then have replaced it.
         for (index, model) in models.iter().enumerate() {
             let other = &models[1 - index];
             for survivor in model.must_survive.get(&key).into_iter().flatten() {
@@ -177,8 +178,8 @@ fn acknowledged_writes_survive() {
     }
 }
 
-/// Reads a value that only one of three replicas has. Returns the number of replicas that have it when the read
-/// returns, and one second later.
+/// Reads a value that only one of three replicas has. Returns two counts of the replicas that have the value: one taken
+/// right after the read returns, and one taken a second later.
 async fn holders_after_read(simulation: Simulation, strict: bool) -> (usize, usize) {
     let cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
     let client = cluster.pinned(1, 1).await;

@@ -51,7 +51,8 @@ async fn served(client: &Client, per_second: u32) -> usize {
     join_all((0..3 * per_second).map(get)).await.into_iter().filter(|served| *served).count()
 }
 
-/// Floods a node that can serve 100 gets per second, and returns how many of another client's 60 gets are served.
+/// One client floods a node that can serve 100 gets per second, while a second client sends it 60 gets. Returns how
+/// many of the second client's gets are served.
 fn served_during_flood(rate_limits: RateLimits) -> usize {
     simulate(1, 0.0, |simulation| async move {
         let admission_limits = Some(AdmissionLimits { work: 4, waiting: 16, bytes: 1 << 20 });
@@ -140,8 +141,8 @@ fn forwarded_and_replicated_requests_are_not_charged() {
         let cluster = start(simulation, Setup { nodes: 5, rate_limits, ..Setup::default() }).await;
         let clients = join_all((1..=5).map(|node| cluster.pinned(node, node))).await;
 
-        // Clients send each node exactly as many requests as its burst limit allows. Other nodes send it even more
-        // requests, which must not count towards the limit.
+        // Clients send each node exactly as many requests as its burst limit allows. Each node also receives forwarded
+        // and replicated requests from other nodes, and those must not count towards the limit.
         let sets = clients.iter().flat_map(|client| (0..20).map(|key| client.set(key.to_string(), "value")));
         assert!(join_all(sets).await.iter().all(Result::is_ok));
         assert!(cluster.counter(1, "forwarded").await > 0);
@@ -187,7 +188,8 @@ fn redis_commands_are_admitted_or_rejected_as_a_whole() {
         assert_eq!(other.call("MGET n9 n10").await, Reply::Array(vec![Reply::bulk("1"), Reply::Nil]));
         assert!(!client.call("PING").await.is_error());
 
-        // This command needs several requests. It completes, although it uses up 20 seconds' worth of tokens.
+        // The listener splits this command into several internal requests. All of them complete, although together they
+        // use up 20 seconds' worth of the rate limit.
         sleep(SECOND).await;
         let pairs: Vec<String> = (0..200).map(|key| format!("k{key} v")).collect();
         assert_eq!(client.call(&format!("MSET {}", pairs.join(" "))).await, Reply::ok());

@@ -94,7 +94,8 @@ pub(crate) async fn caught_up(cluster: &Cluster, client: &Client, number: usize)
     }
 }
 
-/// Makes each running node forget how far its peers' storage had progressed, and which tombstones were collected.
+/// Makes each running node forget the storage positions that it has recorded for its peers, and its records of which
+/// tombstones were collected. A node needs this information to detect and repair a peer's rollback.
 async fn forget_peer_progress(cluster: &mut Cluster) {
     for number in cluster.running() {
         let snapshot = cluster.snapshot(number);
@@ -113,11 +114,11 @@ async fn forget_peer_progress(cluster: &mut Cluster) {
     }
 }
 
-/// A deliberate defect, which verifies that the scenario can fail.
+/// A defect that a test introduces on purpose, to verify that the scenario can fail.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sabotage {
     Nothing,
-    /// The other nodes forget the victim's progress.
+    /// The other nodes forget the storage position that they had recorded for the rolled-back node.
     PeersForget,
 }
 
@@ -262,7 +263,8 @@ fn online_rollback_causes_no_resurrection_or_stale_read() {
     }
 }
 
-/// Verifies that the scenario detects resurrections if the other nodes remember nothing.
+/// Verifies that the scenario can fail: if the peers forget the information that reveals the rollback, the scenario
+/// must report resurrected values.
 #[test]
 fn check_detects_resurrection_when_peers_forget() {
     let violations =
@@ -271,7 +273,7 @@ fn check_detects_resurrection_when_peers_forget() {
 }
 
 /// No checkpoint was written and no tombstone was collected since the snapshot. The rollback can therefore be detected
-/// only because the peers remember how far the node's storage had progressed.
+/// only because the peers remember a later position of the node's storage than the restored snapshot has.
 #[test]
 fn rollback_to_recent_snapshot_is_detected() {
     for seed in seeds(2_600, 2) {
@@ -308,9 +310,9 @@ fn rollback_to_recent_snapshot_is_detected() {
     }
 }
 
-/// The rollback cannot be detected: no checkpoint was written since the snapshot, and the peers restart and forget how
-/// far the node's storage had progressed. Even so, the node's next write must not replace the earlier write that the
-/// node lost in the rollback.
+/// The rollback cannot be detected: no checkpoint was written since the snapshot, and the peers restart and forget the
+/// latest position of the node's storage. Even so, the node's next write must become a sibling of the write that the
+/// node lost in the rollback, instead of replacing it.
 #[test]
 fn undetected_rollback_does_not_replace_missed_write() {
     for restart_twice in [false, true] {
@@ -391,7 +393,8 @@ fn write_held_only_by_snapshot_survives() {
             pinned.put(format!("alone{number}"), "kept", alone.clone()).await.unwrap();
         }
         let snapshot = cluster.snapshot(1);
-        // The snapshot lacks these writes, which the peers observe before the node stops.
+        // The snapshot lacks these writes. The peers learn of them before the node stops, which lets them detect the
+        // rollback.
         for number in 0..8 {
             pinned.put(format!("later{number}"), "lost with its only disk", alone.clone()).await.unwrap();
         }
@@ -442,8 +445,8 @@ fn node_with_new_disk_serves_no_reads_until_refilled() {
     }
 }
 
-/// A node that loses its disk right after its first start, possibly before reporting any progress, must not be mistaken
-/// for a node that never had data.
+/// A node loses its disk right after its first start, possibly before it has told its peers that it stores anything. It
+/// must still catch up, instead of being treated as a new node that never had data.
 #[test]
 fn node_that_loses_disk_after_first_start_catches_up() {
     for seed in seeds(2_250, 20) {
@@ -499,7 +502,8 @@ fn full_cluster_restart_is_fast() {
     });
 }
 
-/// Without peers to confirm which dots it has issued, a node must start a new epoch. It then serves requests alone.
+/// A restarted node asks its peers to confirm which dots it has already issued. If no peer is up, the node must start a
+/// new epoch so that it reuses no dot. It then serves requests alone.
 #[test]
 fn node_without_peers_starts_new_epoch_and_serves() {
     simulate(2_400, 0.1, |simulation| async move {
@@ -547,7 +551,7 @@ fn full_cluster_accepts_deletes_and_recovers() {
 
         for (number, context) in written.iter().enumerate() {
             let options = PutOptions { w: Some(Consistency::All), ..PutOptions::after(context) };
-            // The value is small, because a node that recovers early accepts it.
+            // Keep the value small, because a node that has already freed some space stores it and could fill up again.
             let other = client.put(format!("new{number}"), "x", write_all.clone());
             let (deleted, _) = tokio::join!(client.delete(format!("old{number}"), options), other);
             deleted.unwrap();
@@ -579,7 +583,8 @@ fn node_started_on_full_disk_serves_reads_and_recovers() {
         let pinned = cluster.pinned(4, 3).await;
         let one = GetOptions { r: Some(Consistency::Count(1)), ..GetOptions::default() };
         pinned.get_with("key", one.clone()).await.unwrap();
-        // The node has validated its storage with its peers. After the partition, it can only read locally.
+        // The successful read shows that the node has finished checking its storage against its peers. Now cut it off,
+        // so that the next read must come from its own disk.
         cluster.partition(&[3], &[1, 2], true);
         assert_eq!(pinned.get_with("key", one).await.unwrap().single().unwrap(), "value");
         cluster.partition(&[3], &[1, 2], false);

@@ -56,7 +56,8 @@ fn long_pipeline_completes_or_fails_clearly() {
 }
 
 /// The first read of a pipeline waits for a distant node. The final write, which uses another key, overtakes that read
-/// unless a barrier command comes between them or `ordered_pipelines` is set.
+/// unless `ordered_pipelines` is set or a barrier comes between them. A barrier is a command, such as `WAIT` or
+/// `PUBLISH`, that waits for all earlier commands.
 #[test]
 fn barrier_or_setting_orders_different_keys() {
     simulate(1, 0.0, |simulation| async move {

@@ -58,7 +58,7 @@ fn rejection_after_a_write_is_uncertain() {
         cluster.configure_listener(1, Settings { prefixes, ..settings() });
         let mut client = cluster.listeners.connection(1);
 
-        // Nothing is changed before the rejection.
+        // These commands are rejected before they have changed anything, so they fail with a plain `ERR`.
         for command in ["MSET z:1 v z:2 v", "DEL a z:1", "FLUSHALL"] {
             assert_fails(&mut client, command, "ERR").await;
         }

@@ -72,7 +72,7 @@ fn databases_are_separate() {
         expect(&mut one, &[("SET k zero", "OK"), ("SELECT 16", "-ERR DB index"), ("SELECT 15", "OK")]).await;
         expect(&mut two, &[("SELECT 15", "OK")]).await;
 
-        // Both nodes create the namespace at the same time.
+        // The first use of database 15 creates its namespace. Here two nodes try to create it at the same time.
         let (first, second) = tokio::join!(one.call("INCR k"), two.call("INCR k"));
         let mut counts = [first, second];
         counts.sort();
@@ -114,7 +114,8 @@ fn first_use_of_a_database_needs_a_majority() {
         sleep(DETECTION_TIME).await;
         expect(&mut cluster.listeners.connection(2), &[("SELECT 1", "OK"), ("SET k v", "OK")]).await;
 
-        // The isolated node does not know the namespace, but must not conclude that the key is absent.
+        // The isolated node has not learned that the namespace of database 1 exists, but must not conclude that the key
+        // is absent.
         let mut client = cluster.listeners.connection(1);
         expect(&mut client, &[("SELECT 1", "OK"), ("GET k", "-TRYAGAIN"), ("SET k w", "-TRYAGAIN")]).await;
         cluster.isolate(1, false);
@@ -225,8 +226,8 @@ fn cluster_client_sees_each_key_once() {
         sleep(DETECTION_TIME).await;
         assert_each_key_once(&cluster, &[1, 3, 4], &keys).await;
 
-        // This client learns the slot map while a node is down. Later, a `MOVED` redirect must tell it that the node is
-        // back.
+        // This client fetches the slot map while n2 is down. After n2 returns, the client must receive a `MOVED`
+        // redirect, which tells it that its slot map is outdated.
         let mut stale = cluster.listeners.connection(1);
         let foreign = (0..100).map(|number| format!("k{number}"));
         let mut moved = None;

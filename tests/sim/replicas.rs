@@ -12,8 +12,9 @@ use dynamomini::types::{Bucket, NodeId, NodeName};
 
 use crate::cluster::Cluster;
 
-/// The time within which replicas must converge after all faults are healed. Anti-entropy retries a failed comparison
-/// of two replicas within 30 seconds, and repeats a successful comparison within its interval plus jitter.
+/// The time within which replicas must converge after all faults are healed. It allows for anti-entropy, which retries
+/// a failed comparison of two replicas within 30 seconds, and repeats a successful comparison after the configured
+/// interval plus a random delay.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) type Records = BTreeMap<(Bucket, Bytes), Bytes>;
@@ -42,8 +43,8 @@ pub(crate) async fn difference_for_view(cluster: &Cluster, view: &ClusterView) -
         let id = ClusterHash::node_id(&NodeName::new(format!("n{number}")).unwrap());
         let buckets = view.info().partitions.buckets().chain([Bucket::SYSTEM]);
         let mut records = records(&engine, buckets).await;
-        // Ignore the node's own metadata, such as the record with which it probes its storage. Also ignore hints for
-        // non-members, which can never be delivered.
+        // Ignore the node's own metadata, such as the test record that it writes to check the health of its storage.
+        // Also ignore hints for non-members, because those hints can never be delivered.
         let target = |key: &Bytes| NodeId(u64::from_be_bytes(key[..8].try_into().unwrap()));
         let is_hint = |key: &Bytes| target(key) != id && view.members().contains_key(&target(key));
         records.retain(|(bucket, key), _| *bucket != Bucket::SYSTEM || is_hint(key));

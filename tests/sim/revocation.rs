@@ -133,8 +133,8 @@ fn revocation_under_load_with_a_node_down() {
     });
 }
 
-/// n5 misses the revocation of n4 and stays connected to n4. It then exchanges keys with a member that has the new
-/// gossip key, and must not pass that key on to n4.
+/// Revoking n4 replaces the gossip key. Node n5 misses the revocation and stays connected to n4. When n5 then exchanges
+/// keys with a member that has the new gossip key, it must not pass the new key on to n4.
 #[test]
 fn lagging_member_does_not_leak_the_new_gossip_key() {
     simulate(1, 0.0, |simulation| async move {
@@ -159,7 +159,10 @@ fn lagging_member_does_not_leak_the_new_gossip_key() {
             async || observer.gossip_keys(KeyOrder::List).await.is_ok_and(|report| report.agree.len() == 4);
         until("all other members have one keyring", has_spread).await;
         let keys = gossip_keys(&observer).await;
-        assert!(!keys.is_empty() && keys.iter().all(|key| !old_keys.contains(key)), "n5 has brought an old key back");
+        assert!(
+            !keys.is_empty() && keys.iter().all(|key| !old_keys.contains(key)),
+            "n5 reintroduced a gossip key from before the revocation"
+        );
     });
 }
 
@@ -201,7 +204,8 @@ fn nodes_join_and_return_after_a_node_was_revoked() {
         revoke(&cluster, &cluster.pinned(1, 1).await, "node", "n3").await;
         until("n3 is dead", async || cluster.member_states(1).await["n3"] == MemberState::Failed).await;
 
-        // The test CA derives keys from the URIs, so the second URI gives the new certificate a different key.
+        // The test CA derives a certificate's key from its URIs. Adding a second URI therefore gives n3 a new key,
+        // which is not revoked.
         let issued = cluster.authority.issue(&["dynamomini://node/n3", "urn:second"]);
         cluster.node(3).renew(&cluster.load_material(&issued, "n3")).await.unwrap();
         cluster.start_joining(4).await;
@@ -307,7 +311,7 @@ fn removed_node_serves_no_clients() {
 
 #[test]
 fn changed_users_apply_to_open_connections() {
-    /// The hashes of "a" and "b".
+    /// The SHA-256 hashes of the passwords "a" and "b".
     const A: &str = "ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb";
     const B: &str = "3e23e8160039594a33894f6564e1b1348bbd7a0088d42c4acb73eeaed59c009d";
 

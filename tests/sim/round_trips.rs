@@ -20,7 +20,7 @@ const KEYS: u32 = 30;
 async fn start(simulation: Simulation) -> Cluster {
     let conditions = Conditions { latency: ROUND_TRIP / 2, ..Conditions::default() };
     let cluster = Cluster::start_with(simulation, conditions, Setup { nodes: NODES, ..Setup::default() }).await;
-    // Handshakes and the checks after a start must not be part of the measurement.
+    // Wait for the handshakes and the nodes' startup checks, which must not be part of the measurement.
     sleep(Duration::from_secs(10)).await;
     cluster
 }
@@ -33,7 +33,7 @@ async fn measure(cluster: &Cluster, template: &str, expected: &Reply) -> f64 {
         let reply = cluster.listeners.connection(node).call(&template.replace('#', &key.to_string())).await;
         assert_eq!(reply, *expected, "{template}");
         total += start.elapsed();
-        // Messages that follow the reply must not delay the next command.
+        // Let the messages that the nodes exchange after the reply arrive, so that they do not delay the next command.
         sleep(2 * ROUND_TRIP).await;
     }
     (total / KEYS).div_duration_f64(ROUND_TRIP)
@@ -57,7 +57,7 @@ fn commands_take_few_round_trips() {
         for (name, template, expected, limit) in commands {
             let round_trips = measure(&cluster, template, &expected).await;
             println!("{name:<24}{round_trips:.2} round trips");
-            // Timers round up to whole milliseconds.
+            // Allow a small margin, because timers round up to whole milliseconds.
             slow.extend((round_trips > limit + 0.15).then_some(name));
         }
         assert!(slow.is_empty(), "these commands take too many round trips: {slow:?}");

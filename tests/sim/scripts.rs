@@ -1,4 +1,5 @@
-//! Lua scripts in a cluster: their key, grants, limits, caches, transactions and messages.
+//! Lua scripts in a cluster: the rule that a script uses only one key, grants, time and memory limits, the script
+//! cache, scripts in transactions, and messages that scripts publish.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ async fn start(simulation: Simulation, nodes: usize) -> Cluster {
     cluster
 }
 
-/// Turns a script into one argument. The test client splits commands at spaces.
+/// Replaces the spaces in a script with tabs, so that the script is sent as one argument. The test client splits
+/// commands at spaces.
 fn argument(source: &str) -> String {
     source.replace(' ', "\t")
 }
@@ -92,7 +94,8 @@ fn evalsha_works_on_other_nodes() {
         let loaded = cluster.listeners.connection(1).call(&format!("SCRIPT LOAD {}", argument(INCREMENT))).await;
         let evalsha = format!("EVALSHA {} 1 n", loaded.to_string().trim_matches('"'));
 
-        // The script survives the node that loaded it, and that node gets the script back from its peers.
+        // The script must remain available after the node that loaded it crashes. After a restart, that node fetches
+        // the script from its peers.
         cluster.crash(1);
         sleep(DETECTION_TIME).await;
         assert_replies(&mut cluster.listeners.connection(2), &evalsha, "1").await;
@@ -144,8 +147,8 @@ fn scripts_obey_grants() {
     });
 }
 
-/// A command that is submitted in encoded form carries the grants that it runs with. Its sender could claim any grant,
-/// so no client may send such a command, not even an administrator.
+/// Nodes forward encoded commands to each other, and each such command includes the grants with which it runs. The
+/// sender could claim any grant, so no client may send an encoded command, not even an administrator.
 #[test]
 fn native_clients_cannot_send_scripts() {
     simulate(1, 0.0, |simulation| async move {

@@ -21,8 +21,8 @@ use crate::world::{EPOCH_MS, Simulation, seeds, simulate};
 
 /// The age at which tombstones may be removed.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// The time within which tombstones are removed if all nodes are up. It allows for two unsuccessful collection passes:
-/// one in which the tombstones are too young, and one in which a member is busy.
+/// The time within which tombstones are removed if all nodes are up. It allows for two garbage collection passes that
+/// remove nothing: one because the tombstones are too young, and one because a member is busy.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(2_400);
 const KEYS: usize = 24;
 
@@ -94,7 +94,8 @@ async fn overwrite(client: &Client, key: &str, value: Option<&str>, model: &mut 
     panic!("failed to write {key}");
 }
 
-/// Runs puts and deletes, some on keys whose tombstones may have been removed and some with stale contexts.
+/// Runs puts and deletes. Some of them use keys whose tombstones may already have been removed, and some use stale
+/// contexts.
 async fn work(client: &Client, rng: &mut StdRng, model: &mut Model, round: usize) {
     for number in 0..KEYS {
         let key = key(number);
@@ -197,7 +198,8 @@ fn tombstones_are_collected_without_resurrection() {
     }
 }
 
-/// Verifies that the scenario's check detects the resurrections caused by removing tombstones based on age alone.
+/// Verifies that the scenario's check can fail. The test removes old tombstones while an owner that missed the deletes
+/// is isolated, and the check must report the resurrected values.
 #[test]
 fn check_detects_collection_by_age_alone() {
     simulate(1, 0.1, |simulation| async move {
@@ -212,7 +214,7 @@ fn check_detects_collection_by_age_alone() {
         cluster.isolate(3, true);
         delete_random_keys(&client, &mut rng, &mut model).await;
         tokio::time::sleep(GRACE_PERIOD).await;
-        // The two connected nodes agree with the model until their tombstones are removed.
+        // As long as the tombstones exist, a quorum read from the two connected nodes returns the expected values.
         assert_eq!(find_mismatch(&cluster.client(2).await, &model, Consistency::Quorum).await, None);
         for engine in [1, 2].map(|number| cluster.engines().remove(&number).unwrap()) {
             let dead = tombstones(&cluster, &engine).await.into_iter().map(|(storage_key, _)| storage_key);
@@ -223,7 +225,8 @@ fn check_detects_collection_by_age_alone() {
             let drop_all = storage_keys.into_iter().map(|storage_key| Mutation::Delete { slot: storage_key }).collect();
             engine.write(engine.epoch(), drop_all).await.unwrap();
         }
-        // Restart the nodes, because their in-memory deduplication state would filter out the replaced versions.
+        // Restart the nodes. They remember in memory which writes were replaced, and would reject the deleted values as
+        // duplicates when n3 sends them.
         for number in [1, 2] {
             cluster.crash(number);
             cluster.restart_node(number).await;
@@ -251,7 +254,8 @@ async fn find_visible(clients: &[Client], keys: &[String]) -> Option<String> {
 }
 
 /// Keys are deleted or expire while clocks are off by more than the grace period and one node is temporarily isolated.
-/// Once a key is gone according to every clock, it must stay gone, and later writes to it must survive.
+/// Once a key is deleted, or has expired according to every clock, its old value must not return, and later writes to
+/// the key must survive.
 async fn clock_skew_scenario(simulation: Simulation) {
     let mut rng = simulation.rng("skew");
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
@@ -308,8 +312,8 @@ fn clock_skew_causes_no_resurrection() {
     }
 }
 
-/// Encodes a record, optionally with a value, whose context has so many actors that merging it with another such record
-/// exceeds the limit.
+/// Encodes a record, optionally with a value, whose context lists all of `actors`. Merging two such records with
+/// different actors exceeds the limit on the number of actors per context.
 fn unmergeable_record(
     cluster: &Cluster,
     storage_key: &StorageKey,
@@ -330,8 +334,9 @@ fn unmergeable_record(
 }
 
 /// Garbage collection assumes that all owners of a partition held identical data when a tombstone was removed. Here one
-/// owner has a value that the other owners cannot merge. If any tombstone in that partition were removed, the other
-/// owners would later conclude that this value too had been deleted and collected.
+/// owner has a value that the other owners cannot merge into their records. If the owners removed any tombstone in that
+/// partition, the owners without the value would later conclude that the value had been deleted and its tombstone
+/// removed.
 #[test]
 fn nothing_is_collected_while_owners_differ() {
     simulate(970, 0.1, |simulation| async move {

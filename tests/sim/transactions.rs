@@ -50,7 +50,8 @@ fn watch_detects_every_write() {
         let cluster = start(simulation, Setup { nodes: 5, ..Setup::default() }).await;
         let (mut watcher, mut other) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
 
-        // Each row has the setup, the commands of another client after `WATCH`, and whether `EXEC` succeeds.
+        // Each row has the command that prepares the key, the commands that another client sends after `WATCH`, and
+        // whether `EXEC` succeeds.
         for (setup, interference, succeeds) in [
             ("SET k 1", "GET k; SET other 1; SETNX k 2; PERSIST k", true),
             ("DEL k", "DEL k; FLUSHDB; LPOP k", true),
@@ -75,7 +76,7 @@ fn watch_detects_every_write() {
         assert_eq!(run(&mut watcher, "MULTI; PING; EXEC").await, "nil");
         assert_eq!(run(&mut watcher, "WATCH k; MULTI; PING; EXEC").await, "[PONG]", "the key had already expired");
 
-        // A native put bypasses consensus.
+        // A put through the Rust client bypasses consensus, but `WATCH` must detect it too.
         assert_eq!(run(&mut watcher, "SET k 1; WATCH k").await, "OK");
         cluster.client(1).await.put("k", "1", PutOptions::default()).await.unwrap();
         assert_eq!(run(&mut watcher, "MULTI; PING; EXEC").await, "nil");

@@ -288,7 +288,7 @@ fn sender_backs_off_for_policer_but_not_random_loss() {
     let (elapsed, loss_rate) = transfer(Conditions { rate_limit: Some(1e6), ..far.clone() }, 5);
     assert!(
         loss_rate < 0.06 && elapsed < Duration::from_secs(12),
-        "10 MB at 1 MB/s took {elapsed:?}, and {loss_rate} was lost"
+        "10 MB at 1 MB/s took {elapsed:?}, with a packet loss rate of {loss_rate}"
     );
 
     let (elapsed, _) = transfer(Conditions { loss: 0.03, ..far }, 5);

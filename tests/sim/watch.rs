@@ -73,7 +73,7 @@ impl Watcher {
     }
 
     async fn next_change(&mut self, watch: &mut Watch) {
-        // An error means that too few nodes responded. The watch continues afterwards.
+        // An error means that too few nodes responded. It does not end the watch, so the caller can try again.
         if let Ok(change) = watch.next().await {
             let change = change.unwrap();
             self.reported.insert(String::from_utf8(change.key.to_vec()).unwrap(), values(&change.found));
@@ -82,7 +82,7 @@ impl Watcher {
         }
     }
 
-    /// Watches with repeated interruptions.
+    /// Repeatedly watches for a random time, drops the watch, and resumes it from the saved token.
     async fn run(&mut self, rng: &mut StdRng, stopped: &Cell<bool>) {
         while !stopped.get() {
             let mut watch = self.resume();

@@ -141,16 +141,17 @@ impl Simulation {
 pub(crate) struct SimWorld {
     simulation: Simulation,
     label: String,
-    /// The number of seeds drawn for each label.
+    /// For each label, the number of random seeds that the process has requested so far.
     draws: Mutex<BTreeMap<String, u64>>,
-    /// The tasks that a crash aborts, or `None` after the crash.
+    /// The tasks to abort when the process crashes, or `None` if it has already crashed.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     skew_ms: AtomicI64,
     scheduling: Arc<Mutex<StdRng>>,
     suspended: Suspended,
 }
 
-/// The tasks that became runnable while their process is paused; `None` while the process runs.
+/// While a process is paused, holds the wakers of its tasks that have become runnable. Holds `None` while the process
+/// runs.
 type Suspended = Arc<Mutex<Option<Vec<Waker>>>>;
 
 impl SimWorld {

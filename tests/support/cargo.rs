@@ -12,7 +12,8 @@ pub(crate) fn target_dir() -> PathBuf {
 /// Runs Cargo on the test's package. Panics if it fails.
 pub(crate) fn cargo(arguments: &[&str], environment: &[(&str, &Path)]) {
     let mut cargo = Command::new(env!("CARGO"));
-    // Inheriting these variables would rerun build scripts and rebuild everything that depends on them.
+    // If the nested Cargo inherited the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables, it would rerun build scripts
+    // and rebuild every crate that depends on those scripts.
     let is_package_variable = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for (name, _) in std::env::vars().filter(|(name, _)| is_package_variable(name)) {
         cargo.env_remove(name);

@@ -54,7 +54,7 @@ impl Authority {
     }
 }
 
-/// Signs a CRL whose next update is overdue.
+/// Signs a certificate revocation list (CRL) that revokes `serials`. The list's `next_update` time is in the past.
 pub(crate) fn revocation_list(
     issuer: &Issuer<'_, KeyPair>,
     serials: impl Iterator<Item = rcgen::SerialNumber>,

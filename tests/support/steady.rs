@@ -30,13 +30,13 @@ pub(crate) struct Report {
     pub(crate) written: usize,
     /// Sorted latencies, each measured from the request's scheduled start.
     pub(crate) latencies: Vec<Duration>,
-    /// The highest latency, and the offset at which that request was scheduled.
+    /// The highest latency, and the scheduled start of the request that had it, relative to the start of the load.
     pub(crate) longest: (Duration, Duration),
-    /// The scheduled offset and the latency of each request.
+    /// For each request, its scheduled start relative to the start of the load, and its latency.
     pub(crate) points: Vec<(Duration, Duration)>,
 }
 
-/// Named phases of a load, with the offsets at which they began.
+/// Named phases of a load, each with its start time relative to the start of the load.
 #[derive(Debug)]
 pub(crate) struct Phases {
     start: Instant,

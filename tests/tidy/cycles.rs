@@ -41,7 +41,8 @@ pub(crate) fn find(root: &str, sources: &[Source]) -> Vec<Violation> {
     graph.into_iter().map(violation).collect()
 }
 
-/// Returns the pair of sibling modules that contain `from` and `to`, or `None` if either of these contains the other.
+/// Returns the two sibling modules of which one contains `from` and the other contains `to`. Returns `None` if `from`
+/// contains `to` or vice versa.
 fn siblings<'a>(from: &'a str, to: &'a str) -> Option<(&'a str, &'a str)> {
     let ancestors = |path: &'a str| path.match_indices("::").map(move |(end, _)| &path[..end]).chain([path]);
     ancestors(from).zip(ancestors(to)).find(|(from, to)| from != to).filter(|_| !from.is_empty() && !to.is_empty())

@@ -98,7 +98,8 @@ pub(crate) fn illegal_imports(source: &Source) -> Vec<Violation> {
     let allowed: Vec<&str> = lower.filter(|name| FOUNDATION.contains(name) || layer.uses.contains(name)).collect();
 
     let is_legal = |path: &str| {
-        // This also rejects the old top-level paths that lib.rs re-exports, because they are not layers.
+        // lib.rs re-exports some modules under their old top-level paths, such as `crate::limits`. Those paths name no
+        // layer, so this check rejects them too.
         let follows_layers = is_within(path, layer.name) || allowed.iter().any(|name| is_within(path, name));
         let is_forbidden = FORBIDDEN.iter().any(|(from, to)| is_within(&module, from) && is_within(path, to));
         follows_layers && !is_forbidden && (is_pure(path) || !is_pure(&module))

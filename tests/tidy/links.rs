@@ -32,8 +32,8 @@ pub(crate) fn broken(page: &Source, pages: &[Source], exists: impl Fn(&str) -> b
             violations.push(page.violation(link.at, format!("{target} has no heading #{anchor}")));
         }
 
-        // A package registry drops relative links if it does not know the repository's URL. The label must therefore
-        // name the file.
+        // A package registry drops relative links if it does not know the repository's URL. On the front page, a link's
+        // label must therefore be the file's path, so that readers can still find the file.
         if page.path == FRONT_PAGE && link.path.ends_with(".md") && link.label != link.path {
             violations.push(page.violation(link.at, format!("use the path as the label of this link: {}", link.path)));
         }

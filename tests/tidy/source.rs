@@ -69,11 +69,12 @@ impl Source {
         offsets.filter(move |offset| !splits_ident(*offset) && !splits_ident(offset + token.len()))
     }
 
-    /// Returns the paths in the non-test code, relative to the crate at `root`.
+    /// Returns the item paths that the non-test code mentions, relative to the root of the crate in the directory
+    /// `root`.
     ///
-    /// A path that starts with neither `crate` nor `super` is treated as relative to this module. This misreads a path
-    /// that starts with another crate or with an imported type. The mistake is harmless, because the rules allow every
-    /// import within a module.
+    /// A path that starts with neither `crate` nor `super` is treated as relative to this file's module. A path that
+    /// starts with the name of another crate or of an imported type is therefore mistaken for an item of this module.
+    /// The mistake is harmless, because a module may always use its own items.
     pub(crate) fn imports(&self, root: &str) -> Vec<Import> {
         let code = self.code.as_bytes();
         let module = self.module(root);
@@ -89,7 +90,7 @@ impl Source {
             }
             let prefix = &self.code[offset..next];
 
-            // The import style has no nested groups, so `prefix::{a, b::C}` is the most complex form.
+            // This codebase never nests braces in a `use` declaration, so `prefix::{a, b::C}` is the most complex form.
             let mut suffixes = vec![""];
             if code.get(next) == Some(&b'{') {
                 let end = closing_brace(&self.code, next);
@@ -183,7 +184,7 @@ fn blank(text: &str) -> String {
     String::from_utf8(code).expect("whole characters were replaced by spaces")
 }
 
-/// Returns the range to blank for the token at `at`, and the offset of the next token.
+/// Scans the token at offset `at`. Returns the range to replace with spaces, and the offset of the next token.
 fn scan_token(bytes: &[u8], at: usize) -> (Range<usize>, usize) {
     let rest = &bytes[at..];
     let starts_ident = at == 0 || !is_ident_byte(bytes[at - 1]);

@@ -2,7 +2,8 @@
 //!
 //! The corpus is the traffic of a cluster under faults. Messages are truncated, spliced, repeated and given extreme
 //! values. An outsider, who lacks the gossip key, must have no effect at all. An insider, who has the key, must not be
-//! able to crash a member or forge its record, and the cluster must recover once the insider stops.
+//! able to crash a member or forge the signed record in which a member describes itself. The cluster must recover once
+//! the insider stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,10 +24,11 @@ const BURST: usize = 50;
 /// The maximum number of messages that a member may send in response to one message. It allows for a reply, a round of
 /// gossip, and a few direct and indirect probes.
 const SENT_MAX: usize = 40;
-/// The number of bursts after which the cluster must recover.
+/// The number of bursts that are injected into one cluster before the test checks that the cluster recovers.
 const ROUNDS: usize = 60;
 
-/// Returns a function that reports whether the time budget is spent. Tests run in parallel, so their budgets overlap.
+/// Returns a function that reports whether the time for fuzzing is over. Each test measures its own time, and the tests
+/// run in parallel.
 #[expect(clippy::disallowed_methods, reason = "fuzzing is bounded by real time")]
 fn time_budget() -> impl Fn() -> bool {
     let seconds = std::env::var("FUZZ_SECONDS").ok().map(|text| text.parse().expect("FUZZ_SECONDS must be a number"));
@@ -164,13 +166,13 @@ fn inject(net: &mut Net, to: usize, from: usize, channel: u8, bytes: &[u8]) {
         _ => swim.handle(now, Input::StreamPong { token: 0, reply: Some(bytes) }),
     });
     let sent = net.captured.take().unwrap_or_default().len();
-    assert!(sent <= SENT_MAX, "one message triggered {sent} others: {bytes:?}");
+    assert!(sent <= SENT_MAX, "one message made the member send {sent} messages: {bytes:?}");
 }
 
 fn assert_no_forged_records(net: &Net, before: &BTreeMap<u64, (u64, u64)>) {
     let current = actual_incarnations(net);
     for swim in net.hosts.iter().filter_map(|host| host.swim.as_ref()) {
-        assert!(swim.members().count() < net.hosts.len(), "a member was invented");
+        assert!(swim.members().count() < net.hosts.len(), "a member lists a node that does not exist");
         for member in swim.members() {
             // Only a member itself raises its incarnation.
             let max_incarnation = current[&member.node.0].0.max(before[&member.node.0].0);

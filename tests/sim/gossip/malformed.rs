@@ -90,8 +90,9 @@ fn corrupted_datagrams_cannot_raise_incarnations() {
             let after = member_table(swim);
             assert_eq!(before.len(), after.len(), "seed {seed}: the number of members changed");
             for (one, other) in before.iter().zip(&after) {
-                // Only a member can sign its own incarnations. The receiver may have raised its own incarnation once
-                // for each of the four deliveries above, to refute a rumor.
+                // A corrupted message cannot raise a member's incarnation, because only that member can sign its
+                // record. The exception is the receiver, which may have raised its own incarnation to refute a rumor,
+                // once for each of the four deliveries above.
                 let max_incarnation = if one.0 == receiver_id { one.2 + 4 } else { actual[&one.0] };
                 assert!(one.0 == other.0 && other.2 <= max_incarnation, "seed {seed}: from {one:?} to {other:?}");
             }

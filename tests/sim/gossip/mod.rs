@@ -16,8 +16,8 @@ mod scale;
 mod signer;
 mod views;
 
-/// Returns the seeds of a scenario. If `SIM_SEED` is set, that is the only seed. If not, the number of seeds is
-/// `default_count` multiplied by `SIM_SEEDS`.
+/// Returns the seeds of a scenario. If `SIM_SEED` is set, its value is the only seed. Without `SIM_SEED`, the number of
+/// seeds is `default_count` multiplied by `SIM_SEEDS`, which defaults to 1.
 fn seeds(default_count: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("seeds must be numbers"));
     if let Some(seed) = number("SIM_SEED") {

@@ -21,7 +21,8 @@ use super::signer::SimSigner;
 pub(crate) const CLUSTER: u64 = 0x1122_3344_5566_7788;
 /// The bytes that encryption and the UDP and IP headers add to each datagram.
 pub(crate) const DATAGRAM_OVERHEAD: usize = 40 + 28;
-/// The interval and number of port probes, as in the production driver.
+/// The interval and number of port probes, as in production. A port probe is a datagram that tests whether a peer's
+/// gossip port is closed.
 const PORT_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PORT_PROBES: u32 = 4;
 /// The minimum interval between two port-unreachable messages from one host to another.
@@ -81,10 +82,10 @@ pub(crate) struct Host {
     pub(crate) generation: u64,
     /// Whether the process is paused. Incoming datagrams are queued meanwhile.
     pub(crate) paused: bool,
-    /// Whether the machine is off, so that it does not even send port-unreachable messages.
+    /// Whether the machine is powered off. Such a machine does not even send port-unreachable messages.
     pub(crate) power_off: bool,
     backlog: Vec<(SocketAddr, Vec<u8>)>,
-    /// Whether the host is affected by a fault, so that declaring it dead is not a false positive.
+    /// Whether the host is affected by a fault. Declaring such a host dead does not count as a false positive.
     pub(crate) faulty: bool,
     pub(crate) events: Vec<(Duration, Event)>,
     pub(crate) bytes_out: u64,
@@ -112,7 +113,7 @@ pub(crate) struct Net {
     queue: BTreeMap<(Duration, u64), SimEvent>,
     sequence: u64,
     by_address: BTreeMap<SocketAddr, usize>,
-    /// Ports without a listener that a member record may nevertheless advertise.
+    /// Addresses on which no process listens but which a member may still advertise, each with the index of its host.
     closed: BTreeMap<SocketAddr, usize>,
     by_id: BTreeMap<NodeId, usize>,
     rng: StdRng,
@@ -229,7 +230,7 @@ impl Net {
         }
     }
 
-    /// Starts a process with the members restored from its disk.
+    /// Starts a process on a host. `restored` is the member list that the process loads from its disk.
     pub(crate) fn start(&mut self, index: usize, incarnation: u64, restored: Vec<Restored>, seeds: &[usize]) {
         let generation = self.hosts[index].generation + 1;
         let record = self.record(index, generation, incarnation);
@@ -253,7 +254,7 @@ impl Net {
         host.swim.take().map_or_else(Vec::new, |swim| swim.snapshot())
     }
 
-    /// Powers a host off. Unlike a killed process, it sends no port-unreachable messages.
+    /// Powers a host off. Unlike a host whose process was killed, it sends no port-unreachable messages.
     pub(crate) fn power_off(&mut self, index: usize) -> Vec<Restored> {
         self.hosts[index].power_off = true;
         self.kill(index)
@@ -349,7 +350,8 @@ impl Net {
                 self.send(index, to, bytes);
             }
             Effect::ProbePort { peer } => {
-                // Probe the advertised address if it is a port that the test has closed.
+                // If the peer advertises an address created by `closed_port`, probe that address instead of the peer's
+                // real address.
                 let advertised =
                     self.hosts[index].swim.as_ref().and_then(|swim| Some(swim.member(peer)?.record.gossip));
                 let advertised = advertised.filter(|address| self.closed.contains_key(address));
@@ -367,7 +369,8 @@ impl Net {
         let source = self.hosts[from].address;
         let copies = if self.rng.random_bool(self.conditions.duplicated) { 2 } else { 1 };
         for _ in 0..copies {
-            // Always draw the same amount of randomness, so that one fault does not change all later decisions.
+            // Draw the same count of random numbers for every datagram, so that one fault does not change the fate of
+            // all later datagrams.
             let (loss_draw, jitter, reorder_draw) =
                 (self.rng.random::<f64>(), self.rng.random::<f64>(), self.rng.random::<f64>());
             let Some(target) = self.by_address.get(&to).or_else(|| self.closed.get(&to)).copied() else { continue };
@@ -389,7 +392,8 @@ impl Net {
         1.0 - (1.0 - self.conditions.loss) * (1.0 - self.inbound_loss.get(&to).copied().unwrap_or(0.0))
     }
 
-    /// Samples the one-way delay of a stream, which retransmits with exponential backoff. Returns `None` on timeout.
+    /// Draws a random one-way delay for a message on a stream, which retransmits lost data with exponential backoff.
+    /// Returns `None` on timeout.
     fn stream_delay(&mut self, from: usize, to: usize, initial_timeout: Duration) -> Option<Duration> {
         let loss = self.loss(from, to);
         let (mut delay, mut timeout) = (Duration::ZERO, initial_timeout);

@@ -29,8 +29,8 @@ fn thousand_members_stay_within_bounds() {
         let before = bytes(&net);
         net.start(joiner, 0, Vec::new(), &[MEMBERS / 2]);
         let elapsed = net.wait_until(Duration::from_secs(60), |net| net.all_see(joiner, Liveness::Alive));
-        // With a fan-out of three, five rounds reach most of a thousand members. Allow as many rounds again for the
-        // remaining members.
+        // With a fan-out of three, the number of informed members roughly quadruples per round, so five rounds reach
+        // most of a thousand members. Double the number of rounds to let the news reach the remaining members.
         let rounds = 2.0 * (MEMBERS as f64).log(4.0) + 1.0;
         let limit = net.config.gossip_interval.mul_f64(rounds);
         checks::within(&net, scenario, "a join", elapsed, limit);

@@ -154,7 +154,8 @@ fn report_is_short_and_marks_the_violation() {
     assert!(report.lines().any(|line| line.starts_with('>') && line.contains("GET")), "{report}");
 }
 
-/// Returns a valid history: overlapping operations that take effect in the order in which they are generated.
+/// Returns a linearizable history. Its operations overlap in time, but take effect in the order in which they are
+/// generated.
 fn random_history(length: u64, rng: &mut StdRng) -> Vec<Operation> {
     let commands =
         ["GET", "GET", "SET #", "SET # NX", "INCR", "APPEND #", "DEL", "SADD #", "SPOP", "get #", "if-current @ #"];
@@ -180,7 +181,7 @@ fn random_history(length: u64, rng: &mut StdRng) -> Vec<Operation> {
     operations
 }
 
-/// Tries every order, without memoization or pruning.
+/// Checks whether the operations are linearizable by trying every order, without memoization or pruning.
 fn has_linearization(remaining: &[&Operation], state: &State) -> bool {
     let definite = remaining.iter().filter(|operation| operation.outcome.is_definite());
     let Some(deadline) = definite.map(|operation| operation.completed).min() else { return true };
@@ -209,7 +210,10 @@ fn agrees_with_exhaustive_search() {
         assert_eq!(check(&operations).is_ok(), expected, "{operations:#?}");
         rejected += usize::from(!expected);
     }
-    assert!((200..1_800).contains(&rejected), "{rejected} rejected histories do not test both verdicts");
+    assert!(
+        (200..1_800).contains(&rejected),
+        "{rejected} of 2000 histories were rejected, but the test needs many accepted and many rejected histories"
+    );
 }
 
 #[test]

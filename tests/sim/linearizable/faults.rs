@@ -16,7 +16,7 @@ use crate::network::Conditions;
 const ACTIVE_MAX: usize = 2;
 /// A restarted node needs up to three seconds to learn from its peers that it has to catch up.
 const RECOVERY_CHECK: Duration = Duration::from_secs(4);
-/// The host numbers of the native clients.
+/// The host numbers of the native clients, which use the Rust library instead of the Redis protocol.
 const CLIENT_HOSTS: [usize; 2] = [101, 102];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,8 @@ pub(super) enum Fault {
     CutOutbound,
     /// Packets from some peers to the node are lost.
     CutInbound,
-    /// Packets from the node to the native clients are lost, so the clients retry requests that were executed.
+    /// Packets from the node to the clients that use the Rust library are lost. Those clients therefore retry requests
+    /// that the node has already executed.
     CutClients,
     /// The node's links lose and duplicate many packets.
     Loss,
@@ -87,8 +88,8 @@ impl Fault {
         matches!(self, Self::LoseDisk | Self::Corrupt) || self.needs_witnesses()
     }
 
-    /// Checks whether the fault leaves an intact but outdated disk. Only the node's peers can detect an outdated disk,
-    /// so they must stay up and reachable until the node has queried them.
+    /// Checks whether the fault leaves an intact but outdated disk. A node can detect that its disk is outdated only by
+    /// asking its peers, so the peers must stay up and reachable until the node has asked them.
     fn needs_witnesses(self) -> bool {
         matches!(self, Self::RollBack | Self::LyingSyncs)
     }
@@ -117,7 +118,7 @@ struct Active {
 struct DataLoss {
     node: usize,
     fault: Fault,
-    /// The time of the node's restart after the loss, once it has happened.
+    /// The time at which the node restarted after losing data, or `None` if it has not restarted yet.
     restarted: Option<Instant>,
 }
 
@@ -129,7 +130,7 @@ pub(super) struct Injector {
     conditions: Conditions,
     active: Vec<Active>,
     loss: Option<DataLoss>,
-    /// The offset of every clock that has not jumped.
+    /// The offset from the true time that all clocks share. A `ClockJump` is added to this offset.
     clock_offset_ms: i64,
     /// A line for each event, for the report of a failed run.
     pub(super) log: Vec<String>,
@@ -186,8 +187,8 @@ impl Injector {
         match &self.loss {
             _ if self.active.len() >= ACTIVE_MAX => false,
             Some(loss) if loss.fault.needs_witnesses() => fault == Fault::ClockJump,
-            // A corrupt record is only repaired when it is read, so a node with corruption never counts as caught up.
-            // Once a node has corruption, the only further data loss that is allowed is more corruption on that node.
+            // A corrupt record is only repaired when it is read, so a node with corrupt records never counts as caught
+            // up. For the rest of the run, the only data loss allowed is more corruption on the same node.
             Some(loss) if fault.loses_data() => fault == Fault::Corrupt && loss.fault == fault && loss.node == node,
             _ => self.active.is_empty() || !fault.needs_witnesses(),
         }

@@ -1,8 +1,10 @@
-//! Redis clients and native clients contend for a few keys while faults are injected. Every key's history must be
-//! linearizable, most operations must have a definite outcome, and every command must succeed once the faults heal.
+//! Redis clients and native clients, which use the Rust library, contend for a few keys while faults are injected.
+//! Every key's history must be linearizable. For most operations, the client must learn whether they were applied (a
+//! definite outcome). Every command must succeed once the faults heal.
 //!
-//! Clients send their requests in bursts, and faults begin and end in the middle of a burst. A run thereby has high
-//! contention at the moments that matter, and spans many timeouts with only a few hundred operations.
+//! Clients send their requests in bursts, and faults begin and end in the middle of a burst. Contention is therefore
+//! high whenever a fault begins or ends. The pauses between bursts let a run last for many timeout periods with only a
+//! few hundred operations.
 
 mod checker_tests;
 mod faults;
@@ -44,15 +46,15 @@ const BURSTS: u32 = 24;
 const HEALTHY_BURSTS: u32 = 2;
 /// The maximum number of extra bursts that a run adds while it waits for an ownership change to finish.
 const EXTRA_BURSTS_MAX: u32 = 16;
-/// The time from the start of a run until garbage collection first removes tombstones. It consists of the collector's
-/// initial pause and the grace period.
+/// The time from the start of a run until garbage collection first removes tombstones. It is the sum of the collector's
+/// startup delay and the grace period.
 const FIRST_PURGE: Duration = Duration::from_secs(limits::GC_GRACE.as_secs() * 3 / 2);
 /// The minimum percentage of writes that must have a definite outcome under faults. The first limit applies to each
 /// run, and the second to the total of all runs.
 const DEFINITE_PERCENT_OF_RUN: usize = 10;
 const DEFINITE_PERCENT_OVERALL: usize = 70;
 
-/// An event that happens alongside the faults.
+/// An event that happens during a run in addition to the faults, such as an ownership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Event {
     Nothing,
@@ -114,8 +116,8 @@ impl Plan {
             ..Conditions::default()
         };
 
-        // Choose only a few kinds of fault, so that each kind recurs and overlaps with the other kinds. In a run with
-        // all kinds, that would rarely happen.
+        // Choose only a few kinds of fault, so that each chosen kind occurs repeatedly and overlaps with the other
+        // chosen kinds. Such overlaps would be rare in a run that used all kinds.
         let count = rng.random_range(2..=7);
         let mut faults: Vec<Fault> = Fault::ALL.sample(rng, count).copied().collect();
         faults.extend([Fault::Pause, Fault::Kill, Fault::ClockJump].into_iter().filter(|_| rng.random_bool(0.25)));
@@ -188,7 +190,8 @@ impl Bursts {
             for _ in 0..rng.random_range(1..=2) {
                 step().await;
             }
-            // A step can finish without any time passing.
+            // A step can finish without any virtual time passing. Sleep briefly, so that `next` does not select the
+            // same burst again.
             sleep(Duration::from_millis(1)).await;
         }
     }
@@ -265,14 +268,15 @@ impl Run<'_> {
         tokio::join!(join_all(redis), join_all(native), request_change, faults);
     }
 
-    /// Deletes the hot keys, ages their tombstones, and waits until just before the nodes try to remove them.
+    /// Deletes the contended keys, and moves all clocks forward so that the tombstones are old enough to be removed.
+    /// Then waits until about the time when the nodes try to remove them.
     async fn await_tombstone_removal(&mut self) {
         self.redis[0].delete_hot_keys().await;
         // The offset exceeds the largest clock jump plus the minimum age of a removable tombstone.
         self.injector.heal(&mut self.cluster, 2 * 3_600_000).await;
         let simulation = &self.cluster.simulation;
-        // The random offset makes the clients race with the tombstone removal in some runs, and use the keys only after
-        // the removal in other runs.
+        // In some runs, the random offset makes the clients' next requests race with the tombstone removal. In other
+        // runs, the requests start only after the removal.
         let offset = Duration::from_millis(simulation.rng("removal").random_range(0..300));
         sleep((FIRST_PURGE + offset - Duration::from_millis(30)).saturating_sub(simulation.elapsed())).await;
     }
@@ -301,7 +305,7 @@ struct Summary {
     faults: Vec<Fault>,
     changed_owners: bool,
     removed_tombstones: u64,
-    /// The size of the checker's largest search.
+    /// The number of states that the linearizability checker visited in its largest search.
     configurations: usize,
     trace: u64,
 }
@@ -420,7 +424,8 @@ fn all_commands_with_strict_quorums() {
     run_seeds(1, false);
 }
 
-/// Plain reads and writes may use fallback nodes here, so only read-modify-write commands and strict reads are sent.
+/// With sloppy quorums, plain reads and writes may use fallback nodes and are not linearizable. The clients therefore
+/// send only read-modify-write commands and strict reads.
 #[test]
 fn conditional_commands_with_sloppy_quorums() {
     run_seeds(1, true);

@@ -1,7 +1,7 @@
 //! Namespaces are created, changed and dropped at run time, under load and faults.
 //!
-//! An acknowledged change is never lost, all nodes end with the same catalog, a namespace never shows the data of an
-//! earlier incarnation, and the data of a dropped namespace is deleted everywhere.
+//! An acknowledged change is never lost, and all nodes end with the same catalog. A recreated namespace never shows the
+//! data of the dropped namespace that had the same name. The data of a dropped namespace is deleted everywhere.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ use crate::ownership::{commit_change, durable_setup, node, start_cluster, start_
 use crate::replicas::records;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
 
-/// The number of keys that are written to each incarnation of a namespace.
+/// The number of keys that are written to a namespace each time it is created.
 const KEYS: usize = 12;
 /// The time within which a change must reach a node that is reachable again.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -96,7 +96,8 @@ async fn stored_keyspaces(cluster: &Cluster) -> BTreeSet<String> {
     keyspaces
 }
 
-/// Returns the number of hints and garbage collection frontiers that mention a keyspace.
+/// Returns the number of entries in the nodes' system buckets whose key mentions a keyspace. Such entries are hints and
+/// records of garbage collection progress.
 async fn system_entries(cluster: &Cluster, keyspace: &str) -> usize {
     let mut count = 0;
     for engine in cluster.engines().values() {
@@ -106,7 +107,7 @@ async fn system_entries(cluster: &Cluster, keyspace: &str) -> usize {
     count
 }
 
-/// Waits until all running nodes have the same namespaces and store nothing of any other keyspace.
+/// Waits until all running nodes list the same namespaces, and no node stores records of a dropped namespace.
 async fn settle(cluster: &Cluster, admin: &Client) {
     retry(TIMEOUT, async || {
         let mut reports = Vec::new();
@@ -246,9 +247,9 @@ fn catalog_survives_restarts_and_reaches_new_nodes() {
     });
 }
 
-/// A namespace is dropped and created again under the same name. Contexts and backups from the old namespace must not
-/// supersede writes to the new one, but the backup must still be restorable into it. The test also checks that creating
-/// a namespace does not rebuild the hash trees.
+/// A namespace is dropped and created again under the same name. Causal contexts and backups from the old namespace
+/// must not supersede writes to the new namespace, but a backup of the old namespace must still be restorable into the
+/// new one. The test also checks that creating a namespace does not rebuild the hash trees.
 #[test]
 fn successor_does_not_reuse_the_dots_of_a_dropped_namespace() {
     simulate(5, 0.0, |simulation| async move {
@@ -314,8 +315,8 @@ fn delayed_write_does_not_reach_the_successor() {
 async fn administer(admin: &Client, id: u64, stop: &Cell<bool>) -> (u64, Vec<Namespace>) {
     let name = namespace(&format!("own{id}"));
     let client = admin.in_namespace(name.clone());
-    // An attempt that failed may still have taken effect. Its retry then fails with an error that contains `text`, such
-    // as "already exists", which counts as success.
+    // A request that returned an error may still have taken effect. Retrying it then fails with an error that contains
+    // `text`, such as "already exists". Treat that error as success.
     let tolerating = |outcome: Result<_, ClientError>, text: &str| match outcome {
         Err(error) if !error.to_string().contains(text) => Err(error),
         _ => Ok(()),

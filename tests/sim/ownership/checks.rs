@@ -14,10 +14,11 @@ use crate::replicas::difference_for_view;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time after a change within which owners must converge and former owners must drop their data.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The factor by which a node may exceed its ideal share. One extra partition is always allowed.
+/// The factor by which a node's number of partitions may exceed its ideal share. One extra partition is always allowed.
 const TOLERANCE: f64 = 1.05;
 
-/// Describes why the change is unfinished. Returns `None` if all nodes have confirmed the same stable layout.
+/// Describes why the ownership change is unfinished, ignoring the nodes in `without`. Returns `None` if all other
+/// running nodes have confirmed the same layout and no change is in progress.
 fn instability(cluster: &Cluster, without: &[usize]) -> Option<String> {
     let running: Vec<usize> = cluster.running().into_iter().filter(|number| !without.contains(number)).collect();
     let first = cluster.layout_of(running[0]);

@@ -17,8 +17,8 @@ pub(super) fn set_copies(n: u8) -> Change {
     Change::Copies { namespace: Namespace::default(), n }
 }
 
-/// A load on the second namespace, if the scenario has such a namespace. The change to the default namespace must not
-/// affect this load.
+/// Reads and writes on the second namespace, if the scenario has one. Changing the replication factor of the default
+/// namespace must not affect them.
 pub(super) struct SecondaryLoad {
     pub(super) history: History,
     client: Option<Client>,

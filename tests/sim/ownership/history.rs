@@ -21,13 +21,14 @@ use crate::world::Simulation;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The request timeout in `History::probe` and `History::increment`. They may use a node that is unable to respond.
+/// The request timeout in `History::probe` and `History::increment`. It is short because these methods may send
+/// requests to a node that is unable to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The name of the reader that verifies the final state.
 const FINAL_READER: &str = "the final check";
 
-/// The highest attempted and acknowledged numbers of a key.
+/// The highest number that a writer has tried to write to a key, and the highest number that was acknowledged.
 #[derive(Debug, Clone, Copy, Default)]
 struct Register {
     attempted: u64,
@@ -183,7 +184,7 @@ impl History {
         }
     }
 
-    /// Writes each of these keys once.
+    /// Writes each key in `keys` once.
     pub(crate) async fn fill(&self, client: &Client, keys: Range<usize>) {
         for key in keys {
             let mut context = CausalContext::default();

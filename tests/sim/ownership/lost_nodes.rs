@@ -13,7 +13,7 @@ use crate::ownership::history::History;
 use crate::ownership::{KEYS, STAGE_TIMEOUT, commit_change, conditions, node, start_cluster, wait_for_stage};
 use crate::world::{Simulation, simulate};
 
-/// Enough time to detect the death and to finish a change that is not blocked.
+/// Enough time for the cluster to detect a dead node and then finish an ownership change that is not blocked.
 const DETECTION_TIME: Duration = Duration::from_secs(20);
 /// A spare node. It takes no part in the change unless it replaces a lost node.
 const SPARE: usize = 7;
@@ -155,12 +155,12 @@ fn death_of_owner_during_change_can_be_resolved() {
         let was_blocked = simulate(4, 0.0, move |simulation| {
             death_scenario(simulation, Victim::OwnerInLeave, Stage::Spreading, remedy)
         });
-        assert!(was_blocked, "the change finished although the victim was to gain partitions");
+        assert!(was_blocked, "the change finished although the dead node was supposed to receive new partitions");
     }
     for stage in [Stage::Spreading, Stage::Reading] {
         let was_blocked =
             simulate(5, 0.0, move |simulation| death_scenario(simulation, Victim::OwnerInJoin, stage, Remedy::Remove));
-        assert!(!was_blocked, "the change was blocked although the victim was only to lose partitions");
+        assert!(!was_blocked, "the change was blocked although the dead node only had to give up partitions");
     }
 }
 
@@ -174,9 +174,9 @@ fn death_of_leaving_node_does_not_block() {
     }
 }
 
-/// With R = W = 1, a node that appears to be down might still serve requests with the old layout. The change therefore
-/// waits until the node is removed. This holds even if the node was leaving, or if reads have already moved to the new
-/// owners.
+/// With R = W = 1, a node that appears to be down might still serve requests with the old layout. The ownership change
+/// therefore waits until the operator removes the node. The change waits even if the node was leaving anyway, and even
+/// if reads have already moved to the new owners.
 async fn quorum_of_one_scenario(simulation: Simulation, role: Victim, stage: Stage) {
     let setup =
         Setup { nodes: role.founders(), survives_crash: true, strict: true, quorum_of_one: true, ..Setup::default() };
@@ -216,7 +216,7 @@ fn blocking_member_can_be_removed_at_any_stage() {
     }
 }
 
-/// The proposing node enforces the safety checks, whichever client sends the request.
+/// The node that proposes a layout change runs the safety checks itself, so they do not depend on the client.
 #[test]
 fn unsafe_change_is_rejected_unless_forced() {
     simulate(1, 0.0, |simulation| async move {

@@ -22,13 +22,14 @@ fn remove(number: usize) -> Change {
     Change::Remove { name: node(number) }
 }
 
-/// Checks whether a node is a member that the layout does not yet list as permanently lost.
+/// Checks whether the layout lists a node as a member and has not yet marked it as permanently lost.
 fn is_expected(layout: &Layout, number: usize) -> bool {
     layout.members().contains_key(&node(number)) && !layout.is_dead(&node(number))
 }
 
-/// Removes the lost members as the manual describes. Each removal is first forced without a majority. If the node
-/// rejects that, for example because a majority responds again, the removal is requested normally.
+/// Removes the lost members as the manual describes. Each removal is first requested with the override that needs no
+/// majority. If the node rejects the override, for example because a majority responds again, the removal is requested
+/// as a normal change.
 async fn remove_majority(cluster: &Cluster) {
     let start = Instant::now();
     loop {
@@ -99,7 +100,8 @@ fn majority_lost_during_change_can_be_removed() {
     }
 }
 
-/// The majority is only partitioned away. Both sides accept writes until the partition heals.
+/// The majority is still running, but a network partition cuts it off while the minority removes it. Both sides accept
+/// writes until the partition heals.
 async fn majority_is_partitioned(simulation: Simulation) {
     let mut cluster = start_cluster(&simulation, 5, false).await;
     let (minority_client, majority_client) = (cluster.pinned(1, 1).await, cluster.pinned(2, 4).await);

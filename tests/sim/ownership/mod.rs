@@ -84,7 +84,7 @@ enum Fault {
     Isolate,
     /// The cluster is partitioned into two halves.
     Halves,
-    /// Like `Halves`, and each half requests a different change.
+    /// Like `Halves`, but a different change is also requested in each half.
     Disagree,
     /// The change is cancelled and then requested again.
     Cancel,
@@ -232,7 +232,8 @@ impl Scenario {
         if self.kind == ChangeKind::Replace { 2 } else { rng.random_range(2..=3) }
     }
 
-    /// Injects the fault. Returns the weights that were committed meanwhile, which the final layout must contain.
+    /// Injects the fault. Returns each weight change that was committed during the fault, as a node number and a
+    /// weight. The final layout must contain these weights.
     async fn inject_fault(&self, cluster: &mut Cluster, rng: &mut StdRng) -> Vec<(usize, u32)> {
         let mut committed = Vec::new();
         let victim = match self.fault {
@@ -279,7 +280,8 @@ impl Scenario {
     }
 }
 
-/// Requests a change until it is committed or has already been applied.
+/// Repeatedly requests a change through node `via`, until the change is committed or no longer applies to that node's
+/// layout, which means that it was already made.
 async fn commit_change(cluster: &Cluster, via: usize, change: Change) {
     let start = Instant::now();
     while let Err(error) = cluster.change_layout(via, change.clone()).await {
@@ -440,8 +442,8 @@ fn cluster_grows_and_shrinks_under_load() {
     });
 }
 
-/// A coordinator is isolated during a whole change and returns with the old layout. It must neither read from nor write
-/// to former owners.
+/// A coordinator is isolated for the whole of an ownership change, and then reconnects while it still has the old
+/// layout. It must neither read from nor write to former owners.
 async fn isolated_coordinator(simulation: Simulation, leaves_too: bool) {
     let mut cluster = start_cluster(&simulation, 6, false).await;
     let (one, probe) = (cluster.client(1).await, cluster.pinned(2, 4).await);
@@ -492,7 +494,7 @@ async fn isolated_coordinator(simulation: Simulation, leaves_too: bool) {
 /// `SIM_SEEDS` sets the number of seeds.
 #[test]
 fn coordinator_with_stale_layout_is_rejected() {
-    // The first seed is known to catch a node that does not reject requests with an old layout.
+    // Seed 801 is known to make this test fail if nodes accept requests that were routed with an old layout.
     for seed in seeds(801, 1) {
         simulate(seed, 0.0, move |simulation| isolated_coordinator(simulation, seed % 2 == 0));
     }

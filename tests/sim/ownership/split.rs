@@ -39,7 +39,7 @@ async fn scan_keys(cluster: &Cluster, prefix: &str, midway: impl AsyncFn()) -> V
     keys
 }
 
-/// All nodes restart at the end, which checks that their stored state uses the new partitions.
+/// All nodes restart at the end, to check that they have persisted the new number of partitions.
 #[test]
 fn scan_and_load_continue_through_two_splits() {
     simulate(1, 0.0, |simulation: Simulation| async move {

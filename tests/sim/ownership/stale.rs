@@ -1,6 +1,6 @@
-//! Stale participants in an ownership change. The tests cover a coordinator with the old layout, a removed member that
-//! returns with data that no other node has, owners that lose their data just before a former owner drops its copy, and
-//! a delayed duplicate of a write.
+//! Ownership changes that involve an outdated node or message. The tests cover four cases: a coordinator still uses the
+//! old layout; a removed member returns with data that no other node has; the owners lose their data just before a
+//! former owner drops its copy; and a duplicate of a write arrives late.
 
 use std::time::Duration;
 
@@ -150,9 +150,10 @@ fn former_owner_drops_records_only_when_owners_have_them() {
     simulate(1, 0.0, owners_lose_data);
 }
 
-/// A write is overwritten many times. A delayed duplicate of that write then reaches a current owner, which has
-/// restarted and no longer recognizes it. Next, the duplicate reaches a future owner, which receives writes but serves
-/// no reads yet. The future owner recognizes the duplicate and must notify the current owner.
+/// A value is overwritten many times. A delayed duplicate of the original write then reaches a current owner, which has
+/// restarted and therefore does not recognize it as a duplicate. Next, the duplicate reaches a future owner, a node
+/// that is gaining the partition and receives writes but serves no reads yet. The future owner recognizes the duplicate
+/// and must notify the current owner.
 async fn duplicate_of_replaced_write(simulation: Simulation) {
     let mut cluster = start_cluster(&simulation, 3, false).await;
     let client = cluster.client(1).await;

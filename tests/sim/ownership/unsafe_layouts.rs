@@ -75,7 +75,8 @@ fn detects_reads_moved_before_copying() {
     assert!(violations.iter().any(|violation| violation.contains("after 1 had been acknowledged")), "{violations:?}");
 }
 
-/// A namespace with one replica is read as if it had three.
+/// The injected layout raises a namespace's replication factor from one to three, and lets reads use the two new
+/// replicas before any data was copied to them.
 #[test]
 fn detects_reads_before_new_replicas_exist() {
     let (mut current, next) = (placement(&[1, 2, 3], |_| 100), placement(&[1, 2, 3], |_| 100));

@@ -56,8 +56,9 @@ impl Workload {
         }
     }
 
-    /// Sends one pipeline. It first stores the number of the last message in the publisher's key, and then publishes
-    /// the messages.
+    /// Sends one pipeline. The pipeline first stores the number of its last message in a key that is named after the
+    /// publisher, and then publishes the messages. Subscribers read that key to check that no message overtakes the
+    /// write.
     async fn publish(&self, connection: &mut Connection, ids: &[MessageId]) -> io::Result<()> {
         let (publisher, last) = ids[ids.len() - 1];
         let mut commands = vec![format!("SET {publisher} {last}")];
@@ -158,9 +159,9 @@ async fn inject_faults(cluster: &mut Cluster) {
                 sleep(duration).await;
                 cluster.start_node(node).await;
             }
-            // Cut one peer off from the node until the node crashes, so that the peer misses the node's last messages.
-            // If `kind` is 5, the node also restarts while the peer is cut off, so the peer misses all messages from
-            // the restarted process.
+            // Cut the link between `node` and `other` until `node` crashes, so that `other` misses the last messages
+            // from `node`. If `kind` is 5, `node` is also restarted just after the link is cut, so `other` receives no
+            // message at all from that new process.
             kind => {
                 if kind == 5 {
                     cluster.stop(node).await;

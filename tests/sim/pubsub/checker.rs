@@ -18,7 +18,8 @@ pub(super) enum Outcome {
 pub(super) struct Publication {
     pub(super) sent_at: Duration,
     pub(super) outcome: Outcome,
-    /// Whether the preceding write, which stores the message's number, succeeded.
+    /// Whether the `SET` that precedes the message in its pipeline succeeded. That `SET` stores the number of the
+    /// pipeline's last message in the publisher's key.
     pub(super) is_written: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Pub/sub across nodes. This file has single scenarios; `chaos` runs random faults against the `checker`.
+//! Pub/sub across nodes. This file tests individual scenarios. The `chaos` module injects random faults, and verifies
+//! the resulting history with the `checker` module.
 
 mod chaos;
 mod checker;

@@ -19,7 +19,8 @@ const REPORTED_OPERATIONS: usize = 12;
 /// A point in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment {
-    /// The position among all invocations and completions. Unlike `elapsed`, it is never equal for two events.
+    /// The index of this event in the sequence of all invocations and completions. Two events can have the same
+    /// `elapsed` time, but never the same index.
     pub(crate) sequence: u64,
     pub(crate) elapsed: Duration,
 }
@@ -29,7 +30,8 @@ pub(crate) struct Moment {
 pub(crate) enum Outcome {
     /// The operation took effect before it completed, and produced this normalized reply.
     Reply(Reply),
-    /// The operation took effect before it completed, as part of a command whose reply is a sum over several keys.
+    /// The operation took effect before it completed, but its own result is unknown. It was part of a command on
+    /// several keys, such as `DEL`, whose reply is only a total count.
     Applied,
     /// The operation failed with this error and must never take effect.
     NotApplied(String),
@@ -71,8 +73,8 @@ pub(crate) struct Operation {
     pub(crate) outcome: Outcome,
     pub(crate) invoked: Moment,
     pub(crate) completed: Moment,
-    /// Indexes of earlier operations in the same pipeline. Each of them that has a definite outcome takes effect before
-    /// this operation.
+    /// Indexes of earlier operations in the same pipeline. If such an operation has a definite outcome, it must take
+    /// effect before this operation.
     pub(crate) after: Vec<usize>,
 }
 
@@ -127,15 +129,17 @@ struct Search<'a> {
     required: &'a [usize],
     /// Indexes of the indeterminate writes.
     optional: &'a [usize],
-    /// For each operation, 1 if it is required and has been linearized. Bytes compare faster than booleans.
+    /// For each operation, 1 if it is listed in `required` and has been linearized, and 0 if not. The flags are bytes
+    /// because bytes compare faster than booleans.
     linearized: Vec<u8>,
-    /// For each visited combination of `linearized` and state, one bit set per visit. The bit set records which
-    /// optional operations had been applied.
+    /// The configurations visited so far. The key is the value of `linearized` and the state of the model. The value
+    /// has one bit set per visit, which records the writes in `optional` that had been applied.
     visited: BTreeMap<(Vec<u8>, State), Vec<u64>>,
     configurations: usize,
     /// The length of the longest prefix of `required` that could be linearized.
     furthest: usize,
-    /// Replies that the model allowed for the first operation after that prefix.
+    /// Replies that the model would have allowed for `required[furthest]`, the first operation that could not be
+    /// linearized.
     expected: BTreeSet<Reply>,
 }
 
@@ -153,7 +157,8 @@ impl Search<'_> {
         let oldest = &operations[required[first]];
         self.record_progress(first, oldest, state);
 
-        // An operation can be next only if it was invoked before every remaining operation completed.
+        // An operation can be linearized next only if it was invoked before the earliest completion of any remaining
+        // operation.
         let is_ready = |index: &usize| {
             let is_done =
                 |earlier: &usize| self.linearized[*earlier] == 1 || !operations[*earlier].outcome.is_definite();
@@ -171,8 +176,9 @@ impl Search<'_> {
             let before = moves.len();
             moves.extend(allowed.map(|(_, next)| (index, next)));
             if operation.is_pure() && moves.len() > before {
-                // This operation leaves the state unchanged and its reply fits here. If any linearization exists, it
-                // stays valid when the operation is moved to this point, so no other move needs to be tried.
+                // This operation leaves the state unchanged, and the model allows its reply in the current state. Any
+                // valid linearization stays valid if this operation is moved to the current position, so no other
+                // operation needs to be tried here.
                 return self.extend_with(index, first, used, state);
             }
         }
@@ -199,8 +205,9 @@ impl Search<'_> {
             return false;
         }
         let earlier = self.visited.entry((self.linearized.clone(), state.clone())).or_default();
-        // Skip this configuration if an earlier visit reached it with a subset of these optional operations. That visit
-        // has already explored every choice that is available now.
+        // Skip this configuration if an earlier visit reached it after applying only a subset of the indeterminate
+        // writes in `used`. That visit had at least the same writes left to apply, so it has explored every choice that
+        // is available now.
         if earlier.iter().any(|earlier| earlier & !used == 0) {
             return false;
         }
@@ -241,7 +248,8 @@ impl Search<'_> {
             } else if other.command.is_read() {
                 false
             } else {
-                // A failed write of any age may be the cause.
+                // Show failed writes even if they are old, because a failed write that took effect late may have caused
+                // the violation.
                 failed_writes += 1;
                 other.is_indeterminate_write() || failed_writes <= REPORTED_OPERATIONS
             };

@@ -74,8 +74,8 @@ impl History {
         &self.keys[key]
     }
 
-    /// Records an invocation, which must happen before the request is sent. The operation is indeterminate until it is
-    /// completed. `pipeline` lists the operations that were sent before it in the same pipeline.
+    /// Records the invocation of an operation. Call this before sending the request. The operation's outcome is
+    /// indeterminate until `complete` is called. `pipeline` lists the earlier operations of the same pipeline.
     pub(crate) fn invoke(
         &mut self,
         client: &str,
@@ -118,7 +118,8 @@ impl History {
         tally
     }
 
-    /// Checks every key. Returns the size of the largest search, or a report on the first key that fails.
+    /// Checks every key. Returns the highest number of configurations that the checker visited for one key, or a report
+    /// on the first key that is not linearizable.
     pub(crate) fn check(&self) -> Result<usize, String> {
         let results: Vec<_> = self.keys.iter().map(|operations| checker::check(operations)).collect();
         let failed: Vec<usize> = (0..results.len()).filter(|key| results[*key].is_err()).collect();

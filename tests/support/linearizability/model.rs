@@ -1,6 +1,6 @@
-//! The sequential specification of one key, for Redis commands and for the native client.
+//! The sequential specification of one key, for Redis commands and for the native client (the Rust client library).
 //!
-//! The model only records whether a key has a TTL. Workloads use TTLs that never run out.
+//! The model records only whether a key has a TTL, not when the key expires. Workloads use TTLs that never run out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -55,22 +55,23 @@ pub(crate) fn is_read(name: &str) -> bool {
 pub(crate) enum Command {
     /// The name and arguments of a Redis command, without the key.
     Redis(Vec<String>),
-    /// A Redis `WATCH`. `context` identifies it for the transaction that depends on it.
+    /// A Redis `WATCH`. `context` is an ID by which the later transaction refers to this `WATCH`.
     Watch { context: u64 },
     /// Redis commands that run atomically, in a transaction or a script.
     Atomic {
         commands: Vec<Self>,
         /// The context of the preceding `WATCH`, if any.
         watch: Option<u64>,
-        /// Whether the cluster may remove tombstones. If so, a transaction that watches a key without a value may fail
-        /// although nothing was written.
+        /// Whether the cluster may remove tombstones during the test. In that case, a transaction whose watched key has
+        /// no value may fail even if the key was not written after the `WATCH`.
         tombstone_removable: bool,
     },
     /// A native `set`.
     Set(String),
     /// A native `delete` without a context.
     Delete,
-    /// A native strict `get`. If a later write uses the returned context, `context` identifies it.
+    /// A native strict `get`. `context` is an ID by which a later if-current write refers to this read, or `None` if no
+    /// write will use the read's causal context.
     Get { context: Option<u64> },
     /// A native `put` with the if-absent condition.
     PutIfAbsent(String),
@@ -78,9 +79,9 @@ pub(crate) enum Command {
     PutIfCurrent {
         context: u64,
         value: Option<String>,
-        /// Whether the read found no value and the cluster may remove tombstones. In that case, as long as the key has
-        /// no value, the store cannot tell whether the key was written since the read. The write may then succeed or
-        /// fail.
+        /// Whether the read that returned the context found no value, and the cluster may remove tombstones. In that
+        /// case, as long as the key has no value, the store cannot tell whether the key was written since the read. The
+        /// write may then succeed or fail.
         tombstone_removable: bool,
     },
 }
@@ -163,13 +164,14 @@ pub(crate) struct Entry {
     pub(crate) has_ttl: bool,
 }
 
-/// The validity of a context that a read returned while the key had its current entry. Once a write changes the entry,
-/// all earlier contexts are stale and have no `Validity`.
+/// Whether the context from an earlier read or `WATCH` is still current. The model tracks a context only until a write
+/// changes the key's `Entry`. After that, the context is stale and has no `Validity`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Validity {
     /// Nothing was written since the read, so an if-current write must succeed.
     Current,
-    /// A write left the entry unchanged. The store may or may not have created a version for it.
+    /// A write since the read left the entry unchanged. The store may or may not have created a new version for that
+    /// write, so an if-current write may succeed or fail.
     Rewritten,
 }
 
@@ -435,7 +437,8 @@ fn execute_on_set(members: &mut BTreeSet<String>, arguments: &[&str]) -> Execute
         ["SCARD"] => count(members.len()),
         ["SADD", member] => flag(members.insert(member.to_owned())),
         ["SREM", member] => flag(members.remove(member)),
-        // `State::step_redis` handles a set that has members, because any of them may be chosen.
+        // The set is empty here. `State::step_redis` handles `SPOP` on a non-empty set, because any member may be
+        // popped.
         ["SPOP"] => Reply::Nil,
         _ => unknown(arguments),
     })

@@ -1,7 +1,7 @@
 //! Redis clients and native clients that contend for a few keys and record what they see.
 //!
-//! The workload keeps the checker's search small: written values are unique, the number of unresolved writes per key is
-//! bounded, and a key is replaced by a fresh one when its history grows long.
+//! The workload keeps the checker's search small in three ways: written values are unique, each key has only a limited
+//! number of writes whose outcome is unknown, and the clients switch to a fresh key when a key's history grows long.
 
 use std::cell::{Ref, RefCell};
 use std::io;
@@ -20,9 +20,9 @@ use crate::linearizability::history::{History, OperationId, key_name};
 use crate::linearizability::model::{self, CONDITION_FAILED, Command, Entry, Value, WRONG_TYPE};
 use crate::resp_client::{Connection, Reply};
 
-/// A key is replaced once it has this many operations.
+/// The clients switch to a fresh key once a key has this many operations.
 const KEY_OPERATIONS_MAX: usize = 80;
-/// A key is replaced once this many of its writes have ended as indeterminate.
+/// The clients switch to a fresh key once this many writes to a key have ended with an unknown outcome.
 const KEY_INDETERMINATE_MAX: usize = 4;
 /// No write is sent to a key while this many of its writes are indeterminate or in flight.
 const KEY_UNRESOLVED_MAX: usize = 7;
@@ -131,7 +131,7 @@ const SORTED_SET: Templates = &[
     "ZPOPMIN $k",
     "ZPOPMAX $k",
 ];
-/// Each key gets most of its commands from one of these families.
+/// The command families, which are groups of related templates. Each key gets most of its commands from one family.
 const STRING_FAMILIES: [Templates; 3] = [REGISTER, COUNTER, BYTES];
 const COLLECTION_FAMILIES: [Templates; 4] = [HASH, SET, LIST, SORTED_SET];
 
@@ -166,7 +166,7 @@ pub(crate) struct Workload {
 
 #[derive(Default)]
 struct Keys {
-    /// The family of each key, by the key's index.
+    /// The command family that is used for each key, by the key's index.
     families: Vec<Templates>,
     /// The keys that receive writes.
     hot: Vec<usize>,
@@ -176,7 +176,7 @@ struct Keys {
 
 /// A Redis command with its operations, one for each key.
 struct Request {
-    /// `MULTI` and the queued commands, if the command is `EXEC`.
+    /// If the command is `EXEC`, the commands to send before it: `MULTI` and the commands of the transaction.
     queued: Vec<String>,
     text: String,
     operations: Vec<OperationId>,
@@ -205,13 +205,14 @@ impl Workload {
         keys.serial
     }
 
-    /// Returns a unique integer. Values are so far apart that increments do not turn one into another.
+    /// Returns a unique integer. The integers are multiples of 1000, so the workload's small increments never turn one
+    /// unique value into another.
     fn unique_value(&self) -> String {
         format!("{}000", self.serial())
     }
 
-    /// Returns the hot key at index `slot`. If that key's history has reached its limit, the key is first replaced by a
-    /// fresh key.
+    /// Returns the key at index `slot` of the hot keys, which are the keys that currently receive writes. If that key's
+    /// history has reached its limit, first replaces the key with a fresh key.
     fn hot_key(&self, slot: usize, rng: &mut StdRng) -> usize {
         let key = self.keys.borrow().hot[slot];
         let is_full = {
@@ -328,7 +329,8 @@ impl Workload {
         let operations = vec![self.history.borrow_mut().invoke(client, key, command, &operations_of(pipeline))];
         let queued = lines.iter().map(|line| line.replace("$k", &key_name(key)));
         if watch.is_none() && rng.random_bool(0.4) {
-            // The test client separates arguments by spaces.
+            // The test client splits commands at spaces, so replace the spaces inside the script and inside each of its
+            // arguments.
             let arguments: Vec<String> = queued.map(|line| line.replace(' ', ",")).collect();
             let text = format!("EVAL {} 1 {} {}", SCRIPT.replace(' ', "\t"), key_name(key), arguments.join(" "));
             pipeline.push(Request { queued: Vec::new(), text, operations });
@@ -338,12 +340,14 @@ impl Workload {
         }
     }
 
-    /// Like [`Self::invoke`], for `WATCH` and a read of the key. Returns the context of `WATCH`.
+    /// Like [`Self::invoke`], for `WATCH` followed by a read of the key. Returns the ID by which the later transaction
+    /// refers to this `WATCH`.
     fn invoke_watch(&self, client: &str, key: usize, rng: &mut StdRng, pipeline: &mut Vec<Request>) -> u64 {
         let context = self.serial();
         let operations = vec![self.history.borrow_mut().invoke(client, key, Command::Watch { context }, &[])];
         pipeline.push(Request { queued: Vec::new(), text: format!("WATCH {}", key_name(key)), operations });
-        // The first template of a family reads the whole value. After `WATCH`, that read is never sloppy.
+        // The first template of each command family reads the whole value. A read after `WATCH` never uses a sloppy
+        // quorum, so it is linearizable even if `Options::plain` is false.
         let read = self.keys.borrow().families[key][0];
         self.invoke(client, read, [key, key], rng, pipeline);
         context
@@ -380,7 +384,8 @@ fn random_family(rng: &mut StdRng) -> Templates {
 fn redis_outcome(command: &Command, reply: &Reply, position: usize, keys: usize) -> Outcome {
     match (command.normalize(reply), reply) {
         (None, Reply::Error(text)) if text.starts_with("UNCERTAIN") => Outcome::Indeterminate(text.clone()),
-        // Only `UNCERTAIN` warns a client that a failed write may take effect.
+        // A failed write may take effect only if its error is `UNCERTAIN`. Every other error promises that it had no
+        // effect.
         (None, _) => Outcome::NotApplied(reply.to_string()),
         (Some(Reply::Array(values)), _) if keys > 1 && values.len() == keys => Outcome::Reply(values[position].clone()),
         (Some(Reply::Integer(deleted)), _) if keys > 1 => match usize::try_from(deleted) {
@@ -409,7 +414,7 @@ pub(crate) struct RedisClient<'a, S> {
     rng: StdRng,
     /// The node and the connection to it.
     connection: Option<(usize, Connection)>,
-    /// The key that the connection watches, and the context of the `WATCH`.
+    /// The key that the connection watches, and the ID of the `WATCH` in the history.
     watched: Option<(usize, u64)>,
 }
 
@@ -470,7 +475,7 @@ impl<'a, S: Servers> RedisClient<'a, S> {
         self.exchange(&pipeline).await;
     }
 
-    /// Sends every kind of command until it has a definite outcome. Fails if that takes too long.
+    /// Sends every kind of command, and repeats each until it has a definite outcome. Fails if that takes too long.
     pub(crate) async fn run_every_command(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let workload = self.workload;
@@ -555,7 +560,7 @@ async fn receive(connection: &mut Connection, request: &Request) -> io::Result<R
     connection.receive().await
 }
 
-/// A strict read whose context an if-current write will use.
+/// The result of a strict read, saved so that a later if-current write can use its causal context.
 struct SavedRead {
     key: usize,
     id: u64,
@@ -709,7 +714,8 @@ fn failed_write_outcome(error: &ClientError) -> Outcome {
     }
 }
 
-/// Converts the result of a native read to a reply. Siblings yield a reply that the model never produces.
+/// Converts the result of a native read to a reply. If the key has several siblings, returns a reply that the model
+/// never produces, so that the check fails.
 fn snapshot(found: &Found) -> Reply {
     let mut values = found
         .siblings
