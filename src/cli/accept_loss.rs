@@ -10,11 +10,13 @@ use crate::storage;
 /// Arguments of `accept-loss`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A node that finds part of its log corrupt or missing serves no reads until other replicas have \
-repaired it. If some of its data has no other replica, it waits for this command. Afterwards, overwritten values and \
-deleted keys may reappear, and recent keys may be missing. Run the command on the node's host, with the node's \
-configuration. Add --node-data-dir if the node gets its data directory from a flag or the environment, as it does \
-under the systemd unit. The node may be running or stopped.
+    after_help = "If a node finds that part of its storage log is corrupt or missing, it serves no reads until it has \
+been repaired from other replicas. If some of its data has no other replica, that repair is impossible, and the node \
+waits for you to accept the loss with this command. Afterwards, overwritten values and deleted keys may reappear, and \
+recently written keys may be missing.
+
+Run the command on the node's host, with the node's configuration. Add --node-data-dir if the node gets its data \
+directory from a flag or the environment, as it does under the systemd unit. The node may be running or stopped.
 
 Examples:
   dynamomini accept-loss --config node.toml

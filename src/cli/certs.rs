@@ -22,10 +22,10 @@ use crate::net::grants::Grant;
   dynamomini certs client web --grant orders:get+put"
 )]
 pub(crate) struct Args {
-    /// The directory that holds the CA and receives the new files.
+    /// The directory that contains the certificate authority (CA). New files are written there too.
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
-    /// Overwrite existing files, or override the safety checks of `revoke`.
+    /// Overwrite existing files. With `revoke`, skip the safety checks instead.
     #[arg(long, global = true)]
     force: bool,
     #[command(subcommand)]
@@ -99,11 +99,12 @@ enum Command {
         #[command(flatten)]
         days: Days,
     },
-    /// Shut a certificate out of a running cluster, and close its open connections.
+    /// Revoke a certificate in a running cluster, and close the connections that use it.
     Revoke(Box<revoke::Revoke>),
-    /// List the revoked certificates of a running cluster, and the nodes that enforce them.
+    /// List the revoked certificates of a running cluster, and the nodes that enforce the revocations.
     Revocations(Box<revoke::List>),
-    /// Show the role, grants, hosts, validity, issuer and fingerprints in PEM files. Private keys are never printed.
+    /// Show the role, permissions, hosts, validity, issuer and fingerprints in PEM files. Private keys are never
+    /// printed.
     #[command(after_help = "Example:\n  dynamomini certs show certs/*.crt")]
     Show {
         /// Certificates, signing requests or keys in PEM format.
@@ -128,10 +129,10 @@ enum SubjectArgs {
 
 #[derive(Debug, clap::Args)]
 struct NodeArgs {
-    /// The node's name, as in node.name.
+    /// The node's name, which must match its node.name setting.
     name: NodeName,
-    /// A DNS name or IP address of the node (repeatable). Only external tools check it: nodes authenticate each other
-    /// by node name.
+    /// A DNS name or IP address of the node (repeatable). Only external tools check these hosts, because nodes
+    /// authenticate each other by node name.
     #[arg(long = "host", value_name = "DNS|IP")]
     hosts: Vec<String>,
 }
@@ -143,21 +144,22 @@ struct ClientArgs {
     /// The permissions to grant in one namespace (repeatable).
     #[arg(long = "grant", value_name = "NAMESPACE:PERMISSIONS[:PREFIX]", value_parser = parse_grant)]
     grants: Vec<Grant>,
-    /// Allow all operations except script in all namespaces. Equivalent to --grant '*:*'.
+    /// Allow get, put, delete and scan in all namespaces, but not Lua scripts. Equivalent to --grant '*:*'.
     #[arg(long, conflicts_with = "grants")]
     all: bool,
 }
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 struct Days {
-    /// Validity period in days, capped at the expiry of the CA.
+    /// Validity period in days. The certificate never expires later than the CA.
     #[arg(long, default_value_t = 825)]
     days: u32,
 }
 
 const GRANT_HELP: &str =
-    "A grant has the form NAMESPACE:PERMISSIONS[:PREFIX]. PERMISSIONS lists the allowed operations (get, put, delete, scan, script),
-joined by +. A * matches every namespace, or every operation except script. PREFIX restricts the grant to keys with that prefix.
+    "A grant has the form NAMESPACE:PERMISSIONS[:PREFIX]. PERMISSIONS lists the allowed operations, joined by +: get, \
+put, delete, scan, and script (running Lua scripts). As NAMESPACE, * means every namespace. In PERMISSIONS, * means \
+every operation except script. PREFIX restricts the grant to keys with that prefix.
 
 Examples:
   dynamomini certs client web --grant orders:get+put --grant 'settings_table:get'
@@ -169,7 +171,8 @@ const REQUEST_HELP: &str = "The CA must preserve the request's URI subject alter
   dynamomini://node/NAME  dynamomini://client/NAME  dynamomini://admin/NAME
   dynamomini://grant/NAMESPACE-or-*/PERMISSIONS-or-*/PERCENT-ENCODED-PREFIX  (clients, one for each grant)
   dynamomini-v2://grant/...  (the same, for a grant that includes script)
-It must also set the extended key usages: serverAuth and clientAuth for nodes, and clientAuth otherwise. See certs/README.md.
+The CA must also set the extended key usages: serverAuth and clientAuth for nodes, and only clientAuth for clients and \
+administrators. See certs/README.md.
 
 Example:
   dynamomini certs request node n1 --host db1.example.org";

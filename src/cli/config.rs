@@ -32,13 +32,13 @@ enum Command {
         #[command(flatten)]
         flags: ClientFlags,
     },
-    /// Show each setting of a node with its value and source. Secrets are masked.
+    /// Show each setting of a node, its value and where the value comes from. Secrets are masked.
     #[command(after_help = "Example:\n  DYNAMOMINI_LOG_LEVEL=debug dynamomini config show --config node.toml")]
     Show {
         #[command(flatten)]
         flags: NodeFlags,
     },
-    /// Show each setting of a client with its value and source.
+    /// Show each setting of a client, its value and where the value comes from.
     #[command(after_help = "Example:\n  dynamomini config show-client")]
     ShowClient {
         #[command(flatten)]

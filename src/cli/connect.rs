@@ -18,7 +18,8 @@ use crate::net::TlsMaterial;
 /// Flags that select the cluster, the credentials and the coordinator.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Connect {
-    /// Use only the node with this name. Reads and writes go to it even for keys that it does not own.
+    /// Send all requests to the node with this name. That node coordinates reads and writes even for keys that it does
+    /// not store.
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
     #[command(flatten)]

@@ -11,9 +11,9 @@ use crate::model::types::Condition;
 /// Arguments of `delete`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A delete succeeds whether or not the key had a value. Without --context, all values of the key are deleted. With \
---context, only the values that the context covers are deleted, so a value written after the context was read survives. With \
-several keys, one result line is printed per key, as with `set --batch`.
+    after_help = "A delete succeeds whether or not the key had a value. Without --context, all values of the key are \
+deleted. With --context, only the values that the token identifies are deleted, so a value written after the token was \
+obtained survives. With several keys, one result line is printed per key, as with `set --batch`.
 
 Examples:
   dynamomini delete cart:7
@@ -24,10 +24,11 @@ pub(crate) struct Args {
     /// The keys to delete.
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// A causal context printed by `get` or `put`. Only the values that it covers are deleted.
+    /// Delete only the values that an earlier `get` read or `put` wrote. TOKEN is the causal context that the earlier
+    /// command printed.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
     context: Option<CausalContext>,
-    /// Delete only if the key has not been written since --context was read.
+    /// Delete only if the key has not been written since the token in --context was obtained.
     #[arg(long, requires = "context")]
     if_current: bool,
     #[command(flatten)]

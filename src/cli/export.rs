@@ -18,11 +18,12 @@ use crate::common::escape::join;
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, it writes a dump that Redis can \
-load instead. `import` reads both formats. A Redis dump holds only the latest sibling of each key. FILE is created \
-with mode 0600.
+    after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, it \
+writes a dump that Redis can load instead. `import` reads both formats. If a key has several concurrent values \
+(siblings), a Redis dump contains only the latest. FILE is created with mode 0600.
 
-With --backup, the keys are read from a backup without contacting a cluster, including keys that have since been deleted.
+With --backup, the keys are read from a backup and no cluster is contacted. The export then includes keys that were \
+deleted after the backup.
 
 Examples:
   dynamomini export all.jsonl
@@ -43,7 +44,8 @@ pub(crate) struct Args {
     /// Read the keys from this backup directory or backup file.
     #[arg(long, value_name = "DIR")]
     backup: Option<PathBuf>,
-    /// The number of the backup to read. Defaults to the newest backup that contains the namespace.
+    /// The number of the backup to read, as shown by `backup list`. Defaults to the newest backup that contains the
+    /// namespace.
     #[arg(long, value_name = "NUMBER", requires = "backup")]
     run: Option<u32>,
     /// Skip corrupt parts of the backup.

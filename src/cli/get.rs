@@ -25,19 +25,21 @@ pub(crate) struct Args {
     /// The keys to read.
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// Write the value byte for byte to this file, or to standard output for -.
+    /// Write the value byte for byte to this file. Use - for standard output.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Select one sibling by its number in the list.
+    /// If the key has several concurrent values (siblings), select the one with this number, counting from 1.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     sibling: Option<u32>,
     /// Make the read linearizable, so that no later read returns an older value.
     #[arg(long)]
     strict: bool,
-    /// Print the contacted nodes and their response times to standard error. Requires an administrator certificate.
+    /// Print the nodes that were contacted, and their response times, to standard error. Requires an administrator
+    /// certificate.
     #[arg(long, conflicts_with = "context")]
     explain: bool,
-    /// Print only the causal context, for use with `put` or `delete`.
+    /// Print only the causal context: a token that identifies the values read, for `put --context` or `delete
+    /// --context`.
     #[arg(long, conflicts_with_all = ["out", "sibling"])]
     context: bool,
     #[command(flatten)]
@@ -46,16 +48,19 @@ pub(crate) struct Args {
     connect: Connect,
 }
 
-const HELP: &str = "With one key, the value is printed byte for byte, followed by a newline on a terminal. If the key is not found, \
-the exit status is 1. Concurrent puts can leave a key with several values, called siblings. On a terminal they are listed. \
-Otherwise the list goes to standard error, nothing goes to standard output, and the exit status is 1.
+const HELP: &str = "With one key, the value is printed byte for byte. On a terminal, a newline is added. If the key is \
+not found, the exit status is 1.
+
+Concurrent puts can leave a key with several values, called siblings. If standard output is a terminal, the siblings \
+are listed there. If it is a file or a pipe, the list goes to standard error instead, and the exit status is 1.
 
 With several keys, each value is printed as KEY<TAB>VALUE, with unprintable bytes escaped (\\t \\n \\\\ \\u{7f} \\xff). Missing \
 keys are reported on standard error, and the exit status is 1.
 
-With --json, each key is printed on one line as {\"key\", \"found\", \"context\", \"siblings\": [{\"value\", \"value_base64\", \
-\"expires_at\", \"dot\", \"hlc\"}]}. \"value\" is present only for valid UTF-8, and \"expires_at\" is a Unix time in \
-milliseconds, or null.
+With --json, each key is printed on one line as {\"key\", \"found\", \"context\", \"siblings\": [{\"value\", \
+\"value_base64\", \"expires_at\", \"dot\", \"hlc\"}]}. \"value\" is present only for valid UTF-8. \"expires_at\" is a \
+Unix time in milliseconds, or null. \"dot\" is the unique ID of the write, and \"hlc\" is its timestamp (from a hybrid \
+logical clock).
 
 Examples:
   dynamomini get cart:7

@@ -24,11 +24,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Arguments of `hints`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "When an owner misses a write, another node stores a hint and delivers the write once the owner is back.
+    after_help = "When a replica misses a write, another node stores a hint and delivers the write once the replica is \
+back (hinted handoff).
 
-HINTS is the number of hints that NODE stores for TARGET, and BYTES is their size, excluding the records they refer to. Beyond \
-storage.hints_max hints, a node marks whole partitions for delivery instead; MARKED counts those. OLDEST is the age of the \
-oldest hint or mark.
+HINTS is the number of hints that NODE stores for TARGET, and BYTES is their size, excluding the records they refer \
+to. Once NODE has storage.hints_max hints for TARGET, it stops adding hints and marks whole partitions for delivery \
+instead. MARKED is the number of such partitions. OLDEST is the age of the oldest hint or mark.
 
 --wait returns once everything that was pending at the start has been delivered, and ignores newer hints. The exit status is 1 \
 if a node does not respond or --within expires.

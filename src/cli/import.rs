@@ -22,14 +22,18 @@ const CHECK_PROGRESS_KEYS: u64 = 100_000;
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "FILE is the output of `export` or `scan --values --json`, JSON lines or a JSON array of objects such as {\"key\": \
-\"k\", \"value\": \"v\"}, or a Redis or Valkey dump (dump.rdb). It may be compressed with gzip, and JSON may be UTF-8 or UTF-16. \
-The format is detected automatically. A file is checked first, so that a corrupt dump, array or gzip file changes nothing. Standard \
-input is imported as it arrives.
+    after_help = "FILE can be:
+  - the output of `export` or of `scan --values --json`
+  - objects such as {\"key\": \"k\", \"value\": \"v\"}, either one per line or in a JSON array
+  - a Redis or Valkey dump (dump.rdb)
 
-Each imported value replaces whatever its key holds. If the cluster is overloaded, writes are retried for up to a minute. \
-The command reports any data that it skips, and any key whose hash fields lose their expiry times. If a key fails, the \
-exit status is 1.
+The format is detected automatically. The file may be compressed with gzip, and JSON may be UTF-8 or UTF-16. The whole \
+file is checked before the import starts, so nothing is imported from a corrupt dump, JSON array or gzip file. \
+Standard input is not checked in advance, and is imported as it arrives.
+
+Each imported value replaces whatever its key holds. If the cluster is overloaded, writes are retried for up to a \
+minute. The command reports any data that it skips. Expiry times of individual hash fields are not imported, and the \
+affected keys are reported too. If any key cannot be imported, the exit status is 1.
 
 Examples:
   dynamomini import all.jsonl.gz

@@ -12,8 +12,8 @@ use crate::config::settings;
 /// Arguments of `log-level`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Without FILTERS, shows the current filters. Applies to all nodes unless --node is given. A change lasts until the \
-node restarts, after which log.level applies again. Requires an administrator certificate.
+    after_help = "Without FILTERS, shows the current filters. Applies to all nodes unless --node is given. A change \
+lasts until the node restarts, after which its log.level setting applies again. Requires an administrator certificate.
 
 Examples:
   dynamomini log-level

@@ -16,10 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `members`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Shows the view of one node, which --node selects.
+#[command(after_help = "Shows the members as one node sees them. Use --node to choose that node.
 
-STATE   alive, suspect (missed probes, and has a short time to refute the suspicion), down (\"failed\" in JSON),
-        or left (shut down gracefully)
+STATE   alive, suspect (missed probes, and will be declared down unless it responds soon),
+        down (\"failed\" in JSON), or left (shut down gracefully)
 DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
 HEALTH  the health of the member's storage engine
 RTT     the round-trip time from the queried node

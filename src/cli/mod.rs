@@ -83,6 +83,15 @@ const HELP: &str = "Examples:
   dynamomini set greeting hello
   dynamomini get greeting
 
+Terms used in these help texts:
+  namespace         a separate set of keys with its own replication settings, like a Cassandra keyspace
+  partition         a range of key hashes; the unit in which data is assigned to nodes
+  owner             a node that stores a replica of a partition
+  ownership change  a rebalance: partitions move between nodes, as when a node joins or leaves
+  N, R, W           the number of replicas of a key, and how many must respond to a read and to a write
+  siblings          concurrent values of one key, which are all kept until a later write replaces them
+  causal context    a token from a read or write that tells a later write which values to replace
+
 Exit status: 0 on success, 1 if the operation failed or was rejected, 2 for a usage or configuration error.";
 
 /// The subcommands.
@@ -103,9 +112,10 @@ enum Command {
     /// List keys.
     #[command(visible_alias = "ls")]
     Scan(scan::Args),
-    /// Print changes to the keys with a prefix as they happen.
+    /// Watch a key prefix, and print each change as it happens.
     Watch(watch::Args),
-    /// Write a key with a causal context or a condition. Without either, the value becomes a sibling.
+    /// Write a key without overwriting concurrent writes, or only if a condition holds. For a plain overwrite, use
+    /// `set`.
     Put(put::Args),
     /// Show the status of each node.
     Status(status::Args),
@@ -113,7 +123,7 @@ enum Command {
     Doctor(doctor::Args),
     /// Show cluster membership as one node sees it.
     Members(members::Args),
-    /// Change data ownership (join, leave, replace) and rotate gossip keys.
+    /// Add, remove or replace nodes, change how data is distributed, and rotate the keys that encrypt gossip.
     Cluster(cluster::Args),
     /// Create, change, list and drop namespaces.
     Namespace(namespace::Args),
@@ -121,15 +131,15 @@ enum Command {
     Top(top::Args),
     /// Show or change the log level of running nodes.
     LogLevel(log_level::Args),
-    /// List, pause and wait for background tasks such as ownership changes and repairs.
+    /// List, pause and wait for background tasks, such as rebalancing and repairs.
     Tasks(tasks::Args),
     /// Run anti-entropy now: compare replicas and repair differences.
     Repair(repair::Args),
-    /// Let a node serve reads again after it has lost records that no other replica has.
+    /// Accept that a node has lost records that no other replica has, and let it serve reads again.
     AcceptLoss(accept_loss::Args),
-    /// Show pending hints, or wait until they are delivered.
+    /// Show the writes that are waiting for hinted handoff, or wait until they are delivered.
     Hints(hints::Args),
-    /// Show the owners of a key, or how evenly partitions are distributed.
+    /// Show which nodes store a key, or how evenly partitions are distributed.
     Ring(ring::Args),
     /// Inspect a key on each of its replicas.
     Key(key::Args),

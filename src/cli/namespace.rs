@@ -29,9 +29,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments of `namespace`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Changes take effect on all nodes within seconds, without a restart. They require an administrator certificate \
-and a majority of the members. A namespace that was created, changed or dropped here overrides the [namespaces] tables in \
-configuration files.
+    after_help = "A namespace is a separate set of keys with its own replication settings, like a keyspace in Cassandra.
+
+Changes take effect on all nodes within seconds, without a restart. They require an administrator certificate, and a \
+majority of the members must be reachable. Once you create, change or drop a namespace with this command, the \
+[namespaces] tables in configuration files no longer apply to that namespace.
 
 Examples:
   dynamomini namespace list
@@ -64,7 +66,7 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct CreateArgs {
-    /// The name: 1 to 64 of a-z, 0-9, '-' and '_'.
+    /// The name of the namespace: 1 to 64 characters from a-z, 0-9, '-' and '_'.
     name: Namespace,
     /// Copy the settings of this namespace instead of those of the default namespace.
     #[arg(long, value_name = "NAMESPACE")]
@@ -78,16 +80,16 @@ struct CreateArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Changing N is an ownership change like `dynamomini cluster copies`: it prints a plan, asks for \
-confirmation, and moves data in the background."
+    after_help = "Changing the number of replicas (-n) works like `dynamomini cluster copies`: the command prints a \
+plan and asks for confirmation, and the cluster then moves the data in the background."
 )]
 struct SetArgs {
     /// The namespace.
     name: Namespace,
-    /// Change N without asking for confirmation.
+    /// Change the number of replicas (-n) without asking for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Change N even if the plan is unsafe.
+    /// Change the number of replicas (-n) even if the plan is unsafe.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -97,8 +99,8 @@ struct SetArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With --wait, the command returns once every member has deleted the data. It also waits for \
-members that are down.")]
+#[command(after_help = "With --wait, the command returns once every member has deleted the data. If a member is down, \
+the command waits for it to come back.")]
 struct DropArgs {
     /// The namespace.
     name: Namespace,
@@ -124,19 +126,21 @@ struct SettingFlags {
     /// Number of replicas of each key.
     #[arg(short = 'n', long = "copies", value_name = "N")]
     n: Option<u8>,
-    /// Handling of concurrent writes: siblings or last-write-wins.
+    /// How concurrent writes to a key are resolved: siblings (keep all values) or last-write-wins (keep the latest).
     #[arg(long, value_name = "POLICY")]
     conflict: Option<ConflictPolicy>,
-    /// TTL of writes that do not specify one, such as 30m or 7d, or never. Existing values keep their expiry.
+    /// The default TTL, for writes that do not specify one: a duration such as 30m or 7d, or `never`. Existing values
+    /// keep their expiry.
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Whether a fallback node takes the place of an owner that does not respond.
+    /// Whether another node may stand in for a replica that does not respond, and count towards the quorum (a sloppy
+    /// quorum).
     #[arg(long, value_name = "BOOL", action = ArgAction::Set)]
     sloppy: Option<bool>,
-    /// Requests per second that each node accepts for the namespace, or unlimited.
+    /// The number of requests per second that each node accepts for the namespace, or `unlimited`.
     #[arg(long, value_name = "COUNT", value_parser = |text: &str| RateLimit::parse_requests(text).map(or_unlimited))]
     requests_per_second: Option<u64>,
-    /// Bytes per second that each node accepts for the namespace, such as 10MiB, or unlimited.
+    /// The number of bytes per second that each node accepts for the namespace, such as 10MiB, or `unlimited`.
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| RateLimit::parse_bytes(text).map(or_unlimited))]
     bytes_per_second: Option<u64>,
     #[command(flatten)]

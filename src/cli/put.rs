@@ -13,7 +13,8 @@ use crate::model::types::Condition;
 pub(crate) struct Args {
     #[command(flatten)]
     input: WriteArgs,
-    /// A causal context printed by `get` or `put`. The write replaces exactly the values that it covers.
+    /// Replace exactly the values that an earlier `get` or `put` saw. TOKEN is the causal context that the command
+    /// printed.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, conflicts_with = "batch")]
     context: Option<CausalContext>,
     #[command(flatten)]
@@ -22,17 +23,22 @@ pub(crate) struct Args {
     connect: Connect,
 }
 
-const HELP: &str = "To overwrite a key, use `set`. A put without --context replaces nothing and adds a sibling, up to a limit of 32. \
-In a last-write-wins namespace, every put overwrites.
+const HELP: &str = "To simply overwrite a key, use `set`. A put replaces only the values that you have already seen, \
+which you identify by passing the token from `get --context` as --context. Any other value is kept next to the new one \
+as a sibling. Without --context, a put replaces nothing and adds a sibling. A key can have up to 32 siblings. In a \
+last-write-wins namespace, there are no siblings and every put overwrites.
 
-With --if-absent or --if-current, nothing is written and the exit status is 1 if the condition does not hold. Of several \
-concurrent conditional writes, at most one succeeds. They need a majority of the key's owners.
+--if-absent and --if-current make the write conditional. If the condition does not hold, nothing is written and the \
+exit status is 1. If several conditional writes to one key race, at most one succeeds. A conditional write needs a \
+majority of the key's replicas.
 
-Prints how many replicas acknowledged the write. With -v, or if standard output is not a terminal, it also prints the write's \
-dot and the context for the next write. With --json, it prints {\"key\", \"dot\", \"acks\", \"context\"}.
+Prints how many replicas acknowledged the write. With -v, or if standard output is not a terminal, it also prints the \
+unique ID of the write (its dot), and a token to pass as --context to the next put. With --json, it prints {\"key\", \
+\"dot\", \"acks\", \"context\"}.
 
---batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\"?, \"context\"?}, or the \
-output of `scan --values --json`. Each line succeeds or fails on its own. The exit status is 1 if any line failed.
+--batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\", \
+\"context\"}, where \"ttl\" and \"context\" are optional. It also accepts the output of `scan --values --json`. Each \
+line succeeds or fails on its own. The exit status is 1 if any line failed.
 
 Examples:
   dynamomini set cart:7 '2 apples'
@@ -48,7 +54,7 @@ pub(crate) struct ConditionFlags {
     /// Write only if the key has no value.
     #[arg(long, conflicts_with_all = ["if_current", "context"])]
     if_absent: bool,
-    /// Write only if the key has not been written since --context was read.
+    /// Write only if the key has not been written since the token in --context was obtained.
     #[arg(long, requires = "context")]
     if_current: bool,
 }

@@ -26,12 +26,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Arguments of `repair`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Each node periodically compares its partitions with the other owners and repairs the differences. This command \
-starts those comparisons now, on all nodes or only on --node. --wait returns once every comparison has either found the replicas \
-equal or failed because a node rejects a record (the node's log gives the reason).
+    after_help = "Each node periodically compares its partitions with the other replicas and repairs the differences. \
+This command starts those comparisons now, on all nodes or only on the node given with --node. --wait returns once \
+every comparison has ended: either the replicas are equal, or they cannot be made equal because a node rejects a \
+record. That node's log gives the reason.
 
-VERIFIED counts completed comparisons, one per partition and peer, and OLDEST is the age of the least recent one. RECORDS and \
-BYTES count the data received and sent in the exchanges that the node has initiated since it started.
+Each row describes a node and one of its peers. VERIFIED shows how many of their shared partitions have been found \
+equal or repaired since the node started. OLDEST is the longest time for which one of those partitions has not been \
+compared. RECORDS and BYTES show the data received (IN) and sent (OUT) since the node started, counting only the \
+repairs that the node initiated.
 
 The exit status is 1 if a node does not respond, a difference cannot be repaired, or --within expires. Requires an \
 administrator certificate.

@@ -34,12 +34,15 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments of `certs revoke`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Every node rejects the certificate and closes its open connections. A node that is down learns of the \
-revocation before it serves again. Revoking a node also replaces the gossip key.
+    after_help = "After the revocation, every node rejects the certificate and closes the connections that use it. A \
+node that is down learns of the revocation before it serves again. If you revoke the certificate of a node, the \
+cluster also replaces the key that encrypts gossip.
 
 The revocation is permanent and covers every certificate with the same key, including renewals. It requires an \
-administrator certificate and a majority of the nodes that own data. With --force, the command also revokes a \
-certificate from an unknown CA, or the certificate of a running node that is needed for a majority.
+administrator certificate, and a majority of the nodes that own data must be reachable.
+
+The command refuses to revoke a certificate that was issued by an unknown CA. It also refuses to revoke the \
+certificate of a running node if the remaining nodes would not form a majority. --force skips both checks.
 
 Example:
   dynamomini certs revoke certs/web.crt"
@@ -53,12 +56,14 @@ pub(super) struct Revoke {
 
 /// Arguments of `certs revocations`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Certificates in the CRLs of tls.crl are not listed.
+#[command(after_help = "Lists only the certificates revoked with `certs revoke`, not those in the revocation lists \
+(CRLs) of the tls.crl setting.
 
-Once a revocation is pruned, nodes accept certificates with that key again. If a revoked certificate was renewed, \
-first revoke the renewal too, so that the revocation lasts until the renewal expires.")]
+A revocation applies to every certificate with the same key, and a renewed certificate keeps its key. After --prune \
+deletes a revocation, nodes therefore accept any unexpired renewal again. To prevent that, revoke the renewed \
+certificate before pruning. The revocation then lasts until the renewed certificate expires.")]
 pub(super) struct List {
-    /// First delete the revocations whose certificates have expired.
+    /// Before listing, delete the revocations of certificates that have expired.
     #[arg(long)]
     prune: bool,
     #[command(flatten)]

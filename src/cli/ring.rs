@@ -19,10 +19,13 @@ use crate::placement::view::ClusterView;
 /// Arguments of `ring`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With a key, shows its partition, its owners in preference order and its fallback nodes, and checks whether each is \
-up. During an ownership change, it also shows the next or former owners, which receive writes too.
+    after_help = "With a key, shows the key's partition, the nodes that store it (its owners) in order of preference, \
+and the fallback nodes that accept its writes when owners are down. It also checks whether each of these nodes is up. \
+While the partition is moving to other nodes, its next or former owners are shown too, because they also receive \
+writes.
 
-Without a key, compares the partitions that each node and zone owns with its ideal share, for each replica count in use.
+Without a key, shows how many partitions each node and each zone owns, next to its ideal share. There is one table for \
+each replication factor (N) that a namespace uses.
 
 Examples:
   dynamomini ring cart:7

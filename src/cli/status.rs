@@ -21,8 +21,9 @@ use crate::wire::sync::SyncStatus;
 
 STATE     up, not ready or down; reasons are printed below the table
 KEYS      the number of stored keys, including tombstones
-COMPARED  the age of the node's oldest anti-entropy comparison, or \"-\" if a partition has not been compared yet
-PEERS     how many of the other nodes the node is connected to
+COMPARED  the longest time for which one of the node's partitions has not been compared with another replica
+          (anti-entropy), or \"-\" if some partition has not been compared yet
+PEERS     the number of nodes that this node is connected to, out of all other nodes
 GOSSIP    the number of live members, out of all members known to the node
 
 Examples:

@@ -25,12 +25,13 @@ const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Runs until Ctrl-C and survives the loss of a node. Every changed key is reported at least once with its latest value. \
-Intermediate values may be skipped, a change may be reported twice, and expiry is not reported.
+    after_help = "Runs until Ctrl-C, and continues if a node goes down. Every changed key is reported at least once \
+with its latest value. Intermediate values may be skipped, a change may be reported twice, and expiry is not reported.
 
-Each change is printed as set<TAB>KEY or deleted<TAB>KEY, with unprintable bytes escaped. With --values, each sibling is \
-printed as set<TAB>KEY<TAB>VALUE. With --json, each line is an object as printed by `scan`, plus \"found\" (false after a \
-delete) and \"resume\" (a token for --from). The first line has only \"resume\", and marks the start of the watch.
+Each change is printed as set<TAB>KEY or deleted<TAB>KEY, with unprintable bytes escaped. With --values, a write is \
+printed as set<TAB>KEY<TAB>VALUE, with one line per value if the key has several concurrent values (siblings). With \
+--json, each line is an object as printed by `scan`, plus \"found\" (false after a delete) and \"resume\" (a token for \
+--from). The first JSON line has only \"resume\", and marks the start of the watch.
 
 Examples:
   dynamomini watch users/
@@ -44,10 +45,10 @@ pub(crate) struct Args {
     /// Also print values.
     #[arg(long)]
     values: bool,
-    /// Resume from a token that an earlier watch printed, starting with the changes since then.
+    /// Resume an earlier watch from the token that it printed. The changes made since that token are printed first.
     #[arg(long, value_name = "RESUME", conflicts_with = "state")]
     from: Option<Resume>,
-    /// Save the resume token in this file, and resume from it if the file exists.
+    /// Save the position of the watch in this file. If the file already exists, resume from the saved position.
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
     /// Stop after this many changes.

@@ -30,7 +30,7 @@ pub(crate) struct WriteArgs {
     /// Read the value from this file.
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     file: Option<PathBuf>,
-    /// Write many keys from a file of JSON lines, or - for standard input.
+    /// Write many keys from a file of JSON lines. Use - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["key", "value", "file", "if_absent", "key_base64", "key_hex"])]
     pub(crate) batch: Option<PathBuf>,
     /// Expire the value after this time, such as 30s or 7d. Defaults to the namespace's TTL.
@@ -62,10 +62,11 @@ impl WriteArgs {
 /// The flags that select a strict or sloppy quorum.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct QuorumFlags {
-    /// Count only the key's owners towards W.
+    /// Use a strict quorum: only the key's own replicas count towards the write quorum (-w).
     #[arg(long, conflicts_with = "sloppy")]
     strict: bool,
-    /// Also count fallback nodes towards W when owners are down.
+    /// Use a sloppy quorum: other nodes may stand in for replicas that are down, and count towards the write quorum
+    /// (-w).
     #[arg(long)]
     sloppy: bool,
 }

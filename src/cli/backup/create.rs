@@ -21,12 +21,13 @@ use crate::common::meter::quantity;
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Saves each key once, with its siblings, causal context, tombstone and expiry. The cluster keeps serving, and nodes \
-pace the backup like their other background work. A backup is not a snapshot: different keys are read at different times.
+    after_help = "Saves one copy of each key, with all its concurrent values (siblings), its version metadata, any \
+tombstone and its expiry time. The cluster keeps serving, and nodes throttle the backup like their other background \
+work. A backup is not a snapshot: different keys are read at different times.
 
-If DIR already contains a backup of this cluster, only the changes since then are saved. If the earlier backups \
-are corrupt, a full backup is created instead. An interrupted backup resumes when you \
-repeat the command. Requires an administrator certificate.
+If DIR already contains a backup of this cluster, only the changes since that backup are saved. If the earlier backups \
+are corrupt, a full backup is created instead. An interrupted backup resumes when you repeat the command. Requires an \
+administrator certificate.
 
 Examples:
   dynamomini backup create /mnt/backups

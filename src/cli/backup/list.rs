@@ -15,9 +15,12 @@ use crate::common::meter::quantity;
 /// Arguments of `backup list`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "KIND is `full`, `since N` for an incremental backup that builds on backup N, `unfinished`, or `corrupt` if the \
-manifest cannot be read. NAMESPACES is `all`, or the only namespace that was backed up. The reason why a backup cannot be restored \
-is printed below the table. Only manifests are read; `backup verify` also checks the data.
+    after_help = "RUN is the number of the backup, which other commands accept as --run. KIND is `full`, `since N` (an \
+incremental backup of the changes since backup N), `unfinished`, or `corrupt` (the backup's manifest cannot be read). \
+NAMESPACES is `all`, or names the only namespace that was backed up.
+
+If a backup cannot be restored, the reason is printed below the table. This command reads only the manifests, which \
+list the files of each backup. Use `backup verify` to check the data too.
 
 Examples:
   dynamomini backup list /mnt/backups

@@ -16,9 +16,12 @@ use crate::common::env::millis;
 /// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Merges the backup into the cluster, which may be in use and may have a different name, size or storage engine. \
-Newer data is never overwritten: if the backup and the cluster hold concurrent values, they become siblings. Keys that were \
-deleted from the original cluster after the backup stay deleted there; use `dynamomini export --backup` to recover them.
+    after_help = "Merges the backup into a running cluster. The cluster may be in use, and its name, size and storage \
+engine may differ from those of the cluster that was backed up.
+
+Newer data is never overwritten. If a key has one value in the backup and a concurrent value in the cluster, both are \
+kept as siblings. If you restore into the cluster that was backed up, keys that were deleted after the backup stay \
+deleted. Use `dynamomini export --backup` to recover them.
 
 Each namespace is restored from the newest complete backup that contains it, and the output names those backups.
 
@@ -36,20 +39,21 @@ pub(super) struct Args {
     /// A backup directory, a file written by `backup create -`, or - for standard input.
     #[arg(value_name = "DIR")]
     path: PathBuf,
-    /// The number of the backup to restore. Defaults to the newest backup of each namespace.
+    /// The number of the backup to restore, as shown by `backup list`. Defaults to the newest backup of each namespace.
     #[arg(long, value_name = "NUMBER")]
     run: Option<u32>,
     /// Restore only the keys with this prefix.
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Skip corrupt data. Keys in an unreadable part of an incremental backup are restored from earlier backups.
+    /// Skip corrupt data instead of failing. If part of an incremental backup is unreadable, the keys in that part are
+    /// restored from earlier backups.
     #[arg(long)]
     force: bool,
-    /// Also restore keys that appear to have been deleted and garbage collected. Use this after all replicas of some
-    /// keys were lost, because the cluster cannot tell lost keys from deleted keys.
+    /// Also restore the keys that the cluster appears to have deleted since the backup, and whose tombstones are gone.
+    /// Use this if all replicas of some keys were lost, because such keys look the same as deleted keys.
     #[arg(long)]
     include_deleted: bool,
-    /// Create the namespaces that the cluster lacks, with the settings that they had when they were backed up.
+    /// Create any namespace that is in the backup but not in the cluster, using the settings saved in the backup.
     #[arg(long)]
     create_namespaces: bool,
     #[command(flatten)]

@@ -15,7 +15,8 @@ use crate::cli::{AlreadyReported, Context, output};
     after_help = "Reads every file and verifies the checksum of each block and record. In a directory, each file is also compared \
 with the SHA-256 in its manifest. No cluster is needed.
 
-The exit status is 1 if there is no backup, or if a backup is corrupt, is unfinished or builds on a missing one.
+The exit status is 1 if there is no backup, or if a backup is corrupt, is unfinished, or depends on an earlier backup \
+that is missing.
 
 Examples:
   dynamomini backup verify /mnt/backups
@@ -26,7 +27,7 @@ pub(super) struct Args {
     /// A backup directory, a file written by `backup create -`, or - for standard input.
     #[arg(value_name = "DIR")]
     path: PathBuf,
-    /// Verify only this backup and the backups that it builds on.
+    /// Verify only the backup with this number, as shown by `backup list`, and the earlier backups that it depends on.
     #[arg(long, value_name = "NUMBER")]
     run: Option<u32>,
 }

@@ -36,20 +36,23 @@ pub(crate) struct Args {
     command: Option<Command>,
 }
 
-const HELP: &str = "--mix is put, get, mixed (half of each), a YCSB core workload from ycsb-a to ycsb-f, or a list of weights for get, put, \
-insert, scan and rmw (read-modify-write). Create the keys first with `bench load`. A scan reads up to 100 keys with a common prefix.
+const HELP: &str = "--mix is put, get, mixed (half puts and half gets), a YCSB core workload from ycsb-a to ycsb-f, or \
+a list of weights such as get=90,put=10. The operations in such a list are get, put, insert, scan and rmw \
+(read-modify-write). Create the keys first with `bench load`. A scan reads up to 100 keys with a common prefix.
 
-By default the load is a closed loop: each operation starts when another finishes, so a stalled cluster receives less load. \
---rate selects an open loop: operations are scheduled at fixed times and their latency counts from the scheduled time, so a stall \
-shows in every operation that it delays. After the run ends, overdue operations may still start for the duration of \
---timeout. The rest are reported as not started.
+By default the load is a closed loop: each operation starts when another finishes, so a stalled cluster receives less \
+load. --rate selects an open loop: operations are scheduled at fixed times and their latency counts from the scheduled \
+time, so a stall shows in every operation that it delays. Operations that are behind schedule when the run ends may \
+still start until --timeout has passed. Any that remain are reported as not started.
 
-In namespaces that keep siblings, each write carries the last causal context that this run saw for its key. For mixes with put, \
-up to a million keys are read beforehand to get their contexts. Concurrent writes to one key still become siblings. --blind omits \
-both the contexts and the initial reads.
+In a namespace that keeps concurrent values as siblings, a write replaces the old value only if it carries a causal \
+context, which is a token from an earlier read or write of the key. Each write therefore carries the last context that \
+this run saw for its key. If the mix includes put, up to a million keys are read before the run to get their contexts. \
+Concurrent writes to one key still become siblings. --blind omits both the contexts and the initial reads.
 
-Latencies cover successful operations. Failed operations get their own row and make the exit status 1. For a `dev` cluster, the \
-nodes' CPU time and memory are reported too. Ctrl-C ends the run early and prints the report.
+The reported latencies are those of successful operations. Failed operations are reported in a separate row, and the \
+exit status is 1 if there are any. For a `dev` cluster, the nodes' CPU time and memory are reported too. Ctrl-C ends \
+the run early and prints the report.
 
 With --json: {\"mix\", \"distribution\", \"keys\", …, \"interrupted\", \"seconds\", \"all\": {\"operations\", \"per_second\", \
 \"mean\", \"min\", \"p50\", \"p90\", \"p99\", \"p99_9\", \"max\"}, \"kinds\": {KIND: like \"all\"}, \"failed\": like \"all\", \"errors\", \
@@ -84,16 +87,16 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct RunArgs {
-    /// The mix of operations.
+    /// The mix of operations, such as get, put, ycsb-b or get=90,put=10. All forms are described below.
     #[arg(long, default_value = "mixed")]
     mix: Mix,
     #[command(flatten)]
     data: DataArgs,
-    /// The key distribution: uniform, sequential, zipf or latest, optionally with a skew as in zipf:0.8. Defaults to
-    /// that of the YCSB workload, or to uniform.
+    /// How keys are chosen: uniform, sequential, zipf (a few keys are hot) or latest (the newest keys are hot). zipf
+    /// and latest accept a skew, as in zipf:0.8. Defaults to uniform, except that a YCSB mix uses its own distribution.
     #[arg(long, value_name = "DISTRIBUTION")]
     distribution: Option<KeyDistribution>,
-    /// The number of concurrent operations across all clients. Defaults to 64, or to a limit of 1024 with --rate.
+    /// The maximum number of concurrent operations across all clients. Defaults to 64, or to 1024 with --rate.
     #[arg(long, value_name = "NUMBER", value_parser = count(limits::BENCH_IN_FLIGHT_MAX))]
     in_flight: Option<u64>,
     /// The number of clients, each with its own connections.
@@ -111,10 +114,11 @@ struct RunArgs {
     /// Start operations at this fixed rate, regardless of response times (an open loop).
     #[arg(long, value_name = "NUMBER/s", value_parser = rate)]
     rate: Option<u64>,
-    /// Write without causal contexts.
+    /// Write without causal contexts. In a namespace that keeps siblings, each write then adds a sibling instead of
+    /// replacing the value.
     #[arg(long)]
     blind: bool,
-    /// Disable hedged requests and failover to another node when one is slow or unresponsive.
+    /// Do not resend a request to another node when the first node is slow (hedging) or unresponsive (failover).
     #[arg(long)]
     no_hedging: bool,
     /// Write a plot of latency and throughput over time to this file.

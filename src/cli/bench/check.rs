@@ -17,13 +17,15 @@ use crate::model::types::NodeName;
 /// Arguments of `bench check`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A key is correct if it has exactly one value, written by `bench` or `bench load` with the same seed and sizes. \
-Otherwise it is missing, wrong (corrupt, or from another key or data set), has siblings, or is unreadable. The exit status is 1 \
-unless all keys are correct.
+    after_help = "A key is correct if it has exactly one value, written by `bench` or `bench load` with the same seed \
+and sizes. Every other key is counted as missing, as wrong (its value is corrupt or belongs to another key or data \
+set), as having siblings (several concurrent values), or as unreadable. The exit status is 1 unless all keys are \
+correct.
 
-With --json: {\"keys\", \"passes\": [{\"node\", \"right\", \"missing\", \"wrong\", \"siblings\", \"unread\", \"error_kinds\": \
-{KIND: {\"count\", \"example\"}}, \"example\"}], \"interrupted\"}. \"right\" counts correct keys, and \"unread\" counts \
-unreadable keys. \"node\" is null if the client chose the coordinators.
+With --json: {\"keys\", \"passes\": [{\"node\", \"right\", \"missing\", \"wrong\", \"siblings\", \"unread\", \
+\"error_kinds\": {KIND: {\"count\", \"example\"}}, \"example\"}], \"interrupted\"}. \"right\" counts correct keys, and \
+\"unread\" counts unreadable keys. \"node\" is the node through which the keys were read, or null if the client was \
+free to choose.
 
 Example:
   dynamomini bench check --keys 1000000 --value-size uniform:100..2000 --seed 7 --every-node -r one"
@@ -31,10 +33,10 @@ Example:
 pub(crate) struct Args {
     #[command(flatten)]
     data: DataArgs,
-    /// Repeat the check with each node as the coordinator.
+    /// Run the check once per node, sending all reads of that pass through that node.
     #[arg(long, conflicts_with = "node")]
     every_node: bool,
-    /// The number of concurrent batches.
+    /// The number of batches of keys that are read concurrently.
     #[arg(long, value_name = "NUMBER", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     in_flight: u16,
     #[command(flatten)]

@@ -12,7 +12,7 @@ use crate::wire::layout::Despite;
 pub(super) enum ChangeCommand<F: clap::Args> {
     /// Give a new node its share of the data. Nodes join automatically unless their cluster.join setting is `approve`.
     Join {
-        /// The node, which must be running and connected to the cluster.
+        /// The name of the new node, which must be running and connected to the cluster.
         name: NodeName,
         #[command(flatten)]
         overrides: JoinOverrides,
@@ -21,32 +21,33 @@ pub(super) enum ChangeCommand<F: clap::Args> {
     },
     /// Decommission a member. It keeps serving until it has handed its data over.
     Leave {
-        /// The member.
+        /// The name of the member to decommission.
         name: NodeName,
         #[command(flatten)]
         flags: F,
     },
     /// Remove a member that is permanently down. The other members re-replicate its data.
     Remove {
-        /// The member.
+        /// The name of the member to remove.
         name: NodeName,
         #[command(flatten)]
         flags: F,
     },
-    /// Replace a member that is permanently down with a new node. Only that member's partitions move.
+    /// Replace a member that is permanently down with a new node. Only the partitions of the replaced member move.
     Replace {
         /// The member that is down.
         old: NodeName,
-        /// The replacement, which must be running, connected to the cluster, and own no data.
+        /// The new node. It must be running and connected to the cluster, and must not own any data yet.
         new: NodeName,
         #[command(flatten)]
         flags: F,
     },
     /// Change a member's weight, which determines its share of the data.
     Weight {
-        /// The member.
+        /// The name of the member.
         name: NodeName,
-        /// The new weight. Members start with 100 by default, and a member with 0 owns no data.
+        /// The new weight, relative to the weights of the other members. The default weight is 100. A member with
+        /// weight 0 owns no data.
         #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(crate::common::limits::WEIGHT_MAX)))]
         weight: u32,
         #[command(flatten)]
@@ -54,7 +55,7 @@ pub(super) enum ChangeCommand<F: clap::Args> {
     },
     /// Move a member to another failure zone.
     Zone {
-        /// The member.
+        /// The name of the member.
         name: NodeName,
         /// The new zone.
         #[arg(id = "member-zone", value_name = "ZONE")]
@@ -62,25 +63,25 @@ pub(super) enum ChangeCommand<F: clap::Args> {
         #[command(flatten)]
         flags: F,
     },
-    /// Change the replica count (N) of a namespace.
+    /// Change the replication factor (N) of a namespace.
     Copies {
         // This argument needs its own ID, because the `--namespace` flag already uses the field's name.
         /// The namespace.
         #[arg(id = "target-namespace", value_name = "NAMESPACE")]
         namespace: Namespace,
-        /// The new replica count.
+        /// The new number of replicas of each key.
         #[arg(value_name = "N")]
         n: u8,
         #[command(flatten)]
         flags: F,
     },
-    /// Double the number of partitions, for a cluster that has too many nodes for its partition count. Half of the data
-    /// moves once, and later joins and leaves move less data.
+    /// Double the number of partitions. Use this when the cluster has too many nodes for its partition count. The split
+    /// moves half of the data, but later joins and leaves move less.
     Split {
         #[command(flatten)]
         flags: F,
     },
-    /// Cancel the ownership change in progress and keep the current owners.
+    /// Cancel the ownership change in progress. The data stays with the nodes that owned it before the change.
     Cancel {
         #[command(flatten)]
         flags: F,
@@ -90,10 +91,10 @@ pub(super) enum ChangeCommand<F: clap::Args> {
 /// Overrides for the zone and weight that a joining node advertises.
 #[derive(Debug, Default, Clone, clap::Args)]
 pub(super) struct JoinOverrides {
-    /// The failure zone. Defaults to the one in the node's configuration.
+    /// The node's failure zone, such as a rack. Defaults to the zone in the node's configuration.
     #[arg(long = "zone", id = "member-zone", value_name = "ZONE")]
     pub(super) zone: Option<Zone>,
-    /// The weight. Defaults to the one in the node's configuration.
+    /// The node's weight, which determines its share of the data. Defaults to the weight in the node's configuration.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(crate::common::limits::WEIGHT_MAX)))]
     pub(super) weight: Option<u32>,
 }
@@ -123,8 +124,9 @@ pub(super) struct ApplyOptions {
     /// Apply the change even if the plan is unsafe.
     #[arg(long)]
     pub(super) force: bool,
-    /// Let one node decide a `remove` or `replace` alone, after a majority of the members was lost permanently. Never
-    /// use this during a network partition: both sides would continue independently.
+    /// Run `remove` or `replace` without the agreement of a majority, by letting one node decide. Use this only if a
+    /// majority of the members is permanently lost. Never use it during a network partition, because both sides would
+    /// continue independently. Implies --force.
     #[arg(long)]
     pub(super) without_majority: bool,
     #[command(flatten)]

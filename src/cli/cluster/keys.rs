@@ -17,13 +17,13 @@ use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport};
 #[command(
     after_help = "Nodes generate gossip keys and exchange them over their authenticated connections, so no configuration is needed. \
 To rotate the key:
-  dynamomini cluster keys add            distribute a new key, which members accept for decryption
+  dynamomini cluster keys add            distribute a new key, at first used only for decryption
   dynamomini cluster keys use ID         encrypt with the new key (each member switches 10 s after receiving it)
-  dynamomini cluster keys list           wait until every member has the new key and it is in use
+  dynamomini cluster keys list           repeat until every member has the new key and it is in use
   dynamomini cluster keys remove OLD     revoke the old key permanently
 
 `use` is rejected if a live member did not receive the key, and `remove` is rejected while the key is in use. A member \
-that was down receives the keyring when it reconnects. Changes require an administrator certificate."
+that was down receives the keys when it reconnects. Changes require an administrator certificate."
 )]
 pub(super) struct Keys {
     #[command(subcommand)]
@@ -42,7 +42,7 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Encrypt gossip with this key.
+    /// Start encrypting gossip with the given key.
     Use {
         /// The key ID, as shown by `list`.
         id: KeyId,
@@ -52,7 +52,7 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Revoke this key permanently.
+    /// Revoke the given key permanently.
     Remove {
         /// The key ID, as shown by `list`.
         id: KeyId,

@@ -20,9 +20,10 @@ use crate::cli::connect::Connect;
 /// Arguments of `cluster`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "An ownership change moves data between nodes while the cluster keeps serving. The plan is printed first: how much \
-data moves, the estimated duration, how many replicas stay available, and the resulting balance. An unsafe plan is rejected \
-unless --force is given. Changes require an administrator certificate and a majority of the members.
+    after_help = "Most of these subcommands start an ownership change (a rebalance), which moves data between nodes \
+while the cluster keeps serving. They first print a plan that shows how much data will move, the estimated duration, \
+how many replicas will stay available, and how evenly the data will be distributed. An unsafe plan is rejected unless \
+--force is given. A change requires an administrator certificate, and a majority of the members must be reachable.
 
 Examples:
   dynamomini cluster show
@@ -41,7 +42,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show each member's ownership state and any change in progress.
+    /// Show whether each member is joining, active or leaving, and any ownership change in progress.
     Show {
         #[command(flatten)]
         connect: Connect,

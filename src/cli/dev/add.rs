@@ -34,9 +34,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Arguments of `dev add`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The running `dev` starts the node, stops it together with the others, and starts it again on its next run. The node \
-joins automatically, and this command waits until it has its share of the data. With --approve, it owns nothing until you run \
-`dynamomini cluster join` or `dynamomini cluster replace`.
+    after_help = "The new node is managed by the `dynamomini dev` process that is already running: it is stopped and \
+restarted together with the other nodes. The node joins the cluster automatically, and this command waits until the \
+node has received its share of the data. With --approve, the node gets no data until you run `dynamomini cluster join` \
+or `dynamomini cluster replace`.
 
 Examples:
   dynamomini dev add
@@ -53,7 +54,7 @@ pub(super) struct Args {
     /// The node's weight, which determines its share of the data. Defaults to 100.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::WEIGHT_MAX)))]
     weight: Option<u32>,
-    /// Do not join automatically; wait for an administrator's approval.
+    /// Start the node, but give it no data until you approve it with `cluster join` or `cluster replace`.
     #[arg(long)]
     approve: bool,
     /// Return as soon as the node is running, without waiting for it to join.

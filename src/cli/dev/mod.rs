@@ -31,22 +31,24 @@ use crate::common::limits;
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, after_help = HELP)]
 pub(crate) struct Args {
-    /// The number of nodes. Defaults to 3, or to that of the existing cluster.
+    /// The number of nodes. Defaults to 3 for a new cluster. An existing cluster keeps its nodes.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::DEV_NODES_MAX)))]
     nodes: Option<u16>,
-    /// The storage engine. Defaults to embedded, or to that of the existing cluster.
+    /// The storage engine. Defaults to embedded for a new cluster. An existing cluster keeps its engine.
     #[arg(long, value_enum)]
     storage: Option<Storage>,
-    /// The number of failure zones, assigned round-robin. Defaults to 1, or to that of the existing cluster.
+    /// The number of failure zones (simulated racks), to which nodes are assigned round-robin. Defaults to 1 for a new
+    /// cluster. An existing cluster keeps its zones.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::DEV_NODES_MAX)))]
     zones: Option<u16>,
     /// The cluster directory. If it already contains a cluster, that cluster is restarted with its data.
     #[arg(long, value_name = "DIR", default_value = ".dynamomini")]
     dir: PathBuf,
-    /// The first port; each node gets a range of ten. Defaults to 7600, or the next free multiple of 100.
+    /// The first port of the cluster. Each node gets ten consecutive ports. Defaults to 7600, or to the next free
+    /// multiple of 100 if those ports are in use.
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
-    /// Flags for all nodes, after `--`, as accepted by `node`. Defaults to those of the previous run.
+    /// Flags of the `node` command to apply to every node, given after `--`. Defaults to the flags of the previous run.
     #[arg(last = true, value_name = "NODE FLAGS")]
     settings: Vec<String>,
     #[command(subcommand)]
@@ -70,7 +72,7 @@ A node that exits is not restarted automatically. To restart it:
 enum Storage {
     /// Files in each node's directory.
     Embedded,
-    /// One redis-server per node, which `dev` starts too.
+    /// One redis-server per node, started by `dev`.
     Redis,
     /// Memory only. A node's data is lost when it exits.
     Memory,

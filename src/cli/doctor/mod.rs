@@ -25,9 +25,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments of `doctor`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Queries all nodes in parallel, waiting up to --timeout for each. Findings are listed by severity, each with its \
-evidence and a remedy, and followed by the number of partitions that have all replicas, only a quorum, or no quorum. The exit status is 0 if there are no findings, and 1 if there are any or no node responds. Requires an \
-administrator certificate. Nodes also run these checks themselves, and report them at /health, in the metric \
+    after_help = "Queries all nodes in parallel, waiting up to --timeout for each. Lists the problems that it finds in \
+order of severity, each with its evidence and a remedy. It then shows how many partitions have all their replicas \
+available, how many have only a quorum, and how many have no quorum.
+
+The exit status is 0 if no problem is found, and 1 if a problem is found or no node responds. Requires an \
+administrator certificate.
+
+Nodes also run these checks themselves. They report the results at the HTTP path /health, in the metric \
 dynamomini_findings and on the status page.
 
 Examples:

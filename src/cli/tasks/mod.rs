@@ -26,12 +26,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Arguments of `tasks`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "KIND   rebalance (a whole ownership change), copy (one node fetching its new partitions), shed (one node dropping
-       partitions that it no longer owns) or repair (requested anti-entropy)
+    after_help = "KIND   rebalance: a whole ownership change, such as a node joining or leaving
+       copy: one node fetches the partitions that were newly assigned to it
+       shed: one node deletes the partitions that it no longer owns
+       repair: an anti-entropy run started with the `repair` command
 STATE  pending, running, paused, done, failed or cancelled
-DONE   completed partitions; each partition counts once for every replica count (N) in use
+DONE   the number of completed partitions, out of the total. If namespaces have different replication factors (N),
+       each partition is counted once per factor
 
-Without a subcommand, the tasks are listed. Each node remembers its last 16 finished tasks, and only its last repair. Changes require an administrator certificate.
+Without a subcommand, the tasks are listed. Each node remembers its last 16 finished tasks, but only its most recent \
+repair. Pausing, resuming and cancelling require an administrator certificate.
 
 Examples:
   dynamomini tasks list
@@ -61,7 +65,8 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Pause a copy or shed task, or all copying for a rebalance. The pause survives restarts.
+    /// Pause a `copy` or `shed` task. Pausing a `rebalance` task pauses all of its copying. The task stays paused after
+    /// a restart.
     Pause {
         /// The task ID, as shown by `list`.
         id: String,
@@ -75,7 +80,8 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Cancel the ownership change that a rebalance or copy task belongs to, and keep the current owners.
+    /// Cancel a `rebalance` or `copy` task, and with it the whole ownership change. The data stays with the nodes that
+    /// owned it before the change.
     Cancel {
         /// The task ID, as shown by `list`.
         id: String,
