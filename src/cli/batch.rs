@@ -15,12 +15,12 @@ use crate::cli::{Context, output};
 use crate::client::{Client, Written};
 use crate::common::escape::escape;
 
-/// Opens a batch file. `ttl` applies to values without a TTL of their own.
+/// Opens a batch file. `ttl` applies to the lines that do not specify a TTL.
 pub(crate) fn open_lines(file: &Path, ttl: Option<Duration>) -> anyhow::Result<JsonEntries> {
     JsonEntries::new(Source::open(file)?, ttl)
 }
 
-/// Writes all lines, and prints a result for each.
+/// Writes the key of every line to the cluster, and prints one result per line.
 pub(crate) async fn run(
     context: &Context,
     client: &Client,
@@ -43,7 +43,7 @@ pub(crate) async fn run(
             (succeeded, failed) = if outcome.is_ok() { (succeeded + 1, failed) } else { (succeeded, failed + 1) };
             text.push_str(&format_result(context.output.is_json(), detail, *number, name, &outcome));
         }
-        // Keep writing even if the reader of the results has closed the pipe.
+        // If standard output has been closed, ignore that and continue writing the remaining keys to the cluster.
         context.output.stream(&text)?;
         if shows_progress {
             output::progress(&format!("{succeeded} written, {failed} failed"));

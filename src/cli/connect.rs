@@ -32,7 +32,8 @@ impl Connect {
         self.node.as_ref()
     }
 
-    /// Returns the namespace given on the command line, for subcommands that default to all namespaces.
+    /// Returns the namespace of the `--namespace` flag, ignoring the configuration file and the environment. This is
+    /// for subcommands that act on all namespaces unless the flag is given.
     pub(crate) fn namespace(&self) -> Result<Option<Namespace>, Usage> {
         self.parsed_flag("namespace")
     }
@@ -61,7 +62,8 @@ impl Connect {
         Ok(checked.merged.parsed("namespace").unwrap_or_default())
     }
 
-    /// Formats the connection flags for a suggested command. Each flag is preceded by a space.
+    /// Formats the connection flags that the user gave, so that they can be repeated in a command that the output
+    /// suggests. Each flag is preceded by a space.
     pub(crate) fn to_flags(&self) -> String {
         let file = self.flags.config.iter().map(|file| ("config".to_owned(), file.to_string_lossy().into_owned()));
         let flag = |(key, text): &(String, String)| Some((CLIENT.find(key)?.flag(), text.clone()));
@@ -145,7 +147,8 @@ pub(crate) struct KeyEncoding {
 }
 
 impl KeyEncoding {
-    /// Formats the flag for a suggested command, preceded by a space.
+    /// Returns the encoding flag that the user gave, preceded by a space, so that it can be repeated in a command that
+    /// the output suggests. Returns an empty string if there was no such flag.
     pub(crate) fn to_flag(self) -> &'static str {
         match self {
             Self { key_base64: true, .. } => " --key-base64",

@@ -101,7 +101,7 @@ impl Args {
         if !is_namespace_explicit && !others.is_empty() && !context.output.is_json() {
             output::note(&format!("exported only namespace {namespace}; use --namespace to export {}", join(&others)));
         }
-        // On standard output, a summary would become part of the export.
+        // Print no summary if the export went to standard output, because the summary would be mixed into the data.
         let Some(out_file) = out_file else { return Ok(()) };
         ensure!(!is_cut_short, "failed to write {}: the reader closed the pipe", file.display());
         out_file.finish()?;

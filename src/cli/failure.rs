@@ -17,8 +17,8 @@ use crate::net::certs::CertsError;
 #[error("{0}")]
 pub struct Usage(pub String);
 
-/// A failure that the output already shows, such as a key that was not found. It sets exit status 1 and prints nothing
-/// more.
+/// An error that the subcommand has already reported in its own output, such as a key that was not found. Returning it
+/// sets exit status 1 without printing another message.
 #[derive(Debug, thiserror::Error)]
 #[error("the failure was already reported")]
 pub struct AlreadyReported;

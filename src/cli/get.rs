@@ -163,7 +163,7 @@ fn readable(value: &Bytes) -> Bytes {
     members.map_or_else(|| value.clone(), Bytes::from)
 }
 
-/// Lists the siblings of a key, with the commands that resolve them.
+/// Lists the siblings of a key, followed by suggested commands that replace them with a single value.
 fn sibling_list(key: &str, found: &Found, flags: &str, verbose: bool) -> String {
     let mut text = format!("{key} has {} siblings from concurrent writes:\n", found.siblings.len());
     for (index, sibling) in found.siblings.iter().enumerate() {

@@ -21,11 +21,10 @@ const CHECK_PROGRESS_KEYS: u64 = 100_000;
 
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "FILE can be:
-  - the output of `export` or of `scan --values --json`
-  - objects such as {\"key\": \"k\", \"value\": \"v\"}, either one per line or in a JSON array
-  - a Redis or Valkey dump (dump.rdb)
+#[command(after_help = "FILE can be:
+  * the output of `export` or of `scan --values --json`
+  * objects such as {\"key\": \"k\", \"value\": \"v\"}, either one per line or in a JSON array
+  * a Redis or Valkey dump (dump.rdb)
 
 The format is detected automatically. The file may be compressed with gzip, and JSON may be UTF-8 or UTF-16. The whole \
 file is checked before the import starts, so nothing is imported from a corrupt dump, JSON array or gzip file. \
@@ -39,8 +38,7 @@ Examples:
   dynamomini import all.jsonl.gz
   dynamomini import /var/lib/redis/dump.rdb --all-databases
   dynamomini import dump.rdb --database 1 --namespace sessions
-  dynamomini export --backup backups --prefix cart: | dynamomini import -"
-)]
+  dynamomini export --backup backups --prefix cart: | dynamomini import -")]
 pub(crate) struct Args {
     /// The file to import, or - for standard input.
     file: PathBuf,
@@ -58,7 +56,8 @@ pub(crate) struct Args {
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { file, database, all_databases, connect } = self;
-        // Checking the input before the import requires a regular file, because a pipe can be read only once.
+        // The input is read twice, first to check it and then to import it. Only a regular file allows that, so a pipe
+        // is imported without the check.
         let is_regular_file = file != Path::new("-") && file.is_file();
         let open = |database| ImportEntries::new(Source::open(&file)?, database);
         let entries = open(database)?;

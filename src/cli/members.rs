@@ -74,7 +74,8 @@ fn differs(before: &[MemberStatus], now: &[MemberStatus]) -> bool {
     stable_fields(before) != stable_fields(now)
 }
 
-/// Returns the state's name for people. JSON output keeps the released name `failed` for a member that is down.
+/// Returns the name of the state in text output. A member that is down is shown as `down` here, but as `failed` in JSON
+/// output, which must stay compatible with earlier releases.
 fn state_label(state: MemberState) -> &'static str {
     if state == MemberState::Failed { "down" } else { state.as_str() }
 }

@@ -172,8 +172,8 @@ pub struct Context {
     pub verbose: u8,
 }
 
-/// How long an idle blocking thread is kept. This exceeds the interval between certificate checks, so that an idle node
-/// does not spawn a new thread for each check.
+/// How long tokio keeps an idle thread of its blocking pool. A node periodically checks its certificate files on such a
+/// thread. This duration is longer than the interval between those checks, so that the thread is reused.
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 impl Context {
@@ -194,7 +194,8 @@ impl Context {
         if let Some(threads) = threads {
             builder.worker_threads(threads);
         }
-        // Tokio counts its timer ticks from the start of the runtime, so make `Env` record that instant as its origin.
+        // Tokio counts its timer ticks from the start of the runtime. The first call of `origin` records the current
+        // instant, so calling it here lets `Env` count time from the same starting point.
         self.env.origin();
         let runtime = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build()?;
         runtime.block_on(future)

@@ -99,8 +99,10 @@ struct SetArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With --wait, the command returns once every member has deleted the data. If a member is down, \
-the command waits for it to come back.")]
+#[command(
+    after_help = "With --wait, the command returns once every member has deleted the data. If a member is down, \
+the command waits for it to come back."
+)]
 struct DropArgs {
     /// The namespace.
     name: Namespace,
@@ -116,7 +118,8 @@ struct DropArgs {
     connect: Connect,
 }
 
-/// The flags for a namespace's settings. `-r` and `-w` are the connection flags that every client subcommand has.
+/// The flags for a namespace's settings. `-r` and `-w` are not declared here, because they are already part of
+/// `Connect`. Only their help texts are replaced.
 #[derive(Debug, clap::Args)]
 #[command(
     mut_arg("r", |arg| arg.help("Number of replicas that must respond to a read by default: one, quorum, all or 1 to N").help_heading(None)),
@@ -232,8 +235,9 @@ impl SetArgs {
             let target = current.with_copies(n.unwrap_or(current.n));
             settings.applied_to(&target)?;
 
-            // R and W must never exceed N. If the new N is too small for the current R or W, change the settings before
-            // N. In all other cases change N first, because the new R or W may need the larger N.
+            // R and W must not exceed N at any time, which determines the order of the two changes. If the new N is
+            // smaller than the current R or W, change R and W first. In all other cases change N first, because the new
+            // R or W may be larger than the old N.
             let alter = CatalogChange::AlterNamespace { namespace: name.clone(), settings };
             let must_lower_first = (target.r, target.w) != (current.r, current.w);
             let lowered = if must_lower_first { Some(admin.change(alter.clone()).await?) } else { None };
@@ -284,8 +288,8 @@ impl DropArgs {
             }
             confirm::prompt(yes)?;
 
-            // Pass the keyspace, so that the request cannot drop a namespace that was recreated under the same name
-            // while the user was confirming.
+            // The keyspace differs each time a namespace is created. Passing it makes sure that the request cannot drop
+            // a new namespace that someone created under the same name while the user was confirming.
             let change = CatalogChange::DropNamespace { namespace: name.clone(), keyspace: Some(info.keyspace) };
             let outcome = admin.change(change).await?;
             let version = outcome.catalog.version;
@@ -367,7 +371,8 @@ impl<'a> Admin<'a> {
         Ok(self.client.namespaces_on(&self.node).await?.namespaces.into_iter().find(|info| info.name == *name))
     }
 
-    /// Waits until the node has learned of a new replica count, which another node may have proposed.
+    /// Waits until `self.node` has learned that the replica count is changing to `n`. It may not know yet, because the
+    /// change may have been submitted through another node.
     async fn wait_for_copies(&self, name: &Namespace, n: u8) -> anyhow::Result<()> {
         let started = Instant::now();
         while self.require(name).await?.copies.next != n {

@@ -51,7 +51,8 @@ impl OutFile {
     fn open(path: &Path, access: Access) -> io::Result<Self> {
         let existing = fs::metadata(path).ok();
         let mode = if access == Access::OwnerOnly { 0o600 } else { 0o666 };
-        // These paths may refer to a file that the shell opened for appending.
+        // These paths may refer to a file that the shell opened for appending (`>>`). Such a file must be appended to,
+        // not replaced.
         let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd"].iter().any(|name| path.starts_with(name));
         if is_descriptor || existing.as_ref().map_or(path.is_symlink(), |existing| !existing.is_file()) {
             let file = File::options().append(true).create(true).mode(mode).open(path)?;
@@ -72,8 +73,9 @@ impl OutFile {
         let out = Self { file, target, temp: Some(temp), is_unnamed };
 
         if let Some(existing) = existing {
-            // Keep the owner and group of the replaced file if possible. Only root can set the owner. If setting the
-            // group fails too, the new file has a different group, so clear the group's permission bits.
+            // Keep the owner and group of the replaced file if possible. Only root can set the owner, so fall back to
+            // setting only the group. If that fails too, clear the group's permission bits, so that the old group's
+            // access does not pass to a different group.
             let set_owner = |owner| fchown(&out.file, owner, Some(existing.gid())).is_ok();
             let mask = if set_owner(Some(existing.uid())) || set_owner(None) { 0o777 } else { 0o707 };
             if access == Access::Inherited {
@@ -97,7 +99,8 @@ impl OutFile {
             fs::rename(temp, &self.target)
         };
         let result = match install() {
-            // A file that is a mount point, as in a container, cannot be renamed over.
+            // A rename cannot replace a file that is a mount point, such as a file mounted into a container. Overwrite
+            // it in place instead.
             Err(error) if error.kind() == ErrorKind::ResourceBusy => {
                 File::open(temp).and_then(|temp| overwrite(&self.target, &temp, temp.metadata()?.len()))
             }
@@ -110,7 +113,7 @@ impl OutFile {
 impl Drop for OutFile {
     fn drop(&mut self) {
         if let Some(temp) = &self.temp {
-            // After `finish`, the file has already been renamed.
+            // This fails harmlessly after a successful `finish`, which has renamed the temporary file.
             drop(fs::remove_file(temp));
         }
     }
@@ -121,7 +124,7 @@ fn create_unnamed(path: &Path, mode: u32) -> Option<File> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(dir, flags, Mode::from_raw_mode(mode)).ok()?);
-    // Naming the file later requires /proc.
+    // `finish` gives the file a name by linking its path under /proc, so the file is usable only if that path exists.
     descriptor_path(&file).exists().then_some(file)
 }
 

@@ -49,7 +49,7 @@ impl Output {
     pub fn bytes(&self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut out = std::io::stdout().lock();
         match out.write_all(bytes).and_then(|()| out.flush()) {
-            // The reader has all it needs, as in `dynamomini scan | head`.
+            // The reader closed the pipe because it needs no more output, as in `dynamomini scan | head`.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
             other => other.context("failed to write to standard output"),
         }

@@ -1,4 +1,5 @@
-//! Formats suggested commands so that they can be pasted into a shell.
+//! Helpers for the commands that help texts and other output suggest to the user, so that those commands can be pasted
+//! into a shell.
 
 use std::ffi::OsStr;
 

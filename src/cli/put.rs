@@ -1,4 +1,4 @@
-//! `dynamomini put`: writes with a causal context or a condition, and otherwise adds a sibling.
+//! `dynamomini put`: writes a key with a causal context or a condition. A put that has neither adds a sibling.
 
 use crate::backup::batch::WriteMode;
 use crate::cli::connect::Connect;
@@ -13,8 +13,8 @@ use crate::model::types::Condition;
 pub(crate) struct Args {
     #[command(flatten)]
     input: WriteArgs,
-    /// Replace exactly the values that an earlier `get` or `put` saw. TOKEN is the causal context that the command
-    /// printed.
+    /// Replace exactly the values that an earlier `get` read or `put` wrote. TOKEN is the causal context that the
+    /// earlier command printed.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, conflicts_with = "batch")]
     context: Option<CausalContext>,
     #[command(flatten)]

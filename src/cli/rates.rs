@@ -89,7 +89,7 @@ impl Rates {
     }
 }
 
-/// Returns the samples that were added to the named distribution.
+/// Returns the samples that were added to the distribution called `name` between the reports `before` and `after`.
 fn since(before: &[(String, Distribution)], after: &[(String, Distribution)], name: &str) -> Distribution {
     let find =
         |all: &[(String, Distribution)]| all.iter().find(|(kind, _)| kind == name).map(|(_, samples)| samples.clone());

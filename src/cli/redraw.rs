@@ -16,7 +16,7 @@ use crate::wire::rpc::MemberInfo;
 use crate::wire::status::NodeStatus;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The minimum timeout for a status request, however short the interval.
+/// The minimum timeout for a status request. It applies when the refresh interval is shorter than this.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The ANSI sequence that moves the cursor to the top left and clears the screen.
 const CLEAR: &str = "\u{1b}[H\u{1b}[J";

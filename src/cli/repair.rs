@@ -87,7 +87,8 @@ impl Job {
         self.last.iter().flat_map(|progress| &progress.trees).map(|tree| u64::from(tree.refused)).sum()
     }
 
-    /// Returns whether there is nothing left to wait for.
+    /// Returns whether the node has loaded all its partitions, and each comparison has either completed or found
+    /// differences that cannot be repaired.
     fn has_ended(&self) -> bool {
         let trees = self.last.iter().flat_map(|progress| &progress.trees);
         let remaining =

@@ -1,4 +1,5 @@
-//! `dynamomini certs revoke` and `certs revocations`: shut certificates out of a running cluster, and list them.
+//! `dynamomini certs revoke` and `certs revocations`: revoke certificates in a running cluster, and list the
+//! revocations.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -110,7 +111,8 @@ impl Target {
         Ok(Self { certificate, key, chain })
     }
 
-    /// Rejects the caller's own certificate and, unless `force` is set, a certificate of another cluster.
+    /// Fails if the target has the same key as the certificate with which this command runs. Unless `force` is set,
+    /// also fails if the target was not issued by one of this cluster's CAs.
     fn check_against(&self, own: &TlsMaterial, now_ms: u64, force: bool) -> anyhow::Result<()> {
         if own.key_hash() == Some(self.key) {
             bail!("this command runs with the certificate to revoke; use another administrator certificate");
@@ -119,7 +121,8 @@ impl Target {
             return Ok(());
         }
 
-        // An expired certificate can be revoked, because a renewal may have the same key.
+        // Verify the chain at a time within the certificate's validity period. Revoking an expired certificate must be
+        // possible, because a renewed certificate may have the same key.
         let Certificate { not_before_ms, not_after_ms, identity, .. } = &self.certificate;
         let valid_ms =
             now_ms.min(u64::try_from(*not_after_ms).unwrap_or(0)).max(u64::try_from(*not_before_ms).unwrap_or(0));
@@ -183,7 +186,7 @@ impl Survey {
         anyhow!("no node reported its revocations ({})", reasons.join("; "))
     }
 
-    /// Returns the members that enforce all of these revocations, and the other members.
+    /// Splits the members into those that are known to enforce every revocation in `keys`, and those that are not.
     fn enforcement(&self, keys: &BTreeMap<KeyHash, Revocation>) -> Enforcement {
         let enforces = |name: &NodeName| {
             self.0[name]
@@ -265,8 +268,8 @@ impl Revoke {
 }
 
 /// Revokes a certificate of the node `name`. The second element of the result is `Some(name)` if the revocation
-/// excludes a member from the cluster. That is the case if the node is a member, unless it is known to use a different
-/// key.
+/// disconnects a current member. It is `None` if the node is not a member, or is known to use a certificate with a
+/// different key.
 async fn revoke_node<'a>(
     client: &Client,
     target: &Target,
@@ -289,7 +292,8 @@ async fn revoke_node<'a>(
     Ok((outcome, is_shut_out.then_some(name)))
 }
 
-/// Fails if revoking the running node `holder` would leave the cluster without a majority of its voters.
+/// Fails if `holder`, the running node whose certificate is to be revoked, is needed for a majority of the nodes that
+/// vote on cluster changes.
 fn check_majority_remains(client: &Client, survey: &Survey, holder: &NodeName) -> anyhow::Result<()> {
     let view = client.view();
     let voters: Vec<&NodeName> = view.layout().voters().collect();

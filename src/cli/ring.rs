@@ -64,7 +64,8 @@ struct Owners {
     position: u64,
     partition: u32,
     owners: Vec<ProbedNode>,
-    /// During an ownership change: the next owners, or the former owners once reads have switched.
+    /// During an ownership change, the other set of nodes that receives the key's writes. These are the future owners
+    /// at first, and the former owners once reads have switched to the new owners.
     others: Vec<ProbedNode>,
     /// Whether reads already go to the next owners.
     reads_next: bool,
@@ -92,7 +93,7 @@ impl Owners {
         let ring = view.ring(copies).context("internal error: the cluster view has no ring for this namespace")?;
         let (position, partition) = view.place(namespace, key);
         let owners = ring.preference_list(partition).to_vec();
-        // One fallback node per owner is enough, even if all owners are down.
+        // Each fallback node stands in for one owner, so at most as many fallback nodes as owners are ever used.
         let fallbacks = ring.fallback_nodes(partition).into_iter().take(owners.len()).collect();
         let others = view.other_owners(copies, partition).to_vec();
         let owners = probe(client, &view, owners).await;

@@ -110,7 +110,8 @@ fn text(reports: &[StatusResponse]) -> String {
         for text in &status.layout.overruled {
             problems.push_str(&format!("{}: {text}\n", member.name));
         }
-        // A node that is down gets one line below, instead of a line from each of its peers.
+        // Skip peers that are down. Each of them is reported once further below, instead of once by every node that
+        // cannot reach it.
         for peer in status.peers.iter().filter(|peer| peer.state != "up" && !is_down(&peer.name)) {
             problems.push_str(&format!("{} cannot reach {} ({})\n", member.name, peer.name, peer.state));
         }
@@ -137,7 +138,8 @@ fn change_in_progress(reports: &[StatusResponse]) -> String {
     format!("ownership change in progress (layout-{since}, {stage}): {changes}; see `dynamomini tasks list`\n")
 }
 
-/// Formats the age of the node's oldest anti-entropy comparison.
+/// Formats the longest time for which one of the node's partitions has not been compared with a peer by anti-entropy.
+/// Returns `-` if some partition has not been compared yet.
 fn oldest_comparison(sync: &SyncStatus) -> String {
     let oldest = sync.peers.iter().map(|peer| peer.oldest_ms).collect::<Option<Vec<u64>>>().unwrap_or_default();
     oldest.into_iter().max().map_or_else(|| "-".to_owned(), |age| span(Duration::from_millis(age)))

@@ -47,8 +47,8 @@ impl Cli {
     }
 }
 
-/// Prints the help text or usage error and exits. A failure to print the help is itself reported, unless the reader
-/// closed the pipe.
+/// Prints the help text or usage error and exits. If the help cannot be written to standard output, reports that on
+/// standard error, unless the cause is a closed pipe.
 fn print_and_exit(error: &Error) -> ! {
     let printed = error.print().and_then(|()| std::io::stdout().flush());
     let write_error = printed.err().filter(|cause| !error.use_stderr() && cause.kind() != io::ErrorKind::BrokenPipe);

@@ -99,7 +99,7 @@ impl Args {
                     before.insert(status.node.clone(), (now, status.clone()));
                 }
                 sort.apply(&mut samples);
-                // The first sample is only a baseline for the second.
+                // Rates are computed from two consecutive samples, so there is nothing to show after the first sample.
                 let has_baseline = !std::mem::take(&mut is_first);
                 has_baseline.then(|| Frame { object: object(&samples, interval), text: text(&samples) })
             })

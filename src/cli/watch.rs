@@ -16,8 +16,9 @@ use crate::client::{Change, Client, Resume, Watch, WatchOptions};
 use crate::common::escape::escape;
 use crate::common::{limits, text};
 
-/// The delay after the last change before the resume token is saved again. By then every node has reported that change,
-/// so a watch that resumes from the saved token does not repeat the change.
+/// How long after the last change the resume token is saved once more. Every replica of a key reports the same change,
+/// and the token that was saved first may not include all of those reports. The later token does, so a watch that
+/// resumes from it does not repeat the change.
 const SAVE_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// How often the resume token is saved while nothing changes.
 const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
@@ -97,7 +98,7 @@ struct Printer<'a> {
     values: bool,
     state: Option<PathBuf>,
     remaining: u64,
-    /// The token that resumes after the last printed change.
+    /// The resume token from which a new watch would continue right after the last printed change.
     last_token: Option<Resume>,
 }
 

@@ -104,7 +104,8 @@ impl Detail {
     }
 }
 
-/// Prints the result of a write.
+/// Prints the result of a write. `action` is the verb to print, such as "written", and `total` is the number of
+/// replicas of the key.
 pub(crate) fn print(
     context: &Context,
     detail: Detail,

@@ -23,7 +23,8 @@ pub(super) struct ProgressDisplay {
     show_bar: bool,
     started: Instant,
     last_shown: Instant,
-    /// The first reported fraction. A resumed job does not start at 0, which matters for the time estimate.
+    /// The completed fraction of the job at the first update. A resumed job does not start at 0, so the estimate of the
+    /// remaining time counts only the progress made since then.
     initial_fraction: Option<f64>,
 }
 

@@ -14,7 +14,7 @@ use crate::cli::{Context, Usage};
 use crate::common::limits;
 use crate::model::types::{Invalid, parse_duration};
 
-/// The default number of operations in flight for a closed loop, and the default limit for an open loop.
+/// The defaults of `--in-flight`, for a closed loop (a run without `--rate`) and for an open loop (a run with it).
 const IN_FLIGHT_CLOSED: usize = 64;
 const IN_FLIGHT_OPEN: usize = 1_024;
 /// The length of a run without `--duration` or `--count`.

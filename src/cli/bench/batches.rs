@@ -15,7 +15,7 @@ use crate::cli::bench::recorder::ErrorCount;
 use crate::cli::output;
 use crate::client::ClientError;
 
-/// The maximum number of keys and of value bytes in one batch.
+/// The maximum number of keys in one batch, and the maximum total size of their values in bytes.
 const BATCH_KEYS: u64 = 200;
 const BATCH_BYTES: usize = 1 << 20;
 

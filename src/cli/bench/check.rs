@@ -53,7 +53,7 @@ struct Pass {
     siblings: u64,
     unread: u64,
     error_kinds: Failures,
-    /// The first incorrect key, and its problem.
+    /// A description of the first key that failed the check, with the reason.
     example: Option<String>,
 }
 

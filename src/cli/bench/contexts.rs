@@ -10,7 +10,8 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::client::CausalContext;
 use crate::common::limits;
 
-/// The number of possibly concurrent writes after which a key is read again. It is well below the sibling limit.
+/// The number of possibly concurrent writes to a key after which the next write reads the key first. Each of those
+/// writes may add a sibling, so the number is well below the sibling limit.
 const CONTESTED_MAX: u32 = 8;
 
 /// Contexts by key number, for at most [`limits::BENCH_CONTEXTS_MAX`] keys.
@@ -35,7 +36,7 @@ struct KeyEntry {
     contested: u32,
 }
 
-/// The instructions for one write.
+/// Tells the caller which causal context to send with one write.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct WritePlan {
     pub(super) context: CausalContext,
@@ -71,7 +72,8 @@ impl ContextCache {
         }
     }
 
-    /// Records the context of a read, which covers all siblings.
+    /// Stores the context that a read returned. That context covers all siblings of the key, so the count of possibly
+    /// concurrent writes is reset.
     pub(super) fn record_read(&self, key: u64, context: &CausalContext) {
         if let Some(entry) = self.table().entry(key) {
             entry.context = context.clone();

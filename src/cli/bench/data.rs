@@ -1,7 +1,8 @@
 //! The benchmark data set: numbered keys, and self-describing values that can be verified byte for byte.
 //!
-//! A value consists of its key's number, its write's number, pseudo-random filler and a checksum. Keys and values are
-//! derived from the seed, the sizes and those numbers, so nothing needs to be stored.
+//! A value consists of the number of its key, the sequence number of the write, pseudo-random filler and a checksum.
+//! Keys and values are computed from the seed, the configured sizes and these two numbers. Verification can therefore
+//! recompute them, and needs no record of what was written.
 
 use bytes::Bytes;
 use rand::Rng;
@@ -16,7 +17,8 @@ const KEY_PREFIX: &str = "key:";
 /// The number of digits in a key's number.
 const KEY_DIGITS: usize = 12;
 const KEY_SIZE_MIN: usize = KEY_PREFIX.len() + KEY_DIGITS;
-/// The number of trailing digits that a scan prefix omits. Keys that differ only in these digits are neighbours.
+/// The number of trailing digits of a key's number that a scan prefix omits. A scan therefore matches the keys that
+/// differ only in these digits.
 const NEIGHBOUR_DIGITS: usize = 2;
 /// The maximum number of keys that a scan reads.
 pub(super) const SCAN_LENGTH_MAX: u64 = 10_u64.pow(2);

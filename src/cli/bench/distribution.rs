@@ -68,7 +68,7 @@ pub(super) struct KeyChooser {
     /// The distribution of popularity ranks for `Zipf` and `Latest`. It is built for the initial number of keys, and is
     /// not rebuilt when keys are inserted.
     ranks: Option<Zipf<f64>>,
-    /// The next key and the stride for `Sequential`.
+    /// For `Sequential`: `next` is the number of the next key, and `step` is added to it after each choice.
     next: u64,
     step: u64,
 }
@@ -134,7 +134,8 @@ mod tests {
     #[test]
     fn zipf_is_skewed_and_scattered() {
         let counts = counts(KeyDistribution::Zipf(1.0));
-        // The 1,000th harmonic number is 7.485, so the first key gets 13.4% and the tenth 1.34%.
+        // The weights 1/k of 1,000 keys sum to 7.485, so the most popular key gets 13.4% of the draws, and the tenth
+        // most popular gets 1.34%.
         assert!(counts[0].1.abs_diff(13_360) < 600, "{:?}", &counts[..10]);
         assert!(counts[9].1.abs_diff(1_336) < 250, "{:?}", &counts[..10]);
         assert!(counts[..10].iter().any(|(key, _)| *key > KEYS / 2) && counts[0].0 != 0, "{:?}", &counts[..10]);

@@ -86,9 +86,9 @@ impl<T: Target> Driver<T> {
                 () = wait(&mut self.pacer, wake), if wake.is_some() => {}
             }
         }
-        // Count the operations that never started because the target was stalled. If the driver was below its in-flight
-        // limit, the target was not holding it up. In that case, an operation that is due now failed to start only
-        // because the run ended, and is not counted.
+        // Count the operations that were due but never started because the target was too slow. That can only be the
+        // case if the driver is at its in-flight limit or its schedule has ended. If the driver could still start an
+        // operation, it was stopped just as that operation became due, which is not the target's fault.
         let has_capacity = !exhausted && running.len() < self.in_flight;
         self.recorder.lock().not_started = if has_capacity { 0 } else { self.schedule.overdue_slots(Instant::now()) };
     }

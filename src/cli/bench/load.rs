@@ -17,7 +17,7 @@ use crate::client::{BatchPut, Client, GetOptions, PutOptions};
 use crate::common::meter::quantity;
 use crate::config::ClientConfig;
 
-/// The write number that `load` uses for every key.
+/// The write sequence number that `load` puts into every value (see the `data` module for the value format).
 const WRITE: u64 = 0;
 
 /// Arguments of `bench load`.

@@ -86,7 +86,7 @@ pub(super) async fn measure<T: Target>(
         let (ended, end) = oneshot::channel::<()>();
         env.spawn("bench driver", async move {
             driver.run().await;
-            // The receiver is only dropped once the run is over.
+            // Sending fails only if the run is already over, so the error can be ignored.
             let _ = ended.send(());
         });
         end

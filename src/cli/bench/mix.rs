@@ -20,7 +20,7 @@ pub(super) enum OperationKind {
     Put,
     /// Writes a new key.
     Insert,
-    /// Reads some neighbouring keys.
+    /// Reads up to 100 keys that share a prefix.
     Scan,
     /// Reads a key, and writes it with the context of that read.
     ReadModifyWrite,

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use crate::common::env::Env;
 
-/// The minimum time between ticks. Operations that are scheduled closer together share a tick.
+/// The minimum time between two wake-ups (ticks) by the timer thread. If operations are scheduled closer together than
+/// this, one tick starts several of them.
 const TICK_MIN: Duration = Duration::from_micros(200);
 
 /// Waits until scheduled times.

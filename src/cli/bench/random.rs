@@ -9,7 +9,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 /// The random number generator of `bench`. It is fast and not cryptographic.
 pub(super) type Stream = Xoshiro256PlusPlus;
 
-/// Returns the stream that is identified by `parts`.
+/// Returns a generator that is seeded from all numbers in `parts`. The same numbers always give the same sequence.
 pub(super) fn stream(parts: &[u64]) -> Stream {
     Stream::seed_from_u64(parts.iter().fold(0, |seed, part| scatter(seed ^ *part)))
 }

@@ -135,7 +135,8 @@ async fn percentiles_agree_with_redis_benchmark() {
         let theirs =
             theirs.iter().filter(|(level, _)| *level >= quantile).map(|(_, ms)| *ms).fold(f64::INFINITY, f64::min);
         eprintln!("{quantile}: {ours:.1} ms, redis-benchmark {theirs:.1} ms, known {expected} ms");
-        // A busy machine slows down both tools, but by less than the gap to the next delay.
+        // A busy machine makes both tools measure more than the server's delay. The tolerance allows for that, but is
+        // too small to confuse one of the server's three delays with the next.
         for (tool, ms) in [("this", ours), ("redis-benchmark", theirs)] {
             assert!(
                 (expected..expected * 1.5 + 15.0).contains(&(ms + 1.0)),

@@ -1,4 +1,4 @@
-//! The report of a run, as JSON or text. The serialized field names are released JSON keys.
+//! The report of a run, as JSON or text. The serialized field names are keys of the JSON output, and must not change.
 
 use std::collections::BTreeMap;
 

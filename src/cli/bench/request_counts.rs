@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::client::Client;
 
-/// Request counters. The field names are released JSON keys.
+/// Request counters. The field names are keys of the JSON output, and must not change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct RequestCounts {
     /// All requests.

@@ -1,8 +1,9 @@
-//! Decides when operations start. The current time is always passed in.
+//! Decides when operations start. This module never reads the clock: callers pass in the current time.
 //!
 //! A run is executed by one or more drivers, which are the tasks that start operations. In a closed loop, a driver
-//! starts an operation whenever there is capacity. In an open loop, each operation has a fixed start time, called its
-//! slot. Latency is measured from that time even if the operation starts late, which avoids coordinated omission.
+//! starts an operation whenever it is below its limit of operations in flight. In an open loop, each operation has a
+//! fixed start time, called its slot. Latency is measured from that time even if the operation starts late. This avoids
+//! coordinated omission, in which a stall hides itself by delaying the operations that would have measured it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +53,7 @@ pub(super) struct Schedule {
     /// The index of this driver's next slot in an open loop. The driver takes every `step`-th slot.
     slot: u64,
     step: u64,
-    /// The number of measured operations that all drivers of a closed loop have started.
+    /// In a closed loop, the number of operations started after the warm-up. All drivers share this counter.
     started: Arc<AtomicU64>,
 }
 

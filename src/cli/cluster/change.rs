@@ -18,7 +18,7 @@ use crate::placement::layout::{Change, Layout};
 use crate::placement::plan::Plan;
 use crate::wire::layout::Despite;
 
-/// The maximum number of nodes to which a change is submitted, one after another.
+/// The maximum number of attempts to submit a change. If a node is unreachable, the next attempt uses another node.
 const MAX_ATTEMPTS: u32 = 3;
 /// The timeout for each node's status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,7 +125,8 @@ impl StartedChange {
         Ok(Self { change, plan: plan_output::object(&plan, &snapshot), task, version: layout.version })
     }
 
-    /// Waits for the change if the flags ask for it, and prints the outcome. The JSON output extends `object`.
+    /// Waits for the change if `--wait` was given, and prints the outcome. For JSON output, the outcome is added to the
+    /// fields that `object` already has.
     pub(crate) async fn finish(
         self,
         context: &Context,

@@ -63,7 +63,8 @@ fn text(survey: &LayoutSurvey) -> String {
         ]));
     }
     if survey.layout.next.is_none() {
-        // The layout versions of each member matter only during a change.
+        // Drop the ADOPTED, CONFIRMED and COPIED columns, which matter only during an ownership change. Also drop
+        // REPLACES if no member has replaced another.
         let has_replacement = members(survey).iter().any(|(name, role)| role.seat != **name);
         rows.iter_mut().for_each(|row| row.truncate(5 + usize::from(has_replacement)));
     }

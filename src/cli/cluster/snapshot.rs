@@ -15,10 +15,10 @@ use crate::placement::view::ClusterView;
 use crate::wire::gossip::{MemberState, MemberStatus};
 use crate::wire::tasks::{Task, TaskKind, TaskOrder};
 
-/// The transfer rate per node, in bytes per second, that is assumed until one has been measured. Debug builds sharing
-/// two busy cores transferred 2 to 5 MiB/s of 1 KiB records.
+/// The transfer rate per node, in bytes per second, that is assumed until the cluster has measured a real transfer. The
+/// value comes from debug builds that shared two busy cores, and transferred 1 KiB records at 2 to 5 MiB/s.
 const ASSUMED_RATE: u64 = 4 << 20;
-/// The minimum size of a past transfer for its rate to be used in the estimate.
+/// Past transfers of fewer bytes than this are ignored when the transfer rate is estimated.
 const MIN_MEASURED_BYTES: u64 = 4 << 20;
 
 /// The current state of a cluster.
@@ -27,7 +27,7 @@ pub(crate) struct ClusterSnapshot {
     pub(crate) view: Arc<ClusterView>,
     /// Liveness and data size per node.
     pub(crate) observations: Observations,
-    /// Whether the rate was measured in this cluster.
+    /// Whether the transfer rate in `observations` was measured in this cluster, as opposed to being `ASSUMED_RATE`.
     pub(crate) rate_is_measured: bool,
     members: Vec<MemberStatus>,
 }
@@ -56,7 +56,8 @@ impl ClusterSnapshot {
         Ok(Self { view, observations, rate_is_measured: measured.is_some(), members })
     }
 
-    /// Builds the layout change for a request, taking the defaults for a new node from its gossip record.
+    /// Builds the layout change for a request. For a new node, the address and the default zone and weight are those
+    /// that the node announces through gossip.
     pub(super) fn change(&self, request: &ChangeRequest) -> anyhow::Result<Change> {
         Ok(match request.clone() {
             ChangeRequest::Join(name, overrides) => {
@@ -93,7 +94,7 @@ impl ClusterSnapshot {
     }
 }
 
-/// Returns the rate of the most recent sizeable transfer, in bytes per second.
+/// Returns the rate, in bytes per second, of the most recent transfer of at least `MIN_MEASURED_BYTES`.
 fn rate(tasks: &[Task]) -> Option<u64> {
     let transfers = tasks
         .iter()

@@ -1,4 +1,5 @@
-//! The supervisor's side of `dev add`. The request and the response are files in the cluster directory.
+//! Handles `dev add` requests inside the running `dev` process. The request and the response are exchanged as files in
+//! the cluster directory.
 //!
 //! The running `dev` starts the new node itself, so that one process supervises all nodes and the node outlives `dev
 //! add`.
@@ -82,8 +83,9 @@ pub(super) struct NodeAdder<'a> {
 }
 
 impl NodeAdder<'_> {
-    /// Creates the certificate and configuration of a new node, and returns the extended spec. The cluster does not
-    /// change until the spec is passed to [`Self::commit`].
+    /// Creates the certificate and configuration of a new node. Returns a copy of the cluster's spec that includes the
+    /// node, and the node's entry for `cluster.json`. The cluster does not change until that spec is passed to
+    /// [`Self::commit`].
     pub(super) fn prepare(&mut self, paths: &ClusterPaths, request: AddedNode) -> anyhow::Result<(Spec, NodeEntry)> {
         let index = self.spec.total();
         if index >= limits::DEV_NODES_MAX {

@@ -124,7 +124,8 @@ async fn wait_for_previous_run(events: &EventPrinter, paths: &ClusterPaths, spec
     Ok(())
 }
 
-/// Describes the process that is using a node's data, if any.
+/// Returns a description of the node or redis-server process that is using a node's data, or `None` if the data is not
+/// in use.
 async fn process_using_data(paths: &ClusterPaths, name: &NodeName) -> Option<String> {
     if let Err(LockError::Held(pid)) = Lock::acquire(&paths.node_data(name).join(daemon::LOCK)) {
         return Some(format!("node {name} (pid {pid})"));
@@ -141,7 +142,7 @@ struct ClusterSettings {
     redis_tls: bool,
 }
 
-/// Validates each node's configuration as the node itself will.
+/// Validates each node's configuration with the same environment variables that the node will see.
 fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
     let mut env = Inputs::from_process().env;
     settings::managed_variables().for_each(|variable| drop(env.remove(&variable)));
@@ -247,7 +248,8 @@ impl Cluster {
         request: AddedNode,
     ) -> anyhow::Result<NodeEntry> {
         let (spec, mut entry) = adder.prepare(&self.paths, request)?;
-        // Save the spec before starting the node: once it has joined, the next run must start it too.
+        // Save the spec before starting the node. The node may join the cluster right away, and from then on every
+        // later run of `dev` must start it.
         let before = adder.spec.clone();
         adder.commit(spec)?;
         if let Err(error) = self.start_added(&adder.spec, &mut entry).await {
@@ -415,8 +417,8 @@ impl Cluster {
                     let Exited { name, kind, exit_status: how, .. } = exited;
                     self.events.emit(&Event::Stopped { id: name, process: process_name(kind), how });
                 }
-                // A repeated signal kills only the nodes. Killing the guard process of a redis-server would orphan the
-                // server.
+                // A second signal during shutdown kills the nodes, but not the redis-servers. `dev` could kill only a
+                // server's guard process, which would leave the server itself running.
                 _ = signals.next() => if kind == ProcessKind::Node { self.stop_nodes.kill.cancel() },
                 _ = progress.tick() => {
                     let remaining: Vec<&str> = self.names.iter().filter(|(remaining, _)| *remaining == kind).map(|(_, name)| name.as_str()).collect();

@@ -1,4 +1,5 @@
-//! The directory of a dev cluster: its lock, and the spec with which the cluster was created.
+//! The directory of a dev cluster. It contains a lock file and the cluster's spec: the saved parameters, such as the
+//! number of nodes, with which later runs restart the cluster.
 
 use std::fs;
 use std::fs::File;
@@ -25,7 +26,7 @@ const FORMAT: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Spec {
     format: u32,
-    /// The number of founding members.
+    /// The number of nodes with which the cluster was created, not counting those added with `dev add`.
     pub(super) nodes: u16,
     pub(super) storage: Storage,
     pub(super) zones: u16,
@@ -55,7 +56,7 @@ impl Spec {
         self.nodes.saturating_add(u16::try_from(self.added.len()).unwrap_or(u16::MAX))
     }
 
-    /// Returns the parameters of the node with this index, if it was added.
+    /// Returns the `dev add` parameters of the node with this index, or `None` if it is one of the original nodes.
     pub(super) fn added(&self, index: u16) -> Option<&AddedNode> {
         self.added.get(usize::from(index.checked_sub(self.nodes)?))
     }

@@ -9,7 +9,7 @@ use crate::cli::dev::files::NodeEntry;
 use crate::cli::{Output, program};
 use crate::model::types::NodeName;
 
-/// A lifecycle event of the cluster. Variant and field names are released JSON keys.
+/// A lifecycle event of the cluster. Variant and field names appear in the JSON output, and must not change.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(super) enum Event {
@@ -44,7 +44,8 @@ pub(super) enum Event {
 pub(super) struct EventPrinter(pub(super) Output);
 
 impl EventPrinter {
-    /// Prints an event. A closed or stalled reader neither stops nor blocks the cluster.
+    /// Prints an event. If standard output is closed or is not being read, the event is dropped and the cluster keeps
+    /// running.
     pub(super) fn emit(&self, event: &Event) {
         if let Err(error) = self.0.print_or_drop(event) {
             tracing::warn!(%error, "failed to write to standard output");

@@ -24,21 +24,21 @@ use crate::net::certs::{Authority, Subject, authority, store};
 use crate::node::admin;
 use crate::storage::create_directory;
 
-/// The name of every dev cluster. Clusters are kept apart by their CAs, not by their names.
+/// The name of every dev cluster. Two dev clusters still cannot connect to each other, because each has its own CA.
 const CLUSTER: &str = "dev";
 /// The name of the administrator, which is the only client.
 const ADMIN: &str = "admin";
 /// Validity of certificates, in days.
 const DAYS: u32 = 3650;
 
-/// The number of seeds per founding node.
+/// The maximum number of seeds in the configuration of each of the cluster's original nodes.
 const SEEDS: usize = 3;
 
 /// Returns defaults for nodes that share one machine. The user's settings override them.
 ///
 /// - Large packets on loopback save much of the cost of sending.
 /// - Short timeouts detect a killed node quickly, but still tolerate a busy machine.
-/// - More threads than cores would only contend.
+/// - The cores are divided among the nodes, because additional threads would only compete for them.
 /// - The caches of all nodes must fit into memory together.
 fn shared_machine_defaults(nodes: u16) -> [(&'static str, u64); 5] {
     let nodes = u64::from(nodes.max(1));
@@ -240,7 +240,7 @@ fn to_toml(key: &str, value: &Value) -> toml::Value {
     }
 }
 
-/// Converts a number. The bounds of the settings keep it far below `i64::MAX`.
+/// Converts a number to a TOML integer. The valid range of every setting is far below `i64::MAX`, so nothing is lost.
 fn integer(number: u64) -> toml::Value {
     toml::Value::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }

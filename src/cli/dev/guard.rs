@@ -1,5 +1,5 @@
-//! A wrapper process that stops a redis-server when `dev` exits, even if `dev` was killed. A redis-server cannot watch
-//! its parent itself.
+//! The guard: a wrapper process that runs a redis-server and stops it when `dev` exits, even if `dev` was killed. The
+//! wrapper is needed because a redis-server cannot detect that its parent has exited.
 //!
 //! The guard prints `pid NUMBER` to standard output when the server starts, and `ended STATUS` when it exits.
 
@@ -42,7 +42,7 @@ pub(super) struct Guard {
 impl Guard {
     /// Runs the server until it exits, the parent process exits, or a signal arrives.
     pub(super) async fn run(self, context: &Context) -> anyhow::Result<()> {
-        // By default these signals would kill the guard and orphan the server.
+        // Handle the shutdown signals. Without a handler, they would kill the guard and leave the server running.
         let mut signals = Signals::listen()?;
         let mut parent = Parent::on_stdin()?;
         let mut command = Command::new(&self.program);

@@ -41,7 +41,7 @@ impl ClusterPaths {
         self.root.join("add.request")
     }
 
-    /// The response to that request.
+    /// The response of the running `dev` to `dev add`.
     pub(super) fn add_response(&self) -> PathBuf {
         self.root.join("add.answer")
     }

@@ -27,7 +27,7 @@ pub(super) enum ClaimError {
     /// A port is in use or already claimed.
     #[error("{0}")]
     Taken(String),
-    /// Lock files cannot be created, so no other range would work either.
+    /// Lock files cannot be created, so there is no point in trying other ports.
     #[error(
         "failed to create a port lock file in the temporary directory {}: {error}; create the directory, free some \
          space, or set TMPDIR to a writable directory",
@@ -83,7 +83,8 @@ fn ports(base: u16, index: u16) -> NodePorts {
     NodePorts { quic, gossip: quic + 1, admin: quic + 2, redis: quic + 3 }
 }
 
-/// Claims the first free block. The whole block must be free, so that nodes can be added later.
+/// Claims ports for `nodes` nodes, starting at the first free block of `BLOCK` ports. The whole block must be free, so
+/// that nodes can be added later.
 ///
 /// # Errors
 /// Fails if no block is free.
@@ -117,8 +118,8 @@ fn claim_block(block: u16) -> Result<Lock, ClaimError> {
     })
 }
 
-/// Returns whether `error` shows that the lock file belongs to another user. That user may claim the block of ports at
-/// any time, so the block is treated as taken.
+/// Returns whether `error` shows that the lock file belongs to another user. This process cannot lock such a file, and
+/// so cannot stop that user from claiming the ports. The caller therefore treats the ports as taken.
 fn belongs_to_other_user(error: &io::Error, lock: &Path) -> bool {
     error.kind() == ErrorKind::PermissionDenied && lock.exists()
 }

@@ -41,14 +41,14 @@ pub(super) struct Process {
     /// wrapper process that runs the server (see the `guard` module).
     pub(super) pid: u32,
     child: Child,
-    /// The standard output of a guard.
+    /// For a redis-server, the standard output of its guard process, which reports the server's exit status.
     guard_output: Option<Lines<BufReader<ChildStdout>>>,
     log: PathBuf,
     /// Held open while the child runs. The child exits when this pipe closes.
     _stdin: ChildStdin,
 }
 
-/// The signals for stopping a process.
+/// The cancellation tokens and the timeout that control how a process is stopped.
 #[derive(Debug, Clone)]
 pub(super) struct StopControl {
     /// Requests a graceful shutdown.
@@ -112,7 +112,8 @@ impl Process {
         })
     }
 
-    /// Waits for the process to exit. When `stop` requests it, sends SIGTERM, and SIGKILL after the timeout.
+    /// Waits for the process to exit. If `stop` requests a shutdown, sends SIGTERM, followed by SIGKILL if the process
+    /// has not exited within the timeout.
     pub(super) async fn watch(mut self, stop: StopControl) -> Exited {
         let mut waited = tokio::select! {
             biased;

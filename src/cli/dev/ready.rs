@@ -1,4 +1,4 @@
-//! Polls the nodes as a client until each is serving and connected to all the others.
+//! Waits for a dev cluster to become ready, by polling each node until it is serving and connected to all other nodes.
 
 use std::time::Duration;
 

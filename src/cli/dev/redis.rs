@@ -76,7 +76,8 @@ fn quoted(path: &Path) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-/// Returns whether a server is listening. A second server on the same files would corrupt them.
+/// Returns whether a server is listening on `socket`. This is checked before starting a server, because two servers
+/// that use the same files would corrupt them.
 pub(super) async fn is_listening(socket: &Path) -> bool {
     UnixStream::connect(socket).await.is_ok()
 }

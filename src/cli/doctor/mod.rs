@@ -79,7 +79,7 @@ async fn examine_all(
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
         let half_rtt_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-        // A node of an older release cannot report its tombstones.
+        // Ignore a failure of this second request, because nodes of older releases do not support it.
         if let Ok(node_report) = &mut result
             && let Ok(Ok(ExamineReply::Tombstones(report))) =
                 timeout(node_timeout, client.examine(&member.name, ExamineRequest::Tombstones)).await
@@ -104,7 +104,8 @@ async fn examine_node(client: &Client, node: &NodeName) -> Result<NodeReport, Cl
     }
 }
 
-/// Probes the processes of the nodes that sent no report, if they advertise their admin listeners.
+/// For each node that sent no report, checks whether its process has exited, is frozen or is running. Nodes that do not
+/// advertise the address of their admin listener are skipped.
 async fn probe_processes(client: &Client, reports: &mut [QueryResult]) {
     if reports.iter().all(|query| query.report.is_ok()) {
         return;

@@ -26,7 +26,8 @@ pub(crate) struct TaskSummary {
     pub(crate) total: u64,
     pub(crate) records: u64,
     pub(crate) bytes: u64,
-    /// The combined rate of all nodes while active, in bytes per second.
+    /// The sum of the nodes' transfer rates, in bytes per second. Each rate counts only the time in which that node was
+    /// working on the task.
     pub(crate) rate: u64,
     /// The estimated remaining time at the current rate.
     pub(crate) remaining: Option<Duration>,
@@ -174,7 +175,7 @@ mod tests {
         assert_eq!(summary.waits_for, ["n1 is copying"]);
         assert_eq!(merged[1].remaining, None, "a paused task has no estimate");
         let ended = merge([tasks, vec![task("n3", TaskKind::Rebalance, TaskState::Cancelled, 0)]].concat());
-        assert_eq!(ended[0].state, TaskState::Cancelled, "one node's cancellation applies to all");
+        assert_eq!(ended[0].state, TaskState::Cancelled, "a task is cancelled if any node reports it as cancelled");
         assert_eq!(ended[0].object()["state"], "cancelled");
     }
 }

@@ -25,8 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `tasks`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "KIND   rebalance: a whole ownership change, such as a node joining or leaving
+#[command(after_help = "KIND   rebalance: a whole ownership change, such as a node joining or leaving
        copy: one node fetches the partitions that were newly assigned to it
        shed: one node deletes the partitions that it no longer owns
        repair: an anti-entropy run started with the `repair` command
@@ -42,8 +41,7 @@ Examples:
   dynamomini tasks pause layout-7
   dynamomini tasks resume layout-7
   dynamomini tasks wait layout-7 --within 10m
-  dynamomini tasks list --json | jq -r '.tasks[] | select(.state == \"running\") | .id'"
-)]
+  dynamomini tasks list --json | jq -r '.tasks[] | select(.state == \"running\") | .id'")]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Option<Command>,
