@@ -113,7 +113,6 @@ impl Gossip {
             self.peers.outdated.notify_one();
         }
 
-        let (before, _) = self.signer.unknown_and_added_counts();
         let merged = self.keys.merge(&ring);
         let keyring_changed = merged.map_err(|error| {
             tracing::warn!(peer = %name, %error, "failed to merge a peer's keyring");
@@ -127,7 +126,7 @@ impl Gossip {
         }
 
         self.try_send_command(DriverCommand::SetProcessId(node, ProcessId(hello.boot)));
-        if keyring_changed || self.signer.unknown_and_added_counts().0 != before || !hello.credentials.is_empty() {
+        if keyring_changed || !hello.credentials.is_empty() {
             self.try_send_command(DriverCommand::KeysChanged);
         }
         Ok(ring.digest())
