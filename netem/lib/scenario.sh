@@ -3,6 +3,11 @@
 
 # duration_ms TEXT: prints a duration such as 500ms, 10s, 1.5m or 1h in milliseconds.
 duration_ms() {
+    # Remote hosts receive every duration in milliseconds, so that unit allows more digits.
+    if [[ $1 =~ ^([1-9][0-9]{0,12})ms$ ]]; then
+        printf '%s\n' "${BASH_REMATCH[1]}"
+        return
+    fi
     [[ $1 =~ ^[0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|h)$ ]] || { usage_error "'$1' is not a duration such as 500ms, 10s, 5m, 1h"; return; }
     awk -v number="${1%%[a-z]*}" -v unit="${BASH_REMATCH[2]}" 'BEGIN {
         scale["ms"] = 1; scale["s"] = 1000; scale["m"] = 60000; scale["h"] = 3600000
