@@ -15,8 +15,8 @@ fn bytes(net: &Net) -> u64 {
 }
 
 #[test]
-fn thousand_members_stay_within_bounds() {
-    let scenario = "scale::thousand_members_stay_within_bounds";
+fn large_cluster_stays_within_bounds() {
+    let scenario = "scale::large_cluster_stays_within_bounds";
     for seed in seeds(1) {
         let mut net = Net::converged(seed, MEMBERS);
         net.run_for(Duration::from_secs(8));
@@ -70,8 +70,8 @@ fn hundred_members_have_no_false_deaths_with_40_percent_loss() {
 /// Run with `cargo test --release --test sim gossip::scale -- --ignored --nocapture`.
 #[test]
 #[ignore = "takes minutes"]
-fn thousand_members_converge_within_10_s() {
-    let scenario = "scale::thousand_members_converge_within_10_s";
+fn large_cluster_converges_within_10_s() {
+    let scenario = "scale::large_cluster_converges_within_10_s";
     for seed in seeds(1) {
         let mut net = Net::new(seed);
         net.add_many(MEMBERS);
