@@ -134,13 +134,17 @@ pub mod cluster {
     pub use crate::placement::view::{ClusterView, ViewError};
     #[doc(inline)]
     pub use crate::wire::catalog::{CatalogOutcome, NamespaceInfo, NamespacesReport};
+    /// The earlier name of [`KeyringCommand`].
+    #[allow(deprecated)]
+    pub use crate::wire::gossip::KeyOrder;
     #[doc(inline)]
-    pub use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport, MemberState, MemberStatus, MembersReport};
+    pub use crate::wire::gossip::{KeyringCommand, KeyStatus, KeysReport, MemberState, MemberStatus, MembersReport};
     #[doc(inline)]
     pub use crate::wire::hints::HintsFor;
     #[doc(inline)]
-    pub use crate::wire::layout::{Despite as Force, Shown as LayoutReport};
-    /// The earlier names of [`Force`] and [`LayoutReport`].
+    pub use crate::wire::layout::{LayoutReport, SafetyOverride, SafetyOverride as Force};
+    /// The earlier names of [`SafetyOverride`] and [`LayoutReport`].
+    #[allow(deprecated)]
     pub use crate::wire::layout::{Despite, Shown};
     #[doc(inline)]
     pub use crate::wire::rpc::{QuorumError, ServeError, Verb};

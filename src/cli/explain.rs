@@ -4,13 +4,13 @@ use serde_json::{Value, json};
 
 use crate::cli::table::{row, table};
 use crate::cli::{Context, output};
-use crate::client::{ClientError, Told};
+use crate::client::{ClientError, WithExplanation};
 use crate::common::meter::quantity::latency;
 use crate::wire::examine::{Explained, PeerCall};
 
 /// Prints the trace to standard error, even if the request failed, and returns the request's result.
-pub(crate) fn print<T>(context: &Context, traced: Told<T>) -> Result<T, ClientError> {
-    let Told { outcome, explained } = traced;
+pub(crate) fn print<T>(context: &Context, traced: WithExplanation<T>) -> Result<T, ClientError> {
+    let WithExplanation { outcome, explained } = traced;
     match context.output.is_json() {
         true => output::note(&object(&explained).to_string()),
         false => output::note(text(&explained).trim_end()),

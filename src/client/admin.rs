@@ -9,8 +9,8 @@ use crate::client::{Client, ClientError};
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Layout};
 use crate::wire::examine::{ExamineReply, ExamineRequest};
-use crate::wire::gossip::{KeyOrder, KeysReport, MembersReport};
-use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest, Shown};
+use crate::wire::gossip::{KeyringCommand, KeysReport, MembersReport};
+use crate::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest, LayoutReport};
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{RepairProgress, RepairRequest};
@@ -58,7 +58,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the request is rejected or no node responds. If the response is lost, a key may still have been added.
-    pub async fn gossip_keys(&self, order: KeyOrder) -> Result<KeysReport, ClientError> {
+    pub async fn gossip_keys(&self, order: KeyringCommand) -> Result<KeysReport, ClientError> {
         // Send the request to only one node, without retries. Retrying an `Add` could create a second gossip key. That
         // key would do no harm, but the operator would have to remove it.
         let node = self.responsive_node().await?;
@@ -85,7 +85,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unknown or does not respond.
-    pub async fn layout(&self, node: &NodeName) -> Result<Shown, ClientError> {
+    pub async fn layout(&self, node: &NodeName) -> Result<LayoutReport, ClientError> {
         match self.request_node(node, Request::Layout(LayoutRequest::Show)).await? {
             Reply::Layout(LayoutReply::Show(shown)) => Ok(*shown),
             _ => Err(unexpected()),
@@ -94,13 +94,13 @@ impl Client {
 
     /// Proposes an ownership change through the pinned node or any available node. A majority of the nodes that own
     /// data must agree. Returns the layout that starts the change; use [`Client::layout`] to follow its progress. An
-    /// unsafe change is rejected unless `despite` overrides the check. Requires an administrator certificate.
+    /// unsafe change is rejected unless `safety_override` overrides the check. Requires an administrator certificate.
     ///
     /// # Errors
     /// Fails if the change is impossible or unsafe, the certificate does not permit it, or no majority agreed. If the
     /// response is lost, the change may still start.
-    pub async fn change_layout(&self, change: Change, despite: Despite) -> Result<Layout, ClientError> {
-        let request = Request::Layout(LayoutRequest::Change(ChangeRequest { change, despite }));
+    pub async fn change_layout(&self, change: Change, safety_override: SafetyOverride) -> Result<Layout, ClientError> {
+        let request = Request::Layout(LayoutRequest::Change(ChangeRequest { change, safety_override }));
         match self.request_node(&self.responsive_node().await?, request).await? {
             Reply::Layout(LayoutReply::Changed(layout)) => Ok(*layout),
             Reply::Layout(LayoutReply::Impossible(error)) => {

@@ -18,16 +18,21 @@ struct Explaining<B>(B);
 /// The outcome of an operation, with an explanation of how it was executed.
 #[derive(Debug, Clone)]
 #[doc(hidden)]
-pub struct Told<T> {
+pub struct WithExplanation<T> {
     /// The outcome of the operation.
     pub outcome: Result<T, ClientError>,
     /// The nodes that took part, and their timings.
     pub explained: Explained,
 }
 
+/// The earlier name of [`WithExplanation`].
+#[deprecated(note = "use `WithExplanation`")]
+#[doc(hidden)]
+pub type Told<T> = WithExplanation<T>;
+
 impl<B: Batch> Batch for Explaining<B> {
     type Item = B::Item;
-    type Output = Told<B::Output>;
+    type Output = WithExplanation<B::Output>;
     const WRITES: bool = B::WRITES;
 
     fn namespace(&self) -> &Namespace {
@@ -62,7 +67,7 @@ impl<B: Batch> Batch for Explaining<B> {
         };
 
         let with_explanation = |outcome: Result<B::Output, ServeError>| {
-            Ok(Told { outcome: outcome.map_err(ClientError::from), explained: Explained::clone(&explained) })
+            Ok(WithExplanation { outcome: outcome.map_err(ClientError::from), explained: Explained::clone(&explained) })
         };
         Some(outcomes.into_iter().map(with_explanation).collect())
     }
@@ -74,7 +79,7 @@ impl Client {
     /// # Errors
     /// Fails if no coordinator is available, or if the coordinator is too old to explain requests.
     #[doc(hidden)]
-    pub async fn explain_get(&self, key: Bytes, options: GetOptions) -> Result<Told<Found>, ClientError> {
+    pub async fn explain_get(&self, key: Bytes, options: GetOptions) -> Result<WithExplanation<Found>, ClientError> {
         rpc::check_key(&key)?;
         let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
         let operation = BatchOperation::new(Explaining(gets), [Blob(key.clone())]);
@@ -93,7 +98,7 @@ impl Client {
         key: Bytes,
         value: Bytes,
         options: SetOptions,
-    ) -> Result<Told<Written>, ClientError> {
+    ) -> Result<WithExplanation<Written>, ClientError> {
         rpc::check_key(&key)?;
         rpc::check_value(value.len())?;
 

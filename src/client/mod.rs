@@ -109,7 +109,10 @@ pub use builder::ClientBuilder;
 use bytes::Bytes;
 pub use error::{ClientError, ErrorKind, Unreachable};
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use explain::Told;
+#[doc(hidden)]
+pub use explain::WithExplanation;
 pub use hedge::Hedging;
 #[allow(deprecated)]
 pub use kv::Kv;

@@ -18,8 +18,8 @@ use crate::net::Identity;
 use crate::wire::backup::BackupRequest;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::examine::ExamineRequest;
-use crate::wire::gossip::KeyOrder;
-use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest};
+use crate::wire::gossip::KeyringCommand;
+use crate::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest};
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::tasks::{TaskOrder, TasksRequest};
@@ -88,20 +88,20 @@ impl Action {
 
     fn describe(request: &Request) -> Self {
         match request {
-            Request::Layout(LayoutRequest::Change(ChangeRequest { change, despite })) => {
-                let flag = match despite {
-                    Despite::Nothing => "",
-                    Despite::Danger => " (--force)",
-                    Despite::NoMajority => " (--without-majority)",
+            Request::Layout(LayoutRequest::Change(ChangeRequest { change, safety_override })) => {
+                let flag = match safety_override {
+                    SafetyOverride::Nothing => "",
+                    SafetyOverride::Danger => " (--force)",
+                    SafetyOverride::NoMajority => " (--without-majority)",
                 };
                 Self::change(format!("change the layout: {}{flag}", change.describe()))
             }
             Request::Catalog(CatalogRequest::Change(change)) => Self::change(change.describe()),
             Request::Catalog(CatalogRequest::Show) => Self::repeated("read the catalog"),
-            Request::Keys(KeyOrder::List) => Self::repeated("list the gossip keys"),
-            Request::Keys(KeyOrder::Add) => Self::change("add a gossip key"),
-            Request::Keys(KeyOrder::Use { id, .. }) => Self::change(format!("use gossip key {}", KeyId(*id))),
-            Request::Keys(KeyOrder::Remove { id }) => Self::change(format!("remove gossip key {}", KeyId(*id))),
+            Request::Keys(KeyringCommand::List) => Self::repeated("list the gossip keys"),
+            Request::Keys(KeyringCommand::Add) => Self::change("add a gossip key"),
+            Request::Keys(KeyringCommand::Use { id, .. }) => Self::change(format!("use gossip key {}", KeyId(*id))),
+            Request::Keys(KeyringCommand::Remove { id }) => Self::change(format!("remove gossip key {}", KeyId(*id))),
             Request::Log(None) => Self::repeated("read the log filters"),
             Request::Log(Some(filters)) => Self::change(format!("set the log filters to {filters}")),
             Request::Tasks(TasksRequest { order: TaskOrder::Pause(id), .. }) => {
@@ -230,7 +230,7 @@ mod tests {
         }
         assert!(action(&admin, &diagnostics).unwrap().is_repeated && action(&admin, &Request::Drain).is_some());
         // An operator can also run the CLI with a node's certificate, so a change that a node requests is audited too.
-        assert_eq!(action(&node, &Request::Keys(KeyOrder::Add)), Some(Action::change("add a gossip key")));
+        assert_eq!(action(&node, &Request::Keys(KeyringCommand::Add)), Some(Action::change("add a gossip key")));
     }
 
     #[test]

@@ -91,7 +91,7 @@ use crate::replication::stats::Meters;
 use crate::replication::transfer::{self, JoinRole, Ownership, Rebalancer};
 use crate::storage::{Engine, StoreError};
 use crate::wire::gossip::MembersReport;
-use crate::wire::layout::Shown;
+use crate::wire::layout::LayoutReport;
 use crate::wire::rpc::{ClusterInfo, ServeError};
 
 /// The earlier name of [`ProcessHost`].
@@ -382,7 +382,7 @@ impl Node {
     }
 
     /// Returns this node's layout and its progress in any ownership change.
-    pub fn layout(&self) -> Shown {
+    pub fn layout(&self) -> LayoutReport {
         self.core.rebalancer.show()
     }
 

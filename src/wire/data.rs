@@ -118,7 +118,7 @@ impl KeyContext {
     /// Clears the retry flag of each request ID. Protocol 1 nodes would treat a flagged ID as a different ID.
     #[must_use]
     pub fn without_retry_flags(mut self) -> Self {
-        self.request_ids.iter_mut().for_each(|request_id| *request_id = request_id.plain());
+        self.request_ids.iter_mut().for_each(|request_id| *request_id = request_id.without_retry_flag());
         self
     }
 

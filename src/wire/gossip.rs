@@ -65,7 +65,7 @@ pub struct Hello {
 
 /// An operation on the gossip keyring. Requires an administrator certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeyOrder {
+pub enum KeyringCommand {
     /// List the keys.
     List,
     /// Generate a key and distribute it to all members, without using it yet.
@@ -83,6 +83,10 @@ pub enum KeyOrder {
         id: [u8; 8],
     },
 }
+
+/// The earlier name of [`KeyringCommand`].
+#[deprecated(note = "use `KeyringCommand`")]
+pub type KeyOrder = KeyringCommand;
 
 /// The state of the gossip keyring, without the key material.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -64,12 +64,13 @@ pub struct Update {
 pub struct ChangeRequest {
     pub change: Change,
     /// The safety checks to override.
-    pub despite: Despite,
+    #[serde(rename = "despite")]
+    pub safety_override: SafetyOverride,
 }
 
 /// The safety checks that a layout change overrides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Despite {
+pub enum SafetyOverride {
     /// Override nothing: apply the change only if it is safe.
     Nothing,
     /// Apply the change even if it is unsafe.
@@ -81,11 +82,15 @@ pub enum Despite {
     NoMajority,
 }
 
+/// The earlier name of [`SafetyOverride`].
+#[deprecated(note = "use `SafetyOverride`")]
+pub type Despite = SafetyOverride;
+
 /// The reply to a layout request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LayoutReply {
     /// The layout, and the conditions that the ownership change in progress is waiting for, as far as this node knows.
-    Show(Box<Shown>),
+    Show(Box<LayoutReport>),
     /// The node's progress in applying the layout.
     Report(Report),
     /// The Paxos promise.
@@ -115,13 +120,17 @@ pub enum LayoutReply {
 
 /// One node's view of the layout and of the change in progress.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Shown {
+pub struct LayoutReport {
     pub layout: Layout,
     /// The node's own progress in applying the layout.
     pub report: Report,
     /// The conditions that the current change is waiting for. Only the node that leads the change reports them.
     pub obstacles: Vec<Obstacle>,
 }
+
+/// The earlier name of [`LayoutReport`].
+#[deprecated(note = "use `LayoutReport`")]
+pub type Shown = LayoutReport;
 
 #[cfg(test)]
 mod tests {
@@ -143,11 +152,11 @@ mod tests {
         };
         let next = Next { since: 4, placement: placement(3), stage: Stage::Copying, dead: [name.clone()].into() };
         let layout = Layout { version: 5, current: placement(2), next: Some(next) };
-        let request = ChangeRequest { change: Change::Copies { namespace, n: 3 }, despite: Despite::Nothing };
+        let request = ChangeRequest { change: Change::Copies { namespace, n: 3 }, safety_override: SafetyOverride::Nothing };
         let placed = |n: &str| format!("0101610171017a640161010173{n}");
         assert_eq!(hex(&layout), format!("05{}0104{}01010161", placed("028010"), placed("038010")));
         assert_eq!(hex(&LayoutRequest::Change(request)), "050701730300");
-        let request = ChangeRequest { change: Change::Split { partitions }, despite: Despite::Nothing };
+        let request = ChangeRequest { change: Change::Split { partitions }, safety_override: SafetyOverride::Nothing };
         assert_eq!(hex(&LayoutRequest::Change(request)), "0508801000");
     }
 }

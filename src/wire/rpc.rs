@@ -22,7 +22,7 @@ pub use crate::wire::data::{
 pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
 use crate::wire::gc::{GcReply, GcRequest};
-use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
+use crate::wire::gossip::{GossipReply, GossipRequest, KeyringCommand, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::pubsub::{PubsubReply, PubsubRequest};
 use crate::wire::reap::{ReapReply, ReapRequest};
@@ -107,7 +107,7 @@ pub enum Request {
     /// Return the membership as this node sees it.
     Members,
     /// Administrators only: list or change the gossip keys.
-    Keys(KeyOrder),
+    Keys(KeyringCommand),
     /// Administrators only: return the node's log filters, after setting them if new ones are given. Filters have at
     /// most [`crate::common::limits::LOG_FILTER_MAX`] bytes.
     Log(Option<String>),
@@ -349,7 +349,7 @@ mod tests {
         assert_eq!(hex(&Request::Apply(Vec::new())), "0500");
         assert_eq!(hex(&Request::Gossip(GossipRequest::Ping(Blob::copy(b"p")))), "0a000170");
         assert_eq!(hex(&Request::Members), "0b");
-        assert_eq!(hex(&Request::Keys(KeyOrder::Use { id: [1; 8], force: true })), "0c02010101010101010101");
+        assert_eq!(hex(&Request::Keys(KeyringCommand::Use { id: [1; 8], force: true })), "0c02010101010101010101");
         assert_eq!(hex(&Reply::Gossip(GossipReply::Sync(Blob::copy(b"s")))), "0b010173");
         assert_eq!(hex(&Request::Watch { digest: 300 }), "0eac02");
         assert_eq!(hex(&Reply::Unchanged), "0f");

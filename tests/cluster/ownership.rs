@@ -3,7 +3,7 @@
 
 use dynamomini::client::{Client, PutOptions};
 use dynamomini::placement::layout::Change;
-use dynamomini::wire::layout::Despite;
+use dynamomini::wire::layout::SafetyOverride;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -239,7 +239,7 @@ async fn killed_nodes_are_replaced_and_removed() {
         "{rejected}"
     );
     let leave = Change::Leave { name: "n3".parse().unwrap() };
-    let rejected = client.change_layout(leave, Despite::Nothing).await.unwrap_err().to_string();
+    let rejected = client.change_layout(leave, SafetyOverride::Nothing).await.unwrap_err().to_string();
     assert!(
         rejected.contains("there would be 2 nodes for 3 copies"),
         "the library must be subject to the same check: {rejected}"
@@ -269,7 +269,7 @@ async fn change_can_be_paused_resumed_and_cancelled() {
     let join = Change::Join { name: "n4".parse().unwrap(), quic, zone: "default".parse().unwrap(), weight: 100 };
     // Use the library instead of the CLI. The CLI would first plan the change, and planning would query the stopped
     // member and wait until that member is declared dead.
-    let id = format!("layout-{}", pinned.change_layout(join, Despite::Nothing).await.unwrap().version);
+    let id = format!("layout-{}", pinned.change_layout(join, SafetyOverride::Nothing).await.unwrap().version);
     assert_eq!(cli(&cluster, &format!("tasks pause {id}")).await["id"], *id);
     send_signal(paused_pid, Signal::CONT);
     let copy = id.replace("layout", "copy") + "-n4";
@@ -292,7 +292,7 @@ async fn change_can_be_paused_resumed_and_cancelled() {
 
     send_signal(paused_pid, Signal::STOP);
     let leave = Change::Leave { name: "n4".parse().unwrap() };
-    let id = format!("layout-{}", pinned.change_layout(leave, Despite::Nothing).await.unwrap().version);
+    let id = format!("layout-{}", pinned.change_layout(leave, SafetyOverride::Nothing).await.unwrap().version);
     let (status, rejected) = try_cli(&cluster, &format!("tasks cancel {id}")).await;
     assert!(
         status == Some(2) && rejected.to_string().contains("--yes"),

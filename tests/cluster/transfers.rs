@@ -13,7 +13,7 @@ use dynamomini::placement::layout::Change;
 use dynamomini::placement::view::ClusterView;
 use dynamomini::storage::{Durability, Engine, StoreConfig, StoreIdentity};
 use dynamomini::types::{Consistency, Copies, NodeName, Partitions};
-use dynamomini::wire::layout::Despite;
+use dynamomini::wire::layout::SafetyOverride;
 use dynamomini::wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
 
 use crate::anti_entropy::converged;
@@ -73,7 +73,7 @@ async fn wait_until_midway(client: &Client) -> Task {
 async fn join_and_kill(cluster: &mut Cluster, client: &Client, victim: usize) -> (Task, Task) {
     let quic = cluster.field(TARGET, "quic").to_owned();
     let join = Change::Join { name: cluster.name(TARGET), quic, zone: "default".parse().unwrap(), weight: 100 };
-    let id = format!("layout-{}", client.change_layout(join, Despite::Nothing).await.unwrap().version);
+    let id = format!("layout-{}", client.change_layout(join, SafetyOverride::Nothing).await.unwrap().version);
     let midway = wait_until_midway(client).await;
     cluster.kill(victim).await;
     cluster.launch(victim);

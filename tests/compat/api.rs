@@ -92,19 +92,30 @@ fn with_released_names(line: &str) -> String {
     // The following assignments compile only as long as each old type name is an alias of the new name.
     #[expect(deprecated, reason = "the deprecated aliases are under test")]
     const _: () = {
+        use dynamomini::client::{Told, WithExplanation};
         use dynamomini::ring::{Counts, PartitionCounts};
         use dynamomini::wire::examine::{ExamineReply, Examined};
+        use dynamomini::wire::gossip::{KeyOrder, KeyringCommand};
+        use dynamomini::wire::layout::{Despite, LayoutReport, SafetyOverride, Shown};
         use dynamomini::wire::rpc::{GetDone, KeyRead, PutAck, PutDone};
         let _: fn(Counts) -> PartitionCounts = identity;
         let _: fn(Examined) -> ExamineReply = identity;
         let _: fn(GetDone) -> KeyRead = identity;
         let _: fn(PutDone) -> PutAck = identity;
+        let _: fn(Despite) -> SafetyOverride = identity;
+        let _: fn(Shown) -> LayoutReport = identity;
+        let _: fn(KeyOrder) -> KeyringCommand = identity;
+        let _: fn(Told<()>) -> WithExplanation<()> = identity;
     };
-    const RENAMED: [(&str, &str); 6] = [
+    const RENAMED: [(&str, &str); 10] = [
         ("::PartitionCounts", "::Counts"),
         ("::ExamineReply", "::Examined"),
         ("::KeyRead", "::GetDone"),
         ("::PutAck", "::PutDone"),
+        ("::SafetyOverride", "::Despite"),
+        ("::LayoutReport", "::Shown"),
+        ("::KeyringCommand", "::KeyOrder"),
+        ("::WithExplanation", "::Told"),
         ("dynamomini::model::types::", "dynamomini::types::"),
         // This function has become `const`, which breaks no caller.
         ("pub const fn dynamomini::types::Copies::settled", "pub fn dynamomini::types::Copies::settled"),
@@ -168,6 +179,7 @@ fn shapes(json: &Path) -> BTreeSet<String> {
     for (id, item) in rustdoc_json["index"].as_object().unwrap() {
         let path = rustdoc_json["paths"][id]["path"].as_array();
         let path = path.into_iter().flatten().skip(1).filter_map(Value::as_str).collect::<Vec<&str>>().join("::");
+        let path = with_released_names(&path);
         // `path` is where the type is declared, which may be in a private module rather than at its public path.
         let path: Vec<&str> = released_path(&path).split("::").collect();
         let short = path.last().copied().unwrap_or_default();

@@ -24,7 +24,7 @@ use dynamomini::storage::{Disk, Durability, Engine, Memory, MemorySnapshot, Stor
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
 use dynamomini::wire::blob;
 use dynamomini::wire::gossip::MemberState;
-use dynamomini::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest, Shown};
+use dynamomini::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest, LayoutReport};
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
 use dynamomini::wire::status::NodeStatus;
 use tempfile::TempDir;
@@ -388,23 +388,23 @@ impl Cluster {
     }
 
     /// Returns a node's view of the layout.
-    pub(crate) fn layout_of(&self, number: usize) -> Shown {
+    pub(crate) fn layout_of(&self, number: usize) -> LayoutReport {
         self.running[&number].node.layout()
     }
 
     /// Requests an ownership change through a node, overriding the safety checks.
     pub(crate) async fn change_layout(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.request_change(number, ChangeRequest { change, despite: Despite::Danger }).await
+        self.request_change(number, ChangeRequest { change, safety_override: SafetyOverride::Danger }).await
     }
 
     /// Like [`Self::change_layout`], but subject to the safety checks.
     pub(crate) async fn change_layout_safely(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.request_change(number, ChangeRequest { change, despite: Despite::Nothing }).await
+        self.request_change(number, ChangeRequest { change, safety_override: SafetyOverride::Nothing }).await
     }
 
     /// Like [`Self::change_layout`], but without requiring a majority.
     pub(crate) async fn change_layout_without_majority(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.request_change(number, ChangeRequest { change, despite: Despite::NoMajority }).await
+        self.request_change(number, ChangeRequest { change, safety_override: SafetyOverride::NoMajority }).await
     }
 
     async fn request_change(&self, number: usize, request: ChangeRequest) -> Result<Layout, String> {

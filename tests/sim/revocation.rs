@@ -9,7 +9,7 @@ use dynamomini::placement::catalog::{Catalog, CatalogChange};
 use dynamomini::placement::layout::Change;
 use dynamomini::resp::{Settings, Users};
 use dynamomini::wire::blob::Blob;
-use dynamomini::wire::gossip::{GossipReply, GossipRequest, Hello, KeyOrder, MemberState, SecretBlob};
+use dynamomini::wire::gossip::{GossipReply, GossipRequest, Hello, KeyringCommand, MemberState, SecretBlob};
 use dynamomini::wire::layout::{LayoutReply, LayoutRequest, Update, Versions};
 use dynamomini::wire::rpc::{Reply, Request};
 use rcgen::{KeyPair, PublicKeyData};
@@ -53,7 +53,7 @@ async fn revoke(cluster: &Cluster, admin: &Client, role: &str, name: &str) {
 }
 
 async fn gossip_keys(admin: &Client) -> Vec<KeyId> {
-    admin.gossip_keys(KeyOrder::List).await.unwrap().keys.iter().map(|key| KeyId(key.id)).collect()
+    admin.gossip_keys(KeyringCommand::List).await.unwrap().keys.iter().map(|key| KeyId(key.id)).collect()
 }
 
 /// Performs a gossip handshake with the certificate of node `from`, and returns the keyring in the response.
@@ -156,7 +156,7 @@ fn lagging_member_does_not_leak_the_new_gossip_key() {
         cluster.restart_node(1).await;
         cluster.partition(&[5], &[1, 2, 3], false);
         let has_spread =
-            async || observer.gossip_keys(KeyOrder::List).await.is_ok_and(|report| report.agree.len() == 4);
+            async || observer.gossip_keys(KeyringCommand::List).await.is_ok_and(|report| report.agree.len() == 4);
         until("all other members have one keyring", has_spread).await;
         let keys = gossip_keys(&observer).await;
         assert!(

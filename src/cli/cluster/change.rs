@@ -16,7 +16,7 @@ use crate::client::{Client, ClientError};
 use crate::model::types::Namespace;
 use crate::placement::layout::{Change, Layout};
 use crate::placement::plan::Plan;
-use crate::wire::layout::Despite;
+use crate::wire::layout::SafetyOverride;
 
 /// The maximum number of attempts to submit a change. If a node is unreachable, the next attempt uses another node.
 const MAX_ATTEMPTS: u32 = 3;
@@ -88,7 +88,7 @@ impl StartedChange {
     ) -> anyhow::Result<Self> {
         // The plan depends on the namespace's R and W, which the caller may just have changed.
         client.refresh().await?;
-        let force_level = if force { Despite::Danger } else { Despite::Nothing };
+        let force_level = if force { SafetyOverride::Danger } else { SafetyOverride::Nothing };
         Self::start(context, client, &ChangeRequest::Copies(namespace, n), yes, force_level).await
     }
 
@@ -98,14 +98,14 @@ impl StartedChange {
         client: &Client,
         request: &ChangeRequest,
         yes: bool,
-        force_level: Despite,
+        force_level: SafetyOverride,
     ) -> anyhow::Result<Self> {
         let (snapshot, change, plan) = build_plan(client, STATUS_TIMEOUT, request).await?;
         let json = context.output.is_json();
         if !json {
             context.output.line(&plan_output::text(&plan, &snapshot))?;
         }
-        if force_level == Despite::Nothing && !plan.dangers.is_empty() {
+        if force_level == SafetyOverride::Nothing && !plan.dangers.is_empty() {
             if json {
                 let object = json!({"plan": plan_output::object(&plan, &snapshot), "refused": plan.dangers});
                 context.output.print(&object, |_| String::new())?;
@@ -154,7 +154,7 @@ impl StartedChange {
 /// Submits the change for consensus, and retries on another node if a node becomes unreachable. The unreachable node
 /// may have committed the change without responding, so each retry first checks whether the layout already contains the
 /// change.
-async fn submit(client: &Client, change: &Change, force_level: Despite) -> anyhow::Result<Layout> {
+async fn submit(client: &Client, change: &Change, force_level: SafetyOverride) -> anyhow::Result<Layout> {
     let mut attempts_left = MAX_ATTEMPTS;
     loop {
         attempts_left -= 1;

@@ -5,7 +5,7 @@ use clap::Subcommand;
 use crate::cli::connect::Connect;
 use crate::cli::waiting::WaitFlags;
 use crate::model::types::{Namespace, NodeName, Zone};
-use crate::wire::layout::Despite;
+use crate::wire::layout::SafetyOverride;
 
 /// An ownership change with the flags `F`.
 #[derive(Debug, Subcommand)]
@@ -135,11 +135,11 @@ pub(super) struct ApplyOptions {
 
 impl ApplyOptions {
     /// Returns which safety checks to override.
-    pub(super) fn force_level(&self) -> Despite {
+    pub(super) fn force_level(&self) -> SafetyOverride {
         match (self.without_majority, self.force) {
-            (true, _) => Despite::NoMajority,
-            (false, true) => Despite::Danger,
-            (false, false) => Despite::Nothing,
+            (true, _) => SafetyOverride::NoMajority,
+            (false, true) => SafetyOverride::Danger,
+            (false, false) => SafetyOverride::Nothing,
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
 use crate::common::meter::quantity::span;
 use crate::membership::seal::KeyId;
-use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport};
+use crate::wire::gossip::{KeyringCommand, KeyStatus, KeysReport};
 
 /// Arguments of `cluster keys`.
 #[derive(Debug, clap::Args)]
@@ -64,12 +64,12 @@ enum Command {
 impl Keys {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
         let (connect, command, action) = match self.command {
-            Command::List { connect } => (connect, KeyOrder::List, ""),
-            Command::Add { connect } => (connect, KeyOrder::Add, "added"),
+            Command::List { connect } => (connect, KeyringCommand::List, ""),
+            Command::Add { connect } => (connect, KeyringCommand::Add, "added"),
             Command::Use { id, force, connect } => {
-                (connect, KeyOrder::Use { id: id.0, force }, "selected for encryption")
+                (connect, KeyringCommand::Use { id: id.0, force }, "selected for encryption")
             }
-            Command::Remove { id, connect } => (connect, KeyOrder::Remove { id: id.0 }, "removed"),
+            Command::Remove { id, connect } => (connect, KeyringCommand::Remove { id: id.0 }, "removed"),
         };
         connect.run(context, async |client, _| {
             let report = client.gossip_keys(command).await?;

@@ -79,7 +79,7 @@ impl ClusterSnapshot {
             ChangeRequest::Split => {
                 let before = self.view.layout().last_placement().partitions;
                 let at_maximum = || anyhow!("cannot split: {} partitions is the maximum", before.count());
-                Change::Split { partitions: before.halved().ok_or_else(at_maximum)? }
+                Change::Split { partitions: before.doubled().ok_or_else(at_maximum)? }
             }
             ChangeRequest::Cancel => Change::Cancel,
         })

@@ -15,7 +15,7 @@ use crate::common::env::millis;
 use crate::common::meter::quantity::span;
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, ChangeError, Layout};
-use crate::wire::layout::Shown;
+use crate::wire::layout::LayoutReport;
 use crate::wire::tasks::TaskOrder;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -71,7 +71,7 @@ pub(super) struct LayoutSurvey {
     pub(super) layout: Layout,
     pub(super) confirmed: bool,
     pub(super) obstacles: Vec<String>,
-    pub(super) responses: Vec<(NodeName, Result<Shown, String>)>,
+    pub(super) responses: Vec<(NodeName, Result<LayoutReport, String>)>,
 }
 
 /// Requests the layout from all members.
@@ -90,7 +90,7 @@ pub(super) async fn survey_layout(client: &Client) -> anyhow::Result<LayoutSurve
     let responses = || results.iter().filter_map(|(_, result)| result.as_ref().ok());
     let latest = responses().map(|status| &status.layout).max_by_key(|layout| layout.version);
     let layout = latest.unwrap_or_else(|| view.layout()).clone();
-    let is_latest = |status: &&Shown| status.layout.version == layout.version;
+    let is_latest = |status: &&LayoutReport| status.layout.version == layout.version;
     let obstacles: BTreeSet<String> =
         responses().filter(is_latest).flat_map(|status| status.obstacles.iter().map(ToString::to_string)).collect();
     let confirmed = layout.version == 0 || responses().all(|status| status.report.confirmed >= layout.version);

@@ -18,7 +18,7 @@ use crate::client::Client;
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::NodeName;
 use crate::placement::layout::Change;
-use crate::wire::layout::Despite;
+use crate::wire::layout::SafetyOverride;
 use crate::wire::tasks::{TaskKind, TaskOrder, TaskState, TasksReport};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -254,7 +254,7 @@ async fn cancel(context: &Context, client: &Client, id: &str, yes: bool) -> anyh
         context.output.line(&format!("{}: {}, {}", task.id, task.description, task.progress()))?;
     }
     confirm::prompt(yes)?;
-    client.change_layout(Change::Cancel, Despite::Nothing).await?;
+    client.change_layout(Change::Cancel, SafetyOverride::Nothing).await?;
     let value = json!({"id": id, "state": TaskState::Cancelled.as_str()});
     context.output.print(&value, |_| "the ownership change was cancelled".to_owned())
 }

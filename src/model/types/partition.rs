@@ -176,8 +176,14 @@ impl Partitions {
     }
 
     /// Returns the count after splitting every partition in half, or `None` if that exceeds the limit.
-    pub fn halved(self) -> Option<Self> {
+    pub fn doubled(self) -> Option<Self> {
         Self::new(self.0 * 2).ok()
+    }
+
+    /// The earlier name of [`Self::doubled`].
+    #[deprecated(note = "use `Partitions::doubled`")]
+    pub fn halved(self) -> Option<Self> {
+        self.doubled()
     }
 
     fn bits(self) -> u32 {
@@ -215,8 +221,8 @@ mod tests {
     #[test]
     fn split_partition_equals_its_halves() {
         let (before, after) = (Partitions::new(16).unwrap(), Partitions::new(32).unwrap());
-        assert_eq!(before.halved(), Some(after));
-        assert_eq!(Partitions::new(limits::PARTITIONS_MAX).unwrap().halved(), None);
+        assert_eq!(before.doubled(), Some(after));
+        assert_eq!(Partitions::new(limits::PARTITIONS_MAX).unwrap().doubled(), None);
         for position in (0..1000_u64).map(|step| step.wrapping_mul(0x9e37_79b9_7f4a_7c15)) {
             let old = before.of(position);
             let new = after.of(position);

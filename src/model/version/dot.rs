@@ -71,8 +71,15 @@ impl RequestId {
 
     /// Returns this ID without the retry flag.
     #[must_use]
-    pub fn plain(self) -> Self {
+    pub fn without_retry_flag(self) -> Self {
         Self { sequence: self.sequence & !Self::RETRY_FLAG, ..self }
+    }
+
+    /// The earlier name of [`Self::without_retry_flag`].
+    #[must_use]
+    #[deprecated(note = "use `RequestId::without_retry_flag`")]
+    pub fn plain(self) -> Self {
+        self.without_retry_flag()
     }
 }
 

@@ -27,7 +27,7 @@ pub fn push(ids: &mut Vec<RequestId>, id: RequestId) {
 
 /// Appends an ID, or moves it to the end if it is already listed. An existing retry flag is kept.
 pub(super) fn add(ids: &mut Vec<RequestId>, id: RequestId) {
-    let before = ids.iter().position(|listed| listed.plain() == id.plain()).map(|index| ids.remove(index));
+    let before = ids.iter().position(|listed| listed.without_retry_flag() == id.without_retry_flag()).map(|index| ids.remove(index));
     let was_retried = before.is_some_and(RequestId::is_sent_twice);
     ids.push(if was_retried { id.sent_twice() } else { id });
 }
@@ -44,7 +44,7 @@ pub fn trim(ids: &mut Vec<RequestId>) {
 
 /// Returns whether the list contains the request, ignoring retry flags.
 pub fn contains(ids: &[RequestId], request: RequestId) -> bool {
-    ids.iter().any(|id| id.plain() == request.plain())
+    ids.iter().any(|id| id.without_retry_flag() == request.without_retry_flag())
 }
 
 #[cfg(test)]

@@ -204,7 +204,7 @@ impl Siblings {
             .iter()
             .filter(|version| seen.covers(version.dot))
             .map(Version::origin)
-            .chain(after.iter().map(|id| id.plain()))
+            .chain(after.iter().map(|id| id.without_retry_flag()))
             .collect();
         self.current().filter(move |version| !seen.covers(version.dot) && !known.contains(&version.origin()))
     }
@@ -219,12 +219,12 @@ impl Siblings {
 
     /// Returns whether the state has a version of this request.
     pub fn holds(&self, request: RequestId) -> bool {
-        self.versions.iter().any(|version| version.request == request.plain())
+        self.versions.iter().any(|version| version.request == request.without_retry_flag())
     }
 
     /// Returns whether this request was applied, even if it has since been superseded.
     pub fn has_applied(&self, request: RequestId) -> bool {
-        self.holds(request) || self.successor(request.plain()).is_some()
+        self.holds(request) || self.successor(request.without_retry_flag()).is_some()
     }
 
     /// Returns the version that superseded a request.
@@ -269,7 +269,7 @@ impl Siblings {
     /// since been removed from storage. The new dot gets a counter above `floor`, so that no dot is issued twice.
     pub fn put(&mut self, seen: &Context, new: NewVersion, actor: Actor, floor: u64) -> PutOutcome {
         let NewVersion { request: id, expires_at, value, .. } = new;
-        let request = id.plain();
+        let request = id.without_retry_flag();
         let same = self.versions.iter().find(|version| version.request == request);
         if let Some(same) = same.or_else(|| self.successor(request)) {
             return PutOutcome::Repeated(same.dot);
@@ -394,7 +394,7 @@ impl Siblings {
     /// Removes the versions that are older than the earliest version of `request`, as if that request had superseded
     /// them. Returns whether any version was removed.
     pub fn forget_before(&mut self, request: RequestId) -> bool {
-        let Some(written) = self.first_applied(request.plain()) else { return false };
+        let Some(written) = self.first_applied(request.without_retry_flag()) else { return false };
         let before = self.versions.len();
         self.versions.retain(|version| version.time_order() >= written);
         self.versions.len() < before
@@ -426,7 +426,7 @@ impl Siblings {
             .extend(before.filter(is_replaced_by_put).and_then(Self::proposal).map_or(&[][..], Version::own_requests));
 
         for version in self.versions.iter().filter(|version| !is_in(old, version.dot)) {
-            let earlier = version.earlier_requests().iter().map(|id| id.plain());
+            let earlier = version.earlier_requests().iter().map(|id| id.without_retry_flag());
             for id in earlier.filter(|id| *id != version.request) {
                 let was_known = old.iter().any(|old| request_ids::contains(old.earlier_requests(), id));
                 if !was_known && !replaced.contains(&id) {
@@ -442,7 +442,7 @@ impl Siblings {
     pub fn retries_evicted_since(&self, before: &Self) -> Vec<RequestId> {
         let listed =
             before.versions.iter().flat_map(|version| version.supersedes.iter().copied().chain([version.flagged_id()]));
-        let is_listed = |id: RequestId| self.holds(id) || self.successor(id.plain()).is_some();
+        let is_listed = |id: RequestId| self.holds(id) || self.successor(id.without_retry_flag()).is_some();
         listed.filter(|id| id.is_sent_twice() && !is_listed(*id)).collect()
     }
 

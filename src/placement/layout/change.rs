@@ -155,7 +155,7 @@ fn check_copies(n: u8) -> Result<(), ChangeError> {
 /// Doubles the partition count. Does nothing if there are already at least `partitions` partitions.
 fn split(placement: &mut Placement, partitions: Partitions) -> Result<(), ChangeError> {
     let before = placement.partitions;
-    if partitions > before && before.halved() != Some(partitions) {
+    if partitions > before && before.doubled() != Some(partitions) {
         let before = before.count();
         let after = partitions.count();
         let message =
@@ -251,7 +251,7 @@ impl Change {
     /// # Errors
     /// Returns [`ChangeError::Nothing`] if the layout is not in the `Reading` stage, or if the node is not a member or
     /// is already marked as dead. Also fails if no voting member would remain.
-    pub fn give_up(&self, layout: &Layout) -> Result<Layout, ChangeError> {
+    pub fn declare_dead(&self, layout: &Layout) -> Result<Layout, ChangeError> {
         let (Some(name), Some(next)) = (self.gives_up(), &layout.next) else {
             return Err(ChangeError::Nothing("this change does not remove or replace a member".to_owned()));
         };
@@ -264,6 +264,15 @@ impl Change {
             return Err(ChangeError::Last(name.clone()));
         }
         Ok(with_dead_member)
+    }
+
+    /// The earlier name of [`Self::declare_dead`].
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::declare_dead`].
+    #[deprecated(note = "use `Change::declare_dead`")]
+    pub fn give_up(&self, layout: &Layout) -> Result<Layout, ChangeError> {
+        self.declare_dead(layout)
     }
 
     /// Returns the member that this change declares dead, if any.

@@ -155,10 +155,10 @@ fn member_lost_during_a_change_can_be_declared_dead() {
     assert_eq!(replaced.last_placement().roles[&name("e")].seat, name("c"));
 
     let copying = step(&join("d").apply(&founded(&["a", "b", "c"])).unwrap());
-    assert!(remove("b").give_up(&copying).is_err(), "`give_up` must fail before the final stage");
+    assert!(remove("b").declare_dead(&copying).is_err(), "`declare_dead` must fail before the final stage");
     let reading = step(&copying);
     assert_eq!(remove("b").apply(&reading), Err(ChangeError::Busy));
-    let with_dead_member = remove("b").give_up(&reading).unwrap();
+    let with_dead_member = remove("b").declare_dead(&reading).unwrap();
     assert_eq!((with_dead_member.version, with_dead_member.stage()), (reading.version + 1, Some(Stage::Reading)));
     assert_eq!(with_dead_member.voters().collect::<Vec<_>>(), [&name("a"), &name("c")]);
     let mut leader_view = all_at(&with_dead_member);

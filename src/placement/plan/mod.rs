@@ -125,7 +125,7 @@ impl Plan {
         let Some(completed) = layout.completed().filter(|_| *change != Change::Cancel) else {
             return Self::from_layout(view, change.apply(layout)?, change, observations);
         };
-        match (change.apply(&completed), change.give_up(layout)) {
+        match (change.apply(&completed), change.declare_dead(layout)) {
             // The change in progress already removes the member from the layout, so the member only needs to be marked
             // as dead.
             (Err(ChangeError::NotAMember(_)), Ok(with_dead_member)) => {

@@ -115,7 +115,7 @@ impl KeyWrite {
     /// Submits the write to consensus, and completes it with the result.
     pub(super) fn propose(mut self, item: PutItem) {
         let request = self.request.clone();
-        let (id, mut context) = (item.request.plain(), item.context.clone());
+        let (id, mut context) = (item.request.without_retry_flag(), item.context.clone());
         let write = Write {
             request: id,
             retry: request.header.retry,
@@ -360,7 +360,7 @@ impl KeyWrite {
         let storage_key = &self.location.storage_key;
         let _permit = request.peer_read_permits.acquire().await;
 
-        let request_id = if request.is_retry { request_id.sent_twice() } else { request_id.plain() };
+        let request_id = if request.is_retry { request_id.sent_twice() } else { request_id.without_retry_flag() };
         // This call is made for its side effect: the local replica stores a retry marker, which records that the
         // request was retried. The result is not needed, because minting checks the local deduplication table again.
         request.coordinator.replica.was_replaced(storage_key, request_id)?;

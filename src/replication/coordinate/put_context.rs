@@ -218,7 +218,7 @@ impl PutContext {
 
     /// Returns the request ID of an item, with the retry flag if another attempt may exist.
     pub(super) fn request_id(&self, item: &PutItem) -> RequestId {
-        if self.header.retry { item.request.sent_twice() } else { item.request.plain() }
+        if self.header.retry { item.request.sent_twice() } else { item.request.without_retry_flag() }
     }
 
     /// Returns the expiry time of an item. The TTL counts from when the client sent the request, so transit time does

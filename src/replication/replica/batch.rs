@@ -448,7 +448,7 @@ impl Planner<'_, '_> {
             seen.to_mut().merge(state.context());
         }
 
-        let request = mint.request.plain();
+        let request = mint.request.without_retry_flag();
         let new = NewVersion {
             request: mint.request,
             after: mint.after.clone(),
@@ -497,7 +497,7 @@ impl Planner<'_, '_> {
     /// than the stamps of all versions that the client has seen.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |request_id: &RequestId| {
-            state.applies(request_id.plain())
+            state.applies(request_id.without_retry_flag())
                 || self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, *request_id)
         };
         !state.context().includes(&mint.seen) || mint.after.last().is_some_and(|last| !is_known(last))

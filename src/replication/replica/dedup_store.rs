@@ -30,7 +30,7 @@ pub(crate) type FingerprintSet = HashSet<Fingerprint, AlreadyHashed>;
 
 /// Returns the fingerprint of a request for this key.
 pub(crate) fn fingerprint(hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> Fingerprint {
-    let RequestId { client, sequence } = request.plain();
+    let RequestId { client, sequence } = request.without_retry_flag();
     hash.request_fingerprint(&storage_key.key, client, sequence)
 }
 

@@ -83,7 +83,7 @@ impl Replica {
         let mut applied = Vec::new();
         for request in requests {
             if self.was_replaced(&key, request)? {
-                applied.push(request.plain());
+                applied.push(request.without_retry_flag());
             }
         }
         let history_ms = millis(self.dedup_window());

@@ -39,7 +39,7 @@ pub(super) async fn impose(
     }
 
     let wanted = match make(&current) {
-        Err(ChangeError::Busy) => change.give_up(&current).map_err(|_| ChangeError::Busy)?,
+        Err(ChangeError::Busy) => change.declare_dead(&current).map_err(|_| ChangeError::Busy)?,
         outcome => outcome?,
     };
     let imposed = wanted.imposed_by(rebalancer.id);

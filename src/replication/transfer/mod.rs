@@ -57,7 +57,7 @@ use crate::replication::repair::{OwnershipChanges, Repairer};
 use crate::replication::transfer::progress::ProgressTracker;
 use crate::replication::transfer::state_file::{Files, SavedLayout, SavedVote, save};
 use crate::replication::transfer::task_file::Tasks;
-use crate::wire::layout::{LayoutReply, LayoutRequest, Shown};
+use crate::wire::layout::{LayoutReply, LayoutRequest, LayoutReport};
 use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
 /// The time for which a node that lost its vote file abstains. Any ballot that it may have voted in is assumed to be
@@ -96,9 +96,9 @@ impl Rebalancer {
     }
 
     /// Returns the layout, this node's progress, and the known reasons why the current change cannot advance.
-    pub(crate) fn show(&self) -> Shown {
+    pub(crate) fn show(&self) -> LayoutReport {
         let obstacles = self.ownership.state().obstacles.clone();
-        Shown { layout: self.view().layout().clone(), report: self.report(), obstacles }
+        LayoutReport { layout: self.view().layout().clone(), report: self.report(), obstacles }
     }
 
     /// Returns this node's ownership state, such as joining, leaving or removed.

@@ -90,7 +90,7 @@ pub(super) async fn change(
             (outcome, _) => return outcome,
         }
 
-        match decide(rebalancer, |current| requested.give_up(current), deadline).await {
+        match decide(rebalancer, |current| requested.declare_dead(current), deadline).await {
             Ok(layout) => marked_dead = Some(layout),
             Err(ProposeError::Impossible(_)) => sleep(BACKOFF_MIN).await,
             Err(error) => return Err(error),

@@ -8,7 +8,7 @@ use crate::placement::catalog::Proposal;
 use crate::placement::layout::{ChangeError, Layout};
 use crate::replication::transfer::propose::ProposeError;
 use crate::replication::transfer::{Rebalancer, impose, propose};
-use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest};
+use crate::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
 
 impl Rebalancer {
@@ -57,13 +57,13 @@ async fn execute_change(
 
     let make = |current: &Layout| {
         rebalancer.view().check_change(&change_request.change)?;
-        if change_request.despite == Despite::Nothing {
+        if change_request.safety_override == SafetyOverride::Nothing {
             propose::check_safety(rebalancer, &change_request.change)?;
         }
         change_request.change.apply(current)
     };
 
-    if change_request.despite == Despite::NoMajority {
+    if change_request.safety_override == SafetyOverride::NoMajority {
         return impose::impose(rebalancer, &change_request.change, make).await;
     }
     propose::change(rebalancer, &change_request.change, make, deadline).await

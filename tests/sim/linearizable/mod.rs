@@ -18,7 +18,7 @@ use dynamomini::common::limits;
 use dynamomini::placement::layout::Change;
 use dynamomini::storage::Durability;
 use dynamomini::types::{Namespace, Partitions};
-use dynamomini::wire::layout::Despite;
+use dynamomini::wire::layout::SafetyOverride;
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -229,13 +229,13 @@ impl Run<'_> {
             let mut rng = rng("order", 0);
             sleep(BURST_PERIOD * rng.random_range(0..count / 3)).await;
             // The faults may make the request fail. `run_seeds` prints how many runs completed their change.
-            while bursts.next(&mut rng).await && admin.change_layout(change.clone(), Despite::Danger).await.is_err() {
+            while bursts.next(&mut rng).await && admin.change_layout(change.clone(), SafetyOverride::Danger).await.is_err() {
                 sleep(BURST_PERIOD).await;
             }
             if plan.event == Event::CancelJoin {
                 sleep(BURST_PERIOD.mul_f64(rng.random_range(0.0..8.0))).await;
                 // The run is valid whether or not the cancellation succeeds.
-                drop(admin.change_layout(Change::Cancel, Despite::Danger).await);
+                drop(admin.change_layout(Change::Cancel, SafetyOverride::Danger).await);
             }
         };
         let faults = async {

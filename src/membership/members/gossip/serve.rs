@@ -11,7 +11,7 @@ use crate::membership::seal::{KeyId, KeyringError};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};
 use crate::wire::blob::Blob;
-use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport};
+use crate::wire::gossip::{GossipReply, GossipRequest, KeyringCommand, KeysReport};
 use crate::wire::rpc::ServeError;
 
 /// Timeout for sending the keyring to a member.
@@ -38,12 +38,12 @@ pub(crate) async fn serve(gossip: &Gossip, from: &NodeName, request: GossipReque
 }
 
 /// Executes an administrator's keyring command, and distributes the resulting keyring.
-pub(crate) async fn keys(gossip: &Gossip, command: KeyOrder) -> Result<KeysReport, ServeError> {
+pub(crate) async fn keys(gossip: &Gossip, command: KeyringCommand) -> Result<KeysReport, ServeError> {
     let invalid = |error: KeyringError| ServeError::Invalid(error.to_string());
     let subject = match command {
-        KeyOrder::List => None,
-        KeyOrder::Add => Some(gossip.keys.generate(&gossip.env).map_err(invalid)?),
-        KeyOrder::Use { id, force } => {
+        KeyringCommand::List => None,
+        KeyringCommand::Add => Some(gossip.keys.generate(&gossip.env).map_err(invalid)?),
+        KeyringCommand::Use { id, force } => {
             let id = KeyId(id);
             if gossip.keys.ring().key(id).is_none() {
                 // The key is not usable. Call `use_key` only to get its error, which says whether the key is unknown or
@@ -58,7 +58,7 @@ pub(crate) async fn keys(gossip: &Gossip, command: KeyOrder) -> Result<KeysRepor
             gossip.keys.change(|ring| ring.use_key(id)).map_err(invalid)?;
             Some(id)
         }
-        KeyOrder::Remove { id } => {
+        KeyringCommand::Remove { id } => {
             let id = KeyId(id);
             gossip.keys.change(|ring| ring.remove(id)).map_err(invalid)?;
             Some(id)
